@@ -8,6 +8,7 @@ import gc
 import importlib
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -375,3 +376,19 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, waits: list[float]) -> 
         for name, value in (settings | {"HF_HUB_DISABLE_IMPLICIT_TOKEN": False}).items():
             monkeypatch.setattr(f"huggingface_hub.constants.{name}", value)
         yield mock
+
+
+@pytest.fixture
+def mpi(monkeypatch: pytest.MonkeyPatch) -> None:
+    """MPI, whose ranks import the test entries; skips the test where it is missing."""
+    pytest.importorskip("mpi4py", reason="no mpi4py: pip install 'tokenmill[mpi]'")
+    beside = shutil.which("mpiexec", path=str(Path(sys.executable).parent))
+    if beside is None and shutil.which("mpiexec") is None:
+        pytest.skip("no mpiexec: pip install 'tokenmill[mpi]'")
+    monkeypatch.setenv(
+        "PYTHONPATH",
+        os.pathsep.join(
+            [str(Path(__file__).with_name("support")), *filter(None, [os.environ.get("PYTHONPATH")])]
+        ),
+    )
+    monkeypatch.delenv("SLURM_JOB_ID", raising=False)

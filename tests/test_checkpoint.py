@@ -13,7 +13,7 @@ from torch import Tensor
 from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Box, Checkpoint, State, open_folder, open_pieces, write_index, write_shard
 from tokenmill.errors import FormatError, InputError, StorageError, VersionError
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 STATE = State(step=7, consumed_tokens=700, model={"hidden_size": 4}, extra={"tokenizer_sha256": "ab"})
 

@@ -14,7 +14,7 @@ import yaml
 from tokenmill import config
 from tokenmill.differences import find_differences
 from tokenmill.errors import ConfigError, MissingExtraError
-from tokenmill.executors.job import Job, Recipe, Task
+from tokenmill.run_folder.jobs.job import Job, Recipe, Task
 
 
 @dataclass(frozen=True, kw_only=True)

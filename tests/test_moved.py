@@ -11,8 +11,8 @@ import pytest
 
 from tokenmill import moved
 from tokenmill.config import load_entry
-from tokenmill.executors.graph import lay_out, write_run
-from tokenmill.executors.job import Job, Recipe, identity_of
+from tokenmill.run_folder.graph import lay_out, write_run
+from tokenmill.run_folder.jobs.job import Job, Recipe, identity_of
 
 ROWS = [line.split() for line in Path(moved.__file__).with_suffix(".txt").read_text().splitlines()[1:]]
 
@@ -44,6 +44,9 @@ import tokenmill.executors.simulation.picture
 from tokenmill.executors.reign import *
 from tokenmill.cli.keeping import verify
 from tokenmill.executors import units
+from tokenmill.executors.backends.slurm import script
+from tokenmill.executors.secrets import declared
+assert script.__name__ == "tokenmill.backends.slurm.scripts.script"
 assert Reign.__name__ == "DriverLock"
 assert pickle.loads(b"ctokenmill.executors.reign\\nReign\\n.") is Reign
 assert tokenmill.executors.simulation.picture.__name__ == "tokenmill.simulation.page"

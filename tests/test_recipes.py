@@ -8,8 +8,8 @@ import pytest
 
 from tokenmill import config, recipes
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Sharding, Task
 from tokenmill.executors.sites.site import Site
+from tokenmill.run_folder.jobs.job import Sharding, Task
 
 ROOT = Path(__file__).parents[1]
 

@@ -16,7 +16,7 @@ MAY_ASSUME_LINUX = {
     "system.py",
     "alignment/reinforcement/vllm_sampler.py",  # it only compares a path with /dev/shm
     "evaluation/grading/sandbox_supervisor.py",  # the sandbox refuses other systems
-    "executors/backends/slurm/packing/pool.py",  # it runs only on the nodes of SLURM
+    "backends/slurm/packing/pool.py",  # it runs only on the nodes of SLURM
     "executors/frozen/loader.py",  # it cannot import tokenmill, and tries /dev/shm only after TMPDIR
     "native/compiling.py",  # it forks only if CAN_FORK
 }

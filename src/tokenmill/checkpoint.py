@@ -36,9 +36,9 @@ from tokenmill.checkpoint_index import (
     storage_errors,
 )
 from tokenmill.errors import FormatError, InputError, StorageError
-from tokenmill.executors.job import Piece
-from tokenmill.executors.quota.removal import CHECKPOINT_FILE, Remover
 from tokenmill.object_store.confinement import check_url
+from tokenmill.run_folder.files.removal import CHECKPOINT_FILE, Remover
+from tokenmill.run_folder.jobs.job import Piece
 
 __all__ = [
     "FORMAT_VERSION",

@@ -9,7 +9,7 @@
 An old name gives the very object that the new one does, and its module is imported only on use. Old names are
 deprecated, but raise no warning, which would stop a program that runs with ``-W error``. Type checkers do not
 see them, which keeps them out of our own code. A module that has become a folder has a row for each of its
-names.
+names. A folder whose modules have all moved needs no row.
 
 >>> from tokenmill.executors import units
 >>> units.__name__
@@ -32,6 +32,8 @@ with open(os.path.join(os.path.dirname(__file__), "moved.txt"), encoding="utf-8"
 
 MODULES: Mapping[str, str] = {old: new for old, new in _ROWS if ":" not in old}
 """The new name of each module that has moved, by its old name."""
+_FOLDERS = {old.rpartition(".")[0] for old in MODULES} - {"tokenmill"}
+"""The packages that modules have left; some of them exist no more."""
 
 
 def _current(module: str) -> str:
@@ -131,6 +133,8 @@ class Finder:
     def find_spec(name: str, path: Sequence[str] | None, _: ModuleType | None = None) -> ModuleSpec | None:
         """Return the spec of a module in the table, and None for any other."""
         if name not in MODULES and name not in NAMES:
+            if name in _FOLDERS and PathFinder.find_spec(name, path) is None:
+                return ModuleSpec(name, None, is_package=True)
             return None
         spec = (None if name in MODULES else PathFinder.find_spec(name, path)) or ModuleSpec(name, None)
         spec.loader = _Loader(name, spec.origin or "")

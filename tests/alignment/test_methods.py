@@ -29,10 +29,10 @@ from tokenmill.alignment.comparison import summary
 from tokenmill.alignment.preferences import reference
 from tokenmill.alignment.preferences.dpo import DpoConfig
 from tokenmill.errors import ConfigError, FormatError, IdentityError, InputError, JobError, TrainingError
-from tokenmill.executors.job import Sharding, TaskStopped
-from tokenmill.executors.training_status import read_training_statuses
 from tokenmill.kernels.checking.fast_paths import recording_use
 from tokenmill.models.presets import preset
+from tokenmill.run_folder.files.training_status import read_training_statuses
+from tokenmill.run_folder.jobs.job import Sharding, TaskStopped
 from tokenmill.training.optimization.torch_optimizer import TorchOptimizer
 from tokenmill.values import build
 

@@ -26,11 +26,11 @@ from tokenmill.alignment.weights import Role
 from tokenmill.api.estimates import check_estimates, estimate_jobs, fit_recipe
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError
-from tokenmill.executors.graph import lay_out, write_run
-from tokenmill.executors.named_files import load_hardware
 from tokenmill.executors.planning.estimate import EstimateRequest
+from tokenmill.inputs.named_files import load_hardware
 from tokenmill.models.presets import preset
 from tokenmill.recipes import find_recipe, load_recipe
+from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.training.planning.checkpoint_disk import checkpoint_bytes
 from tokenmill.training.planning.estimate import estimate_training
 from tokenmill.training.planning.job_start import GpuLimits, MemoryBudget

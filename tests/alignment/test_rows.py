@@ -12,7 +12,7 @@ from lib.alignment_jobs import ROWS, files, run_job, run_task, task_of, write_ro
 from tokenmill.alignment.examples import Examples
 from tokenmill.alignment.rows import RowEncoder, RowError
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Tolerance
+from tokenmill.run_folder.jobs.job import Tolerance
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.prompts import prompt_ids
 from tokenmill.tokens.special import TEMPLATE_NAME

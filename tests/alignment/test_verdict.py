@@ -31,14 +31,14 @@ from tokenmill.alignment.verdict.wording import (
     describe_result,
 )
 from tokenmill.errors import ConfigError
-from tokenmill.executors.job import TaskStopped
-from tokenmill.executors.ledger import JobFolder
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.operations.curves.figures import line_points
 from tokenmill.operations.curves.reading import CurveReader
 from tokenmill.operations.report_sections.results import results_html
 from tokenmill.operations.results import print_results
+from tokenmill.run_folder.jobs.job import TaskStopped
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.engine import Encoded
 from tokenmill.tokens.engine.windows import encode_texts

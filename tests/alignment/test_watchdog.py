@@ -7,8 +7,8 @@ import pytest
 from lib.alignment_jobs import METHODS, run_task, task_of
 
 from tokenmill.alignment.updater import Updater
-from tokenmill.executors.gangs import pace
 from tokenmill.executors.gangs.hang import watch_for_hang
+from tokenmill.run_folder.task import pace
 
 
 @pytest.mark.parametrize("method", ["sft", "dpo", "reward model", "grpo"])

@@ -8,8 +8,8 @@ import pytest
 
 import tokenmill
 from tokenmill.api.changes import changed_jobs
-from tokenmill.executors.graph import lay_out, write_run
-from tokenmill.executors.job import Job, Recipe, Sharding
+from tokenmill.run_folder.graph import lay_out, write_run
+from tokenmill.run_folder.jobs.job import Job, Recipe, Sharding
 
 
 def recipe(**config: Any) -> Recipe:

@@ -10,9 +10,9 @@ from typer.testing import CliRunner
 from tokenmill import storage
 from tokenmill.cli import app
 from tokenmill.evaluation.results import summarise
-from tokenmill.executors.graph import lay_out, write_run
-from tokenmill.executors.job import Job, Recipe, Sharding
-from tokenmill.executors.run_state import folders_of
+from tokenmill.run_folder.graph import lay_out, write_run
+from tokenmill.run_folder.jobs.job import Job, Recipe, Sharding
+from tokenmill.run_folder.reading import folders_of
 
 NUM_ITEMS = 40
 HELLASWAG = {

@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.cli import app
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.job import Job, Recipe, Sharding
+from tokenmill.run_folder.jobs.job import Job, Recipe, Sharding
 
 GOOD = "The words of that page have a meaning. " * 20
 

@@ -8,13 +8,13 @@ import pytest
 from typer.testing import CliRunner
 
 from tokenmill import cli, recipes
+from tokenmill.backends.slurm.commands.queue_view import QueueView
 from tokenmill.executors import run_state
-from tokenmill.executors.backends.slurm.queue_view import QueueView
-from tokenmill.executors.graph import lay_out, write_run
-from tokenmill.executors.job import Job, Recipe, Sharding
-from tokenmill.executors.submissions import QueuedJob
+from tokenmill.executors.waiting.submissions import QueuedJob
 from tokenmill.operations.report import collect
 from tokenmill.operations.watch import Watcher
+from tokenmill.run_folder.graph import lay_out, write_run
+from tokenmill.run_folder.jobs.job import Job, Recipe, Sharding
 
 
 def make_job(run, **config):

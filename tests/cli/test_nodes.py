@@ -6,8 +6,8 @@ from typer.testing import CliRunner
 
 from tokenmill import storage
 from tokenmill.cli import app
-from tokenmill.executors.events import read_events
 from tokenmill.executors.run_state import missing_log_hint
+from tokenmill.run_folder.files.events import read_events
 
 
 @pytest.fixture

@@ -18,13 +18,14 @@ from typer.testing import CliRunner, Result
 
 from tokenmill import cli, storage
 from tokenmill.api.notifications import Notifier, NotifyOptions
+from tokenmill.backends.local import LocalExecutor
+from tokenmill.backends.queues import recipe_status
 from tokenmill.errors import JobError
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import Driver
 from tokenmill.executors.control.driver_lock import lock_run
-from tokenmill.executors.events import Event, record_event
-from tokenmill.executors.run_state import BEING_CANCELLED, recipe_status
-from tokenmill.executors.secrets import Redactor
+from tokenmill.executors.run_state import BEING_CANCELLED
+from tokenmill.run_folder.files.events import Event, record_event
+from tokenmill.run_folder.secrets import Redactor
 
 RECIPES = Path(__file__).parents[1] / "support"
 

@@ -4,9 +4,9 @@ import ledgers
 import pytest
 
 from tokenmill import storage
+from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.cli import queue
 from tokenmill.cli.queue import Queue
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 
 
 class Slurm(SlurmExecutor):

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+from tokenmill.backends.slurm.cluster import limits
+from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.cli import app
-from tokenmill.executors.backends.slurm import limits
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
-from tokenmill.executors.job import Job, Resources
 from tokenmill.executors.sites.site import Site
 from tokenmill.operations.runs.remaining import estimate_run
 from tokenmill.operations.watch import Watcher
+from tokenmill.run_folder.jobs.job import Job, Resources
 
 FIRST = "run words.yaml --run-dir held --executor slurm --site site.yaml --set lines=lines.jsonl --detach"
 JOB = Job(name="long", entry="words_jobs.split", resources=Resources(time_seconds=7200))

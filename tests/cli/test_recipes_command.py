@@ -15,7 +15,7 @@ from typer.testing import CliRunner, Result
 from tokenmill import recipes
 from tokenmill.cli import app
 from tokenmill.cli.recipes import STAGES
-from tokenmill.executors.graph import lay_out
+from tokenmill.run_folder.graph import lay_out
 
 FOLDER = Path(__file__).parents[2] / "configs/recipes"
 SHIPPED = sorted(path.stem for path in FOLDER.glob("*.yaml"))

@@ -19,7 +19,7 @@ from tokenmill.cli import app
 from tokenmill.data.removal import journal, workers
 from tokenmill.data.text_index import TextShard
 from tokenmill.executors.control.driver_lock import lock_run
-from tokenmill.executors.run_state import folders_of
+from tokenmill.run_folder.reading import folders_of
 from tokenmill.system import start_time
 from tokenmill.tokens.provenance import OriginFinder
 from tokenmill.tokens.shards import TokenShard, list_origin_tables

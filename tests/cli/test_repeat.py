@@ -23,12 +23,12 @@ from tokenmill.cli import app
 from tokenmill.commit import find_commit
 from tokenmill.executors import attempt
 from tokenmill.executors.control import trust
-from tokenmill.executors.job import Job
-from tokenmill.executors.ports import role_of_entry
-from tokenmill.executors.record.fields import EDITION, RunSoftware
-from tokenmill.executors.record.repeating import list_changed_modules
-from tokenmill.executors.record.stored import read_record
+from tokenmill.operations.repeating import list_changed_modules
 from tokenmill.recipes import repetition
+from tokenmill.run_folder.jobs.job import Job
+from tokenmill.run_folder.jobs.ports import role_of_entry
+from tokenmill.run_folder.record.fields import EDITION, RunSoftware
+from tokenmill.run_folder.record.stored import read_record
 
 ENTRY = """
 from dataclasses import dataclass
@@ -95,7 +95,7 @@ def package(tmp_path, monkeypatch):
 
 
 def test_the_record_has_what_a_citation_needs_and_no_secret(monkeypatch):
-    monkeypatch.setattr("tokenmill.executors.record.software._find_loaded_commit", find_commit)  # uncached
+    monkeypatch.setattr("tokenmill.executors.frozen.software._find_loaded_commit", find_commit)  # uncached
     mill(
         "run mine.yaml --run-dir run --set jobs.first.config.address=https://me:hunter2hunter2@example.org/a"
     )
@@ -195,7 +195,7 @@ def test_a_module_with_a_computed_name_is_stored(package):
 
 def test_other_inputs_versions_and_results_are_reported(monkeypatch, caplog):
     with monkeypatch.context() as patch:
-        patch.setattr("tokenmill.executors.record.software.installed_versions", lambda: {"numpy": "1.0"})
+        patch.setattr("tokenmill.executors.frozen.software.installed_versions", lambda: {"numpy": "1.0"})
         mill("run mine.yaml --run-dir run")
     Path("in.txt").write_text("other")
     assert [port["different"] for port in json.loads(mill("repeat run --json").stdout)["results"]] == [

@@ -10,8 +10,8 @@ import pytest
 from typer.testing import CliRunner
 
 from tokenmill.cli import app
-from tokenmill.executors.ports import Ports
-from tokenmill.executors.run_state import folders_of
+from tokenmill.run_folder.jobs.ports import Ports
+from tokenmill.run_folder.reading import folders_of
 
 RECIPE = (Path(__file__).parents[1] / "support/words.yaml").read_text()
 FIRST = "run words.yaml --executor local --set lines=lines.jsonl --set split.target_bytes=50"

@@ -21,10 +21,10 @@ from tokenmill.api.trained_rows import describe_trained_tasks
 from tokenmill.api.tuning.threads import choose_threads, count_free_cores, with_threads
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError
-from tokenmill.executors.graph import lay_out
-from tokenmill.executors.run_state import folders_of
 from tokenmill.models.huggingface.convert import HfModel
 from tokenmill.operations.sweep import summarise_sweep
+from tokenmill.run_folder.graph import lay_out
+from tokenmill.run_folder.reading import folders_of
 
 SETTINGS = [
     "inputs+={model: published, conversations: rows.jsonl}",

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tokenmill.executors.job import Job, Piece, Shard, Task
+from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Task
 
 MakeTask = Callable[..., Task]
 

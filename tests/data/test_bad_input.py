@@ -30,8 +30,8 @@ from tokenmill.data.filters.url import UrlConfig
 from tokenmill.data.formats.reading import ReaderConfig
 from tokenmill.data.pipeline import BLOCKS, BlockConfig, PipelineConfig, run
 from tokenmill.errors import ConfigError, FormatError, InputError, TokenmillError
-from tokenmill.executors.job import Piece, Task, Tolerance
 from tokenmill.operations.report import collect
+from tokenmill.run_folder.jobs.job import Piece, Task, Tolerance
 
 Whole = Callable[..., tuple[Piece, ...]]
 MakeTask = Callable[..., Task]

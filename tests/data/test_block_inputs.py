@@ -9,7 +9,7 @@ from tokenmill.data.filters.toxic_words import ToxicWordsConfig
 from tokenmill.data.pipeline import PipelineConfig, run
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.errors import ConfigError
-from tokenmill.executors.job import Piece, Task
+from tokenmill.run_folder.jobs.job import Piece, Task
 
 Whole = Callable[..., tuple[Piece, ...]]
 MakeTask = Callable[..., Task]

@@ -8,7 +8,7 @@ import yaml
 from tokenmill.data.dataset_folder import DatasetExportConfig, FolderConfig, run, run_folder
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
 from tokenmill.errors import ConfigError
-from tokenmill.executors.job import Piece, Task
+from tokenmill.run_folder.jobs.job import Piece, Task
 
 Whole = Callable[..., tuple[Piece, ...]]
 MakeTask = Callable[..., Task]

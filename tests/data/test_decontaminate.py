@@ -32,7 +32,7 @@ from tokenmill.data.document import Document
 from tokenmill.data.readers import read_documents
 from tokenmill.data.words import normalise
 from tokenmill.errors import ConfigError, FormatError, InputError, VersionError
-from tokenmill.executors.job import Piece, Task
+from tokenmill.run_folder.jobs.job import Piece, Task
 
 Whole = Callable[..., tuple[Piece, ...]]
 PortFiles = Callable[[Task, str], list[Path]]

@@ -12,7 +12,7 @@ from tokenmill.data.extract import Extract, ExtractConfig
 from tokenmill.data.extraction.worker import Extraction
 from tokenmill.data.pipeline import PipelineConfig, run
 from tokenmill.data.readers import read_documents
-from tokenmill.executors.job import Piece, Task
+from tokenmill.run_folder.jobs.job import Piece, Task
 
 PARAGRAPHS = [
     "The old bridge over the river was closed on Monday, after engineers found cracks in two of its piers.",

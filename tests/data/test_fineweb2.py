@@ -8,13 +8,13 @@ from collections import Counter
 import pytest
 
 from tokenmill import recipes
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.data.document import Document
 from tokenmill.data.filters.fineweb2_languages import language_codes, rules_of
 from tokenmill.data.filters.symbol_lines import SymbolLines, SymbolLinesConfig
 from tokenmill.data.fineweb2 import FineWeb2FilterConfig, FineWeb2LanguageConfig, filters_of
 from tokenmill.data.words import languages
 from tokenmill.errors import ConfigError, InputError, MissingExtraError
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.operations.report import collect
 from tokenmill.values import Place

@@ -15,7 +15,7 @@ from tokenmill.data.pipeline import BLOCKS, PipelineConfig, run
 from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Piece, Task, Tolerance
+from tokenmill.run_folder.jobs.job import Piece, Task, Tolerance
 
 Whole = Callable[..., tuple[Piece, ...]]
 Cut = Callable[[Piece, Sequence[int]], list[Piece]]

@@ -17,7 +17,7 @@ from tokenmill.data.document import Document, DocumentWriter, read_frames
 from tokenmill.data.formats.warc import Account
 from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.errors import InputError, MissingExtraError
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 Whole = Callable[..., tuple[Piece, ...]]
 Cut = Callable[[Piece, Sequence[int]], list[Piece]]

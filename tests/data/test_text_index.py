@@ -18,7 +18,7 @@ from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.text_index import TextShard, blocks_of, run_index
 from tokenmill.data.tokenize import TokenizeConfig, run
 from tokenmill.errors import FormatError, InputError, VersionError
-from tokenmill.executors.job import Job, Piece, Shard, Task
+from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Task
 from tokenmill.tokens.shards import TokenShard
 from tokenmill.tokens.tokenizer import Tokenizer, train
 

@@ -20,7 +20,7 @@ from tokenmill.data.tokenize import (
 )
 from tokenmill.data.tokenizer_report import display_token
 from tokenmill.errors import ConfigError, FormatError, InputError
-from tokenmill.executors.job import Job, Piece, Shard, Task, TaskStopped, Tolerance
+from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Task, TaskStopped, Tolerance
 from tokenmill.tokens.engine import Encoded, FastEngine
 from tokenmill.tokens.shards import TokenShard
 from tokenmill.tokens.tokenizer import END_TOKEN, Tokenizer

@@ -15,7 +15,7 @@ from tokenmill.data.filters.url import Url, UrlConfig
 from tokenmill.data.url_jobs import CompileUrlsConfig, run_compile
 from tokenmill.data.url_lists import list_of, name_hash, open_list, read_lines, write_list
 from tokenmill.errors import ConfigError, FormatError, InputError, VersionError
-from tokenmill.executors.job import Piece, Task
+from tokenmill.run_folder.jobs.job import Piece, Task
 
 OWN = Path(__file__).parents[2] / "configs/data/url_lists"
 

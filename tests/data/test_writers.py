@@ -15,7 +15,7 @@ from tokenmill.data.formats.tables import TableSink
 from tokenmill.data.readers import read_documents
 from tokenmill.data.writers import PortWriter, WriterConfig
 from tokenmill.errors import ConfigError, FormatError, StorageError
-from tokenmill.executors.job import Piece, Task
+from tokenmill.run_folder.jobs.job import Piece, Task
 
 Whole = Callable[..., tuple[Piece, ...]]
 PortFiles = Callable[[Task, str], list[Path]]

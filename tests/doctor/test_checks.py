@@ -10,6 +10,7 @@ from lib.tasks import new_task
 from typer.testing import CliRunner
 
 from tokenmill import cli
+from tokenmill.backends.slurm.cluster.limits import ClusterFacts
 from tokenmill.doctor.evidence import Evidence
 from tokenmill.doctor.findings import find
 from tokenmill.doctor.gang_size import gang_size
@@ -19,7 +20,6 @@ from tokenmill.doctor.model_checks import check_alone
 from tokenmill.doctor.pairs import network_partners, node_partners
 from tokenmill.doctor.workloads import layouts, parity_training
 from tokenmill.errors import ConfigError
-from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.sites.site import Site
 from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.models.transformer import MLP

@@ -17,8 +17,8 @@ from tokenmill.cli.doctor import DoctorOptions, _make_recipe_executor
 from tokenmill.doctor.recipe import job
 from tokenmill.doctor.recipe.planning import plan_checks
 from tokenmill.doctor.recipe.results import RecipeResult, judge_recipe, read_job_result, recipe_table
-from tokenmill.executors.graph import lay_out
 from tokenmill.recipes.loading import load_without_data
+from tokenmill.run_folder.graph import lay_out
 
 TINY = [
     f"jobs.train.config.{each}" for each in ("preset=test", "vocab_size=64", "seq_len=16", "dtype=float32")

@@ -12,8 +12,8 @@ from trained import TrainedModel, pieces_of
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.runner import run
-from tokenmill.executors.job import Piece
 from tokenmill.inference.configs import EndpointConfig, EngineConfig
+from tokenmill.run_folder.jobs.job import Piece
 
 LAYOUTS: dict[str, dict[str, int]] = {"dp": {}, "tp": {"tp": 2}, "pp": {"pp": 2}}
 NUM_ITEMS, NUM_PROBLEMS, NUM_TEXTS = 11, 3, 2

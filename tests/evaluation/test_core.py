@@ -23,10 +23,10 @@ from tokenmill.evaluation.tasks.core_items import prompt_version
 from tokenmill.evaluation.tasks.items import Item
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.evaluation.tasks.suites import PromptingConfig
-from tokenmill.executors.job import Piece
 from tokenmill.inference.configs import EndpointConfig, EngineConfig
 from tokenmill.inference.engine import Engine, load_engine
 from tokenmill.inference.requests import ScoreRequest
+from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.telemetry import Report
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer

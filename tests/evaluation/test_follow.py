@@ -14,7 +14,7 @@ from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.evaluation import evaluator, follow, runner
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.follow import FollowConfig, run
-from tokenmill.executors.job import Piece, Task, TaskStopped
+from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
 
 
 @pytest.fixture(scope="module")

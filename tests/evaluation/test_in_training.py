@@ -16,9 +16,9 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation import runner
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.in_training import EvaluationHook, InTrainingConfig
-from tokenmill.executors.job import Piece
 from tokenmill.inference.configs import EndpointConfig, EngineConfig
 from tokenmill.kernels.checking.verdicts import forcing_checks
+from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.telemetry import NoTracker
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.trainer_config import TrainerConfig

@@ -12,9 +12,9 @@ from trained import TrainedModel, pieces_of
 from tokenmill.evaluation import evaluator, journal, runner
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.journal import Journal
-from tokenmill.executors.job import Job, Piece, Shard, Task, TaskStopped
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
+from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Task, TaskStopped
 
 RECORDS = [{"task": "t", "id": str(n), "prompt": "grüße\n" * n} for n in range(4)]
 CONFIG = EvaluateConfig(engine=EngineConfig(batch_tokens=1, seq_len=512))  # one request for every question

@@ -8,8 +8,8 @@ import torch
 from trained import TrainedModel, write_checkpoints
 from typer.testing import CliRunner
 
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.cli import app
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.recipes import load_recipe
 

@@ -17,10 +17,10 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation import remote
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.runner import run
-from tokenmill.executors.job import Piece, Task
 from tokenmill.inference.configs import EndpointConfig, EngineConfig
 from tokenmill.inference.engine import load_engine
 from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.tokens.files import load_tokenizer
 
 KEY = "sk-0123456789abcdef"

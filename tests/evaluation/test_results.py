@@ -10,14 +10,14 @@ import pytest
 import torch
 from trained import TrainedModel, pieces_of, write_checkpoints
 
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.results import summarise
 from tokenmill.evaluation.runner import run
 from tokenmill.evaluation.tasks.manager import TaskManager
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.job import Job, Recipe, Sharding
 from tokenmill.inference.configs import EngineConfig
+from tokenmill.run_folder.jobs.job import Job, Recipe, Sharding
 
 BARE = {"code_version": "0", "config": {}, "model": {}, "tokenizer": {}}
 

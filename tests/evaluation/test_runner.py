@@ -17,8 +17,8 @@ from tokenmill.evaluation.tasks.cache import fetch
 from tokenmill.evaluation.tasks.early_signal import EARLY_SIGNAL, GROUPS
 from tokenmill.evaluation.tasks.questions import Publication
 from tokenmill.evaluation.tasks.suites import PromptingConfig
-from tokenmill.executors.job import Piece, Sharding, Task
 from tokenmill.inference.configs import EngineConfig
+from tokenmill.run_folder.jobs.job import Piece, Sharding, Task
 from tokenmill.tokens.tokenizer import train
 
 CONFIG = EvaluateConfig(formats={"piqa*": "piqa"}, engine=EngineConfig(batch_tokens=1))

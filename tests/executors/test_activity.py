@@ -14,14 +14,14 @@ import pytest
 from typer.testing import CliRunner
 
 from tokenmill import cli, storage
+from tokenmill.backends.queues import recipe_status
+from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.errors import JobError, StorageError, SubmissionError
 from tokenmill.executors.array import work_array
 from tokenmill.executors.attempt import TaskPosition
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.control import driver_lock
 from tokenmill.executors.launch import launches_of
-from tokenmill.executors.leases import Heartbeat, LaunchMonitor, machine_id, start_time
-from tokenmill.executors.run_state import driver_of, job_status, recipe_status
+from tokenmill.executors.run_state import job_status
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.stop import Stop
 from tokenmill.object_store.sharing import user_name
@@ -31,6 +31,8 @@ from tokenmill.operations.explain import explain
 from tokenmill.operations.job_labels import state_label
 from tokenmill.operations.prometheus import render
 from tokenmill.operations.watch import Watcher
+from tokenmill.run_folder.leases import Heartbeat, LaunchMonitor, machine_id, start_time
+from tokenmill.run_folder.reading import driver_of
 
 ME = user_name(os.getuid())
 COLLEAGUE = "54321"

@@ -12,14 +12,17 @@ import pytest
 from entries import make_recipe
 from run_folders import attempts, outputs, wait_for_workers
 
+from tokenmill.backends.local import LocalExecutor
+from tokenmill.backends.processes import ProcessesExecutor
+from tokenmill.backends.queues import recipe_status
 from tokenmill.errors import JobError
 from tokenmill.executors.array import MANY_TASKS, MAX_LEASE_CONFLICTS, MAX_STANDBY_TASKS, _ArrayTask
 from tokenmill.executors.attempt import TaskPosition
-from tokenmill.executors.backends.local import LocalExecutor
-from tokenmill.executors.backends.processes import ProcessesExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.job import Job, Recipe, Resources, Sharding
-from tokenmill.executors.leases import (
+from tokenmill.executors.stop import Stop
+from tokenmill.operations.cancel import cancel_shard
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding
+from tokenmill.run_folder.leases import (
     Heartbeat,
     HeldShard,
     LaunchMonitor,
@@ -28,10 +31,7 @@ from tokenmill.executors.leases import (
     choose_takeover,
     straggler_seconds,
 )
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.run_state import recipe_status
-from tokenmill.executors.stop import Stop
-from tokenmill.operations.cancel import cancel_shard
+from tokenmill.run_folder.ledger import JobFolder
 
 
 def only_upper(recipe: Recipe, **resources: Any) -> Recipe:

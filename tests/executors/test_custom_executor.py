@@ -14,10 +14,10 @@ from run_folders import wait_for_workers
 from typer.testing import CliRunner
 
 from tokenmill.api.placement import PlacementOptions, make_executor
+from tokenmill.backends.queues import recipe_status
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError
-from tokenmill.executors.graph import lay_out, write_run
-from tokenmill.executors.run_state import recipe_status
+from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.testing.executors import ExecutorContract
 
 ROOT = Path(__file__).parents[2]

@@ -18,20 +18,20 @@ from ledgers import make_run
 from run_folders import attempts, outputs, wait_for_workers
 
 from tokenmill import __version__
+from tokenmill.backends.local import LocalExecutor
+from tokenmill.backends.mpi.executor import MpiExecutor
+from tokenmill.backends.processes import ProcessesExecutor
+from tokenmill.backends.queues import recipe_status
+from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.errors import ConfigError, IdentityError, InputError, JobError
 from tokenmill.executors.attempt import TaskPosition
-from tokenmill.executors.backends.local import LocalExecutor
-from tokenmill.executors.backends.mpi.executor import MpiExecutor
-from tokenmill.executors.backends.processes import ProcessesExecutor
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.graph import lay_out, write_run
-from tokenmill.executors.job import Job, Recipe, Resources
 from tokenmill.executors.launch import Executor, Launch, record_intent
-from tokenmill.executors.run_state import recipe_status
 from tokenmill.executors.stop import Stop
 from tokenmill.executors.worker import EXIT_DONE, EXIT_STOPPED, work
 from tokenmill.operations.cancel import cancel
+from tokenmill.run_folder.graph import lay_out, write_run
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
 from tokenmill.testing.executors import ExecutorContract
 
 

@@ -11,13 +11,13 @@ from ledgers import attempt, commit, launch, make_run
 from run_folders import outputs
 
 from tokenmill import storage
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.executors import attempt as attempts
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.job import Recipe
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.run_state import folders_of
 from tokenmill.operations.gc import gc, totals
+from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of
 
 ONE_PART = bytes(9 << 20)
 

@@ -10,7 +10,6 @@ import torch
 from trained import TrainedModel
 
 from tokenmill.errors import InputError
-from tokenmill.executors.job import Piece
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.generation.paged_model import PagedModel, SequenceInput
 from tokenmill.inference.loading import load_model, tokenizer_of
@@ -20,6 +19,7 @@ from tokenmill.models.huggingface.convert import hf_files
 from tokenmill.models.parameters import exact_names
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
+from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.tokens.gguf_vocabulary import vocabulary
 from tokenmill.tokens.tokenizer import TrainOptions, train
 from tokenmill.training.checkpointing.pretrained import import_model

@@ -8,9 +8,9 @@ from trainings_by_hand import make_training
 
 from tokenmill import storage
 from tokenmill.api.evaluation_run import _locate
+from tokenmill.backends.slurm.commands.queue_view import QueueView
 from tokenmill.errors import InputError
-from tokenmill.executors.backends.slurm.queue_view import QueueView
-from tokenmill.executors.submissions import QueuedJob
+from tokenmill.executors.waiting.submissions import QueuedJob
 from tokenmill.inference.loading import folder_of
 
 

@@ -18,10 +18,10 @@ from small_tokenizers import make
 from tokenmill import checkpoint
 from tokenmill.alignment.planning.origins import sizes_at
 from tokenmill.errors import FormatError, InputError
-from tokenmill.executors.plan import InputFile
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.loading import load_model
+from tokenmill.listing.input_files import InputFile
 from tokenmill.models.origins import model_at
 from tokenmill.models.stored import find_model, read_model
 from tokenmill.recipes.external_models import is_external

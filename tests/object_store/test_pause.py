@@ -5,9 +5,9 @@ from lib.web_mock import Reply
 from remote_inputs import DUMP, dump, ids, invoke, read
 
 from tokenmill import storage
-from tokenmill.executors.inputs.job_pause import open_pause
-from tokenmill.executors.run_state import folders_of
 from tokenmill.object_store.pause import ACTIVE_PAUSES
+from tokenmill.run_folder.files.job_pause import open_pause
+from tokenmill.run_folder.reading import folders_of
 
 
 @pytest.mark.parametrize(

@@ -5,11 +5,11 @@ import traceback
 import pytest
 
 from tokenmill.errors import ConfigError
-from tokenmill.executors.events import Event
-from tokenmill.executors.secrets import Redactor
 from tokenmill.executors.sites.site import Mail
 from tokenmill.object_store.web_client import Access, WebClient
 from tokenmill.operations import notify
+from tokenmill.run_folder.files.events import Event
+from tokenmill.run_folder.secrets import Redactor
 
 
 @pytest.fixture

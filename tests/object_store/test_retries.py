@@ -10,8 +10,6 @@ from types import SimpleNamespace
 import pytest
 
 from tokenmill.errors import EndpointError, NetworkError
-from tokenmill.executors.events import Event
-from tokenmill.executors.secrets import Redactor
 from tokenmill.executors.sites.site import Mail
 from tokenmill.inference.endpoint import Clock, Endpoint, EndpointConfig
 from tokenmill.object_store import retries
@@ -20,6 +18,8 @@ from tokenmill.object_store.retries import Backoff, read_retry_after
 from tokenmill.object_store.web_client import Access, WebClient
 from tokenmill.operations import notify
 from tokenmill.operations.alerts.outbox import Outbox
+from tokenmill.run_folder.files.events import Event
+from tokenmill.run_folder.secrets import Redactor
 
 DATE = "Sun, 06 Nov 1994 08:49:37 GMT"  # the example of RFC 9110, 5.6.7
 EVENT = Event(kind="restart", job="train", text="again", key="1")

@@ -14,9 +14,9 @@ from remote_inputs import archive, lines, table
 from tokenmill import storage
 from tokenmill.data.readers import Account, read_documents
 from tokenmill.errors import InputChangedError, InputError, NetworkError, StorageError
-from tokenmill.executors.failures import error_class, quarantine_reason
-from tokenmill.executors.job import Piece, Resources
 from tokenmill.object_store import web as web_module
+from tokenmill.run_folder.evidence.failures import error_class, quarantine_reason
+from tokenmill.run_folder.jobs.job import Piece, Resources
 
 DATA = random.Random(0).randbytes(3_000_000)
 MAKERS = {

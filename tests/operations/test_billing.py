@@ -15,19 +15,16 @@ import yaml
 from typer.testing import CliRunner
 
 from tokenmill import storage
-from tokenmill.cli import app
-from tokenmill.errors import ConfigError, StorageError, SubmissionError
-from tokenmill.executors.backends.slurm.billing import accounting
-from tokenmill.executors.backends.slurm.billing.quotes import (
+from tokenmill.backends.slurm.cluster.limits import ClusterFacts
+from tokenmill.backends.slurm.cluster.quotes import (
     quote_script,
     record_controller_start,
     record_quotes,
 )
-from tokenmill.executors.backends.slurm.limits import ClusterFacts
-from tokenmill.executors.graph import lay_out, write_run
-from tokenmill.executors.job import Job, Recipe, Resources, Sharding
+from tokenmill.backends.slurm.commands import accounting
+from tokenmill.cli import app
+from tokenmill.errors import ConfigError, StorageError, SubmissionError
 from tokenmill.executors.launch import Launch, record_intent
-from tokenmill.executors.run_state import folders_of
 from tokenmill.executors.sites.billing import GPU, Quote
 from tokenmill.executors.sites.section import SiteSection
 from tokenmill.executors.sites.site import Site
@@ -35,6 +32,9 @@ from tokenmill.operations.billing import bill, records
 from tokenmill.operations.billing.text import bill_notes, bill_title
 from tokenmill.operations.cost import Prices, UsageTracker, record_prices, total
 from tokenmill.operations.report import collect, write_report
+from tokenmill.run_folder.graph import lay_out, write_run
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding
+from tokenmill.run_folder.reading import folders_of
 
 NODE = Quote(tres={"cpu": 8, "node": 1, GPU: 2, "billing": 20})
 TRES = "billing=20,cpu=8,mem=800M,node=1"

@@ -10,12 +10,12 @@ import pytest
 
 from tokenmill import storage
 from tokenmill.errors import StorageError, VersionError
-from tokenmill.executors.gangs.curve_files import CurveWriter, RowKind, list_curve_files
-from tokenmill.executors.ledger import JobFolder
+from tokenmill.operations.curves.curve_files import CurveWriter, RowKind, list_curve_files
 from tokenmill.operations.curves.downsampling import choose_points, moving_average
 from tokenmill.operations.curves.figures import find_unit
 from tokenmill.operations.curves.image import draw_metrics
 from tokenmill.operations.curves.reading import CurveReader
+from tokenmill.run_folder.ledger import JobFolder
 
 
 @pytest.fixture

@@ -13,15 +13,15 @@ from ledgers import attempt, commit, launch, make_run
 from run_folders import attempts
 
 from tokenmill import storage
+from tokenmill.backends.local import LocalExecutor
+from tokenmill.backends.processes import ProcessesExecutor
+from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.errors import ConfigError
-from tokenmill.executors.backends.local import LocalExecutor
-from tokenmill.executors.backends.processes import ProcessesExecutor
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.leases import start_time
-from tokenmill.executors.ledger import JobFolder
 from tokenmill.operations.explain import Explanation, explain, reason_in_words
 from tokenmill.operations.verify import repair, verify
+from tokenmill.run_folder.leases import start_time
+from tokenmill.run_folder.ledger import JobFolder
 
 
 @pytest.fixture

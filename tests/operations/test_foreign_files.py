@@ -12,12 +12,12 @@ import pytest
 from repair_jobs import make_chain
 from typer.testing import CliRunner
 
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.cli import app
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.events import count_events
-from tokenmill.executors.quota.removal import Remover, withdraw_progress
 from tokenmill.operations import gc
+from tokenmill.run_folder.files.events import count_events
+from tokenmill.run_folder.files.removal import Remover, withdraw_progress
 from tokenmill.training.checkpointing.saving import prune
 
 FOREIGN_NAMES = ["notes.txt", "thesis/one.tex", "backup.20240101-120000.tar", "my.request", ".draft.partial"]

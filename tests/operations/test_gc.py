@@ -14,16 +14,16 @@ from repair_jobs import make_chain
 from run_folders import outputs
 
 from tokenmill import storage
+from tokenmill.backends.local import LocalExecutor
+from tokenmill.backends.processes import ProcessesExecutor
 from tokenmill.errors import IdentityError, StorageError, SubmissionError
-from tokenmill.executors.backends.local import LocalExecutor
-from tokenmill.executors.backends.processes import ProcessesExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.leases import start_time
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.run_state import folders_of
 from tokenmill.object_store.ranges import input_errors
 from tokenmill.operations.gc import gc, totals
 from tokenmill.operations.verify import repair, verify
+from tokenmill.run_folder.leases import start_time
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of
 
 
 class Queue(ProcessesExecutor):

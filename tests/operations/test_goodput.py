@@ -13,13 +13,13 @@ from trainings_by_hand import START, make_training, record, status
 from typer.testing import CliRunner
 
 from tokenmill import cli, storage
-from tokenmill.executors.events import Event, record_event
-from tokenmill.executors.evidence import earlier
 from tokenmill.executors.run_state import job_status
 from tokenmill.operations import cost
 from tokenmill.operations.goodput import AttemptHistory, summarize, update_message
 from tokenmill.operations.report import collect
 from tokenmill.operations.watch import Watcher
+from tokenmill.run_folder.evidence import earlier
+from tokenmill.run_folder.files.events import Event, record_event
 
 PARTS = {
     "steps": 1000 + 500 + 300,

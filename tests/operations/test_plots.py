@@ -7,8 +7,8 @@ import pytest
 
 from tokenmill.api import runs
 from tokenmill.compat.training_figures import PLOTS, add_to_report
-from tokenmill.executors.gangs.curve_files import CurveWriter, RowKind
 from tokenmill.operations.curves import image
+from tokenmill.operations.curves.curve_files import CurveWriter, RowKind
 from tokenmill.operations.curves.reading import CurveReader
 from tokenmill.operations.report import add_curves, collect
 from tokenmill.operations.report_page import html_page

@@ -11,10 +11,10 @@ from typer.testing import CliRunner
 import tokenmill
 from tokenmill import telemetry
 from tokenmill.cli import app
-from tokenmill.executors.job import Task
 from tokenmill.operations.runs.listing import RunWatch
 from tokenmill.operations.runs.remaining import estimate_run
 from tokenmill.operations.watch import Watcher
+from tokenmill.run_folder.jobs.job import Task
 
 
 def run_job(folder, job, **inputs):

@@ -11,9 +11,9 @@ from typer.testing import CliRunner
 
 import tokenmill
 from tokenmill.cli import app
-from tokenmill.executors.job import Task
 from tokenmill.operations.seeds.groups import describe_verdict, group_seeds
 from tokenmill.operations.seeds.significance import standard_error, welch_p_value
+from tokenmill.run_folder.jobs.job import Task
 
 RATE = "jobs.train.config.rate"
 SEED = "jobs.train.config.seed"

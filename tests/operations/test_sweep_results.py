@@ -11,10 +11,10 @@ import tokenmill
 from tokenmill.api.notifications import Notifier
 from tokenmill.cli import app
 from tokenmill.errors import DivergenceError, InputError
-from tokenmill.executors.gangs.logged_steps import write_diverged_steps
-from tokenmill.executors.job import Task
-from tokenmill.executors.run_state import folders_of, refuse_swept
+from tokenmill.operations.curves.logged_steps import write_diverged_steps
 from tokenmill.operations.sweep import summarise_sweep
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.reading import folders_of, refuse_swept
 
 RATE = "jobs.train.config.rate"
 

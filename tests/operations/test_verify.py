@@ -13,18 +13,18 @@ from repair_jobs import make_chain
 from run_folders import attempts, outputs
 
 from tokenmill import storage
+from tokenmill.backends.local import LocalExecutor
+from tokenmill.backends.processes import ProcessesExecutor
+from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.errors import ConfigError, IdentityError, InputError
-from tokenmill.executors.backends.local import LocalExecutor
-from tokenmill.executors.backends.processes import ProcessesExecutor
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.leases import start_time
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.run_state import folders_of
 from tokenmill.operations.gc import gc, totals
 from tokenmill.operations.verify import Damage, repair, verify
+from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.leases import start_time
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of
 
 JOBS = ("mark", "again", "count", "grow")
 

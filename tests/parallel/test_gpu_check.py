@@ -8,10 +8,10 @@ import torch
 from lib.tasks import new_task
 
 from tokenmill.errors import ConfigError, NodeError
-from tokenmill.executors.job import Resources, Task
 from tokenmill.inference.engine import EngineConfig, task_engine
 from tokenmill.parallel import gpu_check
 from tokenmill.parallel.gpu_check import check_matmul, choose_task_device
+from tokenmill.run_folder.jobs.job import Resources, Task
 
 CPU = torch.device("cpu")
 

@@ -20,8 +20,8 @@ from tokenmill.evaluation.tasks.items import read_records, whole_file
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.evaluation.tasks.questions import Publication
 from tokenmill.evaluation.tasks.suites import SUITES, PromptingConfig
-from tokenmill.executors.job import Recipe
 from tokenmill.recipes import load_recipe
+from tokenmill.run_folder.jobs.job import Recipe
 
 PIQA = [{"goal": f"Goal {n}", "sol1": "yes", "sol2": "007", "label": n % 2} for n in range(12)]
 ARC = [

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tokenmill.executors.inputs.listing import files_of_paths
-from tokenmill.executors.plan import InputFile
+from tokenmill.listing.input_files import InputFile
+from tokenmill.listing.locations import files_of_paths
 from tokenmill.recipes.budget.config import BudgetConfig
 from tokenmill.recipes.budget.split import split_budget
 from tokenmill.recipes.budget.text import TextAmount, amount_of, reading_of

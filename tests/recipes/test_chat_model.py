@@ -14,14 +14,14 @@ from typer.testing import CliRunner
 import tokenmill
 from tokenmill import recipes, storage
 from tokenmill.api.estimates import estimate_jobs
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.graph import lay_out
-from tokenmill.executors.inputs.listing import list_input
-from tokenmill.executors.job import Job, Recipe
-from tokenmill.executors.run_state import read_run
+from tokenmill.listing.locations import list_input
+from tokenmill.run_folder.graph import lay_out
+from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.reading import read_run
 
 ROOT = Path(__file__).parents[2]
 WORDS = ("river", "town", "mill", "harbour", "garden", "bread", "letter", "winter", "boat", "candle", "lake")

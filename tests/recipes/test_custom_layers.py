@@ -17,7 +17,7 @@ from tokenmill.cli import app
 from tokenmill.errors import ConfigError
 from tokenmill.executors.attempt import TaskPosition, run_attempt
 from tokenmill.executors.frozen.modules import UserModules
-from tokenmill.executors.graph import lay_out, write_run
+from tokenmill.run_folder.graph import lay_out, write_run
 
 EXAMPLE = Path(__file__).parents[1] / "examples" / "own_ideas"
 RECIPE = str(EXAMPLE / "layers.yaml")

@@ -7,9 +7,9 @@ from collections import Counter
 import pytest
 
 from tokenmill import config, recipes
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.data.document import Document
 from tokenmill.data.pipeline import BLOCKS, PipelineConfig
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.operations.report import collect
 

@@ -14,10 +14,10 @@ from tokenmill import recipes
 from tokenmill.cli import app
 from tokenmill.data.removal.record import read_removals
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.graph import lay_out, write_run
-from tokenmill.executors.run_state import folders_of
 from tokenmill.recipes.corpus.earlier import _warn_of_other_languages
 from tokenmill.recipes.upgrades import load_for_run
+from tokenmill.run_folder.graph import lay_out, write_run
+from tokenmill.run_folder.reading import folders_of
 
 RECIPE = """\
 name: corpus

@@ -7,8 +7,8 @@ from pathlib import Path
 from served import serving
 from trained import TEXTS, write_checkpoints
 
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.config import load_yaml
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.recipes import load_recipe
 

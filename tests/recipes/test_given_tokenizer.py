@@ -15,9 +15,9 @@ from tokenmill.api.estimates import fit_recipe
 from tokenmill.checkpoint_index import FORMAT_VERSION, index_digest
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError, InputError, TokenmillError
-from tokenmill.executors.graph import lay_out
 from tokenmill.models.presets import preset
 from tokenmill.recipes.given_tokenizer import IMPORTER, TRAINER
+from tokenmill.run_folder.graph import lay_out
 from tokenmill.tokens.shards import ShardWriter, TokenShard
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.values import plain

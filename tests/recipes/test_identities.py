@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from tokenmill import config, recipes
-from tokenmill.executors.graph import lay_out
-from tokenmill.executors.inputs.finder import HOME
+from tokenmill.inputs.finder import HOME
 from tokenmill.recipes.editions import EDITION, file_of_edition
+from tokenmill.run_folder.graph import lay_out
 
 GOLDEN = Path(__file__).parent / "golden" / "identities.json"
 NAMES = sorted(path.stem for path in (Path(__file__).parents[2] / "configs" / "recipes").glob("*.yaml"))

@@ -18,8 +18,8 @@ from tokenmill.data.multilingual.names import find_language
 from tokenmill.data.trained.fasttext_model import read_labels
 from tokenmill.data.words import languages
 from tokenmill.errors import ConfigError, MissingExtraError
-from tokenmill.executors.planning.workload import workload_of
 from tokenmill.recipes.corpus import language as option
+from tokenmill.run_folder.jobs.workload import workload_of
 
 FINEWEB2_ORDER = ["gopher_repetition", "fineweb_quality", "gopher_quality"]
 GERMAN = (

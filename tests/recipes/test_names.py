@@ -10,9 +10,9 @@ import yaml
 
 from tokenmill import recipes
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Task
-from tokenmill.executors.ports import ports_of
 from tokenmill.inference.configs import EndpointConfig
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import ports_of
 from tokenmill.values import load_entry
 
 ROOT = Path(__file__).parents[2]

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from tokenmill import recipes, storage
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.errors import JobError
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.operations.report import collect
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from tokenmill import recipes, storage
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.errors import InputError
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.operations.report import collect
 

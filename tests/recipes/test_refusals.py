@@ -10,9 +10,9 @@ import pytest
 from lib.alignment_jobs import ROWS, write_model, write_rows
 from typer.testing import CliRunner
 
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.cli import app
 from tokenmill.errors import JobError
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.models.presets import preset
 from tokenmill.recipes import load_recipe

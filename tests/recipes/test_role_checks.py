@@ -16,9 +16,9 @@ from tokenmill.alignment.planning.origins import max_tokens_at, sizes_at
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import InputOrigin
-from tokenmill.executors.ports import ROLES, role
 from tokenmill.models.origins import model_at
 from tokenmill.recipes.role_checks import check_job
+from tokenmill.run_folder.jobs.ports import ROLES, role
 from tokenmill.tokens.origins import has_entry, shards_at, tokenizer_at
 from tokenmill.tokens.tokenizer import train
 from tokenmill.training.planning.sizing import planned

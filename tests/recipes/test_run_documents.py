@@ -7,8 +7,8 @@ import pytest
 import tokenmill
 from tokenmill import recipes
 from tokenmill.errors import InputError
-from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.recipes.run_documents import resolve_run_folder
+from tokenmill.run_folder.graph import lay_out, write_run
 
 RECIPE = """\
 name: small

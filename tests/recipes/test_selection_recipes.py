@@ -10,9 +10,9 @@ import pytest
 import yaml
 
 from tokenmill import recipes
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.data.heldout import is_heldout
 from tokenmill.data.selection.upsample import UpsampleConfig
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.operations.report import collect
 from tokenmill.values import plain

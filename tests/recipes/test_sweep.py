@@ -7,8 +7,8 @@ import pytest
 
 from tokenmill import config, recipes
 from tokenmill.errors import ConfigError
-from tokenmill.executors.graph import lay_out
 from tokenmill.recipes.keys.short import expand_overrides
+from tokenmill.run_folder.graph import lay_out
 
 RATE = "jobs.train.config.schedule.peak_learning_rate"
 SEED = "jobs.train.config.seed"

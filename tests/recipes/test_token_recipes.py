@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from tokenmill import recipes, storage
-from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.operations.report import collect
 from tokenmill.tokens.shards import TokenDataset, TokenShard

@@ -14,11 +14,11 @@ from tokenmill import config, recipes, storage, values
 from tokenmill.checkpoint_index import index_digest, step_folder
 from tokenmill.compat.unrecorded.choices import keep_begun_trainings
 from tokenmill.errors import ConfigError
-from tokenmill.executors.graph import lay_out, write_run
-from tokenmill.executors.job import Resources
-from tokenmill.executors.record.stored import record_choices
 from tokenmill.recipes import benchmark_names
 from tokenmill.recipes.upgrades import load_for_run
+from tokenmill.run_folder.graph import lay_out, write_run
+from tokenmill.run_folder.jobs.job import Resources
+from tokenmill.run_folder.record.stored import record_choices
 from tokenmill.training import on_the_fly
 from tokenmill.training.planning import size_choice, sizing
 from tokenmill.training.planning.sizing_config import SizingConfig

@@ -12,7 +12,7 @@ from tokenmill.api.model_options import ModelLoadOptions
 from tokenmill.cli import app
 from tokenmill.cli.serve_job import JobOptions, arguments_of
 from tokenmill.errors import EndpointError
-from tokenmill.executors.job import Job, Shard, Task, TaskStopped
+from tokenmill.run_folder.jobs.job import Job, Shard, Task, TaskStopped
 from tokenmill.serving import job
 from tokenmill.serving.job import ADDRESS_NAME, ServeConfig, run
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from tokenmill.errors import ConfigError
-from tokenmill.executors.job import Job, Recipe, Resources
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
 from tokenmill.simulation.scenario import Durations, Faults, JobWorkload, Machines, Scenario
 from tokenmill.simulation.simulate import Outcome, simulate
 

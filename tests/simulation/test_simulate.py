@@ -11,13 +11,13 @@ import typer.testing
 from entries import make_recipe
 
 from tokenmill import config
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.cli import app
 from tokenmill.cli.simulation import load_scenario
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import Driver, run_recipe
-from tokenmill.executors.job import Job, Recipe, Resources
 from tokenmill.executors.launch import Executor
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
 from tokenmill.simulation import simulate as simulation
 from tokenmill.simulation.compare import simulate_variants
 from tokenmill.simulation.measured import with_measured

@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass, field
 
-from tokenmill.executors.job import Task
-from tokenmill.executors.ports import role
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import role
 
 
 @dataclass(frozen=True, kw_only=True)

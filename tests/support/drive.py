@@ -7,9 +7,9 @@ from pathlib import Path
 
 from entries import lab_site, make_recipe
 
-from tokenmill.executors.backends.mpi.executor import MpiExecutor
-from tokenmill.executors.backends.processes import ProcessesExecutor
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.backends.mpi.executor import MpiExecutor
+from tokenmill.backends.processes import ProcessesExecutor
+from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.launch import Executor
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from tokenmill.executors import attempt
 from tokenmill.executors.gangs.ending import recording_errors
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 
 
 @dataclass(frozen=True, kw_only=True)

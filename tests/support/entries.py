@@ -10,8 +10,8 @@ from pathlib import Path
 
 from tokenmill import storage
 from tokenmill.errors import InputError
-from tokenmill.executors.job import Job, Recipe, Resources, Sharding, Task
 from tokenmill.executors.sites.site import Site
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding, Task
 
 SUPPORT = Path(__file__).parent
 

@@ -10,7 +10,7 @@ import numpy as np
 
 from tokenmill import storage
 from tokenmill.errors import GangError
-from tokenmill.executors.job import Task, TaskStopped
+from tokenmill.run_folder.jobs.job import Task, TaskStopped
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -10,7 +10,7 @@ from trained import TEXTS, TrainedModel, pieces_of
 
 from tokenmill import checkpoint
 from tokenmill.evaluation.in_training import InTrainingConfig, run
-from tokenmill.executors.job import Piece, TaskStopped
+from tokenmill.run_folder.jobs.job import Piece, TaskStopped
 from tokenmill.tokens.shards import ShardWriter
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training import trainer

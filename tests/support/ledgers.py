@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.executors.graph import lay_out, write_run
-from tokenmill.executors.job import Job, Recipe, Resources, Sharding
 from tokenmill.executors.launch import Launch, record_intent
-from tokenmill.executors.ledger import JobFolder
+from tokenmill.run_folder.graph import lay_out, write_run
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding
+from tokenmill.run_folder.ledger import JobFolder
 
 
 def make_run(

@@ -5,8 +5,8 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from tokenmill.executors.job import TaskStopped
 from tokenmill.executors.stop import find_seconds_left
+from tokenmill.run_folder.jobs.job import TaskStopped
 
 
 @dataclass(frozen=True, kw_only=True)

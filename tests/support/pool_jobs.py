@@ -9,7 +9,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from tokenmill.executors.job import TaskStopped
+from tokenmill.run_folder.jobs.job import TaskStopped
 
 
 @dataclass(frozen=True, kw_only=True)

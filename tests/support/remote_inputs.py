@@ -13,8 +13,8 @@ from typer.testing import CliRunner
 
 from tokenmill import cli
 from tokenmill.data.readers import read_documents
-from tokenmill.executors.job import Piece
-from tokenmill.executors.run_state import folders_of
+from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.reading import folders_of
 
 DUMP = "CC-MAIN-2024-10"
 RECIPE = """

@@ -6,7 +6,7 @@ from pathlib import Path
 from entries import lines_of
 
 from tokenmill import storage
-from tokenmill.executors.job import Job, Recipe, Sharding, Task
+from tokenmill.run_folder.jobs.job import Job, Recipe, Sharding, Task
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -3,9 +3,9 @@
 from dataclasses import dataclass, field
 
 from tokenmill.errors import ConfigError
-from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import Findings, checker
-from tokenmill.executors.ports import ROLES, Ports, ports, role
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import ROLES, Ports, ports, role
 from tokenmill.training.trainer_config import TrainerConfig
 
 

@@ -3,8 +3,8 @@
 import time
 from pathlib import Path
 
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.run_state import recipe_status
+from tokenmill.backends.queues import recipe_status
+from tokenmill.run_folder.ledger import JobFolder
 
 
 def outputs(run: Path) -> dict[str, str]:

@@ -9,7 +9,7 @@ from typing import Any
 
 from pool_jobs import wait_for
 
-from tokenmill.executors.job import Job, Recipe, Resources, Sharding, TaskStopped
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding, TaskStopped
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -9,8 +9,9 @@ import types
 
 import pytest
 
-from tokenmill.executors.frozen import archives, versions
+from tokenmill.executors.frozen import archives
 from tokenmill.object_store import lookup
+from tokenmill.run_folder.files import versions
 
 
 def pytest_configure(config):

@@ -4,8 +4,8 @@ import signal
 import time
 from dataclasses import dataclass
 
-from tokenmill.executors.job import Task, TaskStopped
-from tokenmill.executors.training_status import TrainingStatus, write_training_status
+from tokenmill.run_folder.files.training_status import TrainingStatus, write_training_status
+from tokenmill.run_folder.jobs.job import Task, TaskStopped
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -6,7 +6,7 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -12,7 +12,7 @@ from trained import TrainedModel
 from tokenmill.evaluation import evaluator, runner
 from tokenmill.evaluation.backend import ModelBackend
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
-from tokenmill.executors.job import Piece, Task, TaskStopped
+from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
 
 CHUNK = 2
 """Questions of one model between two polls for a stop request."""

@@ -6,10 +6,10 @@ from pathlib import Path
 import torch
 
 from tokenmill.checkpoint import Box, State, open_pieces, write_index, write_shard
-from tokenmill.executors.job import Job, Piece, Shard, Sharding, Task
 from tokenmill.models.parameters import initialise
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
+from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Sharding, Task
 from tokenmill.tokens.shards import ShardWriter
 from tokenmill.tokens.tokenizer import Tokenizer, train
 

@@ -13,10 +13,10 @@ import torch
 from torch import Tensor
 
 from tokenmill import storage
-from tokenmill.executors.job import Job, Piece, Shard, Task, TaskStopped
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Task, TaskStopped
 from tokenmill.tokens.shards import ShardWriter, open_shards
 from tokenmill.training.learner import Learner
 from tokenmill.training.loader import Loader

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from tokenmill import storage
-from tokenmill.executors.job import Job, Recipe, Resources
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
 from tokenmill.tokens.shards import ShardWriter
 
 STEPS = 120

@@ -8,9 +8,9 @@ from lib.ranks import pool, succeeded
 from training_programs import CONFIG, Outcome, train
 
 from tokenmill import checkpoint
-from tokenmill.executors.ledger import JobFolder
 from tokenmill.operations.curves.figures import figures_so_far
 from tokenmill.operations.curves.reading import CurveReader
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.training.trainer_config import TrainerConfig
 
 Inputs = dict[str, list[str]]

@@ -5,10 +5,10 @@ from typing import Any
 
 from ledgers import attempt
 
-from tokenmill.executors.graph import lay_out, write_run
-from tokenmill.executors.job import Job, Recipe, Resources, Sharding
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.training_status import TrainingStatus, write_training_status
+from tokenmill.run_folder.files.training_status import TrainingStatus, write_training_status
+from tokenmill.run_folder.graph import lay_out, write_run
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding
+from tokenmill.run_folder.ledger import JobFolder
 
 START = 1_700_000_000.0
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from tokenmill.errors import ConfigError, FormatError
-from tokenmill.executors.job import Job, Piece, Shard, Task
+from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Task
 from tokenmill.tokens.megatron import MegatronExportConfig, MegatronImportConfig, run_export, run_import
 from tokenmill.tokens.shards import ShardWriter, TokenShard
 

@@ -12,7 +12,7 @@ import pytest
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, FormatError, InputError
-from tokenmill.executors.job import Job, Piece, Shard, Task
+from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Task
 from tokenmill.tokens import merge
 from tokenmill.tokens.merge import ShardMergeConfig, run
 from tokenmill.tokens.shards import ShardWriter, TokenShard

@@ -94,7 +94,24 @@ BREACHES = {
         },
         "data/a.py:1: cycle",
     ),
-    "slurm": ({"cli.py": "import tokenmill.executors.backends.slurm.client\n"}, "cli.py:1: slurm"),
+    "folders, with no cycle of modules": (
+        {
+            "executors/a/one.py": "import tokenmill.executors.b.deep.two\n",
+            "executors/a/three.py": "",
+            "executors/b/deep/two.py": "",
+            "executors/b/four.py": "import tokenmill.executors.a.three\n",
+        },
+        "executors/a/one.py:1: folder_cycle",
+    ),
+    "a folder and its parent": (
+        {
+            "backends/one.py": "import tokenmill.backends.a.two\n",
+            "backends/a/two.py": "import tokenmill.backends.three\n",
+            "backends/three.py": "",
+        },
+        "backends/one.py:1: folder_cycle",
+    ),
+    "slurm": ({"cli.py": "import tokenmill.backends.slurm.commands.client\n"}, "cli.py:1: slurm"),
     "torch": ({"tokens/shards.py": "import torch.nn\n"}, "tokens/shards.py:1: torch"),
     "torch, deferred": ({"data/a.py": "def f() -> None:\n    import torch\n"}, "data/a.py:2: torch"),
     "lean": ({"training/loader.py": "import orjson\n"}, "training/loader.py:1: lean"),

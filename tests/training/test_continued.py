@@ -20,13 +20,13 @@ from tokenmill.cli import app
 from tokenmill.compat.unrecorded.choices import keep_begun_trainings
 from tokenmill.data import tokenize
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.events import read_events
-from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.planning.estimate import EstimateRequest, InputOrigin
-from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.models.continued import continued_model
 from tokenmill.models.huggingface.convert import shapes_of
 from tokenmill.models.layer_configs import ExpertsConfig
+from tokenmill.run_folder.files.events import read_events
+from tokenmill.run_folder.graph import lay_out, write_run
+from tokenmill.run_folder.jobs.hardware import Hardware
 from tokenmill.tokens.shards import TokenShard
 from tokenmill.training import continued
 from tokenmill.training.checkpointing.pretrained import ModelExportConfig, export_model

@@ -13,9 +13,9 @@ from training_runs import Inputs, files, metrics, one, steps
 
 from tokenmill import checkpoint
 from tokenmill.errors import ConfigError, GangError
-from tokenmill.executors.job import TaskStopped
 from tokenmill.executors.stop import Stop
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.run_folder.jobs.job import TaskStopped
 from tokenmill.training import training_loop
 from tokenmill.training.gang import choose_device, connect
 from tokenmill.training.learner import Learner

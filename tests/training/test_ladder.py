@@ -7,8 +7,8 @@ import pytest
 from lib.tasks import new_task, port
 
 from tokenmill import recipes
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.errors import ConfigError
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.training.scaling import fit
 from tokenmill.training.scaling.ladder import LadderConfig

@@ -10,9 +10,9 @@ from lib.tasks import new_task, piece_of, port
 from training_programs import write_tokens
 
 from tokenmill import recipes
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.analysis import mixtures
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.training.mixing import design, fit, swarm
 from tokenmill.training.mixing.regression import MixingLaw, fit_mixing_law, propose_weights, sample_weights

@@ -14,7 +14,7 @@ from tokenmill.data.text_index import TextShard, run_index
 from tokenmill.data.tokenize import TokenizeConfig
 from tokenmill.data.tokenize import run as run_tokenize
 from tokenmill.errors import InputError
-from tokenmill.executors.job import Job, Piece, Shard, Task, TaskStopped
+from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Task, TaskStopped
 from tokenmill.tokens.shards import TokenShard, TokenSource
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.tokens.tokenizer import train as train_tokenizer

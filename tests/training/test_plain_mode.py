@@ -11,14 +11,14 @@ from lib.ranks import pool, succeeded
 from plain_mode_ranks import flipped_steps, scores_of_an_engine
 from training_programs import one_world
 
-from tokenmill.executors.graph import lay_out
-from tokenmill.executors.named_files import load_hardware
 from tokenmill.inference.engine import EngineConfig, task_engine
+from tokenmill.inputs.named_files import load_hardware
 from tokenmill.kernels.checking import fast_paths
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, job_scope, off_now, turned_off
 from tokenmill.kernels.jit import triton_kernels
 from tokenmill.models.presets import preset
 from tokenmill.recipes import load_recipe
+from tokenmill.run_folder.graph import lay_out
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.planning.spec import build_spec
 from tokenmill.training.planning.speed import speed_of

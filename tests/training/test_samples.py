@@ -17,8 +17,8 @@ from lib.runs import job_spec, manifest_checksums, write_yaml
 from typer.testing import CliRunner
 
 from tokenmill import cli
-from tokenmill.executors.run_state import folders_of
 from tokenmill.operations.curves.reading import CurveReader
+from tokenmill.run_folder.reading import folders_of
 from tokenmill.training.learner import Learner
 from tokenmill.training.parallel_model import ParallelModel
 
@@ -287,7 +287,7 @@ def test_foreign_token_files_show_their_text(training):
 
 def test_a_repair_of_an_earlier_release_s_shards_writes_them_as_they_were(training, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr("tokenmill.executors.ledger._REVISION", 1)
+        patch.setattr("tokenmill.run_folder.ledger._REVISION", 1)
         training.run()
     record = training.job("tokens") / "job.yaml"
     record.write_text(record.read_text().replace('"revision": 1,', ""))

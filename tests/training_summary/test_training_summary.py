@@ -21,7 +21,7 @@ from typer.testing import CliRunner
 from tokenmill import cli
 from tokenmill.alignment.examples import Examples
 from tokenmill.errors import ConfigError
-from tokenmill.executors.run_state import folders_of
+from tokenmill.run_folder.reading import folders_of
 from tokenmill.tokens.mixture import invert_permutation, permutation
 from tokenmill.tokens.shards import TokenShard
 from tokenmill.training.learner import Learner

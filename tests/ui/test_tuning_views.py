@@ -13,8 +13,8 @@ import pytest
 from tokenmill.alignment.configs import OfflineConfig
 from tokenmill.alignment.loop import Offline
 from tokenmill.api.saved_command import SavedCommand, save_command
-from tokenmill.executors.graph import lay_out, write_run
-from tokenmill.executors.job import Job, Recipe, Sharding
+from tokenmill.run_folder.graph import lay_out, write_run
+from tokenmill.run_folder.jobs.job import Job, Recipe, Sharding
 from tokenmill.ui.catalog import RunCatalog
 from tokenmill.ui.query import Query
 from tokenmill.ui.score_labels import is_share

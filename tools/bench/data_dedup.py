@@ -36,7 +36,7 @@ from tokenmill.data.dedup.substrings import (
 from tokenmill.data.dedup.substrings import run_filter as run_substrings
 from tokenmill.data.dedup.substrings import run_repeats as run_substring_repeats
 from tokenmill.data.readers import read_documents
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.tokenizer import train
 
 ITEM_WORDS = 40

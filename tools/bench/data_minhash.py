@@ -28,7 +28,7 @@ from tokenmill.data.dedup.minhash import (
 )
 from tokenmill.data.dedup.signatures import Band, Signatures, write_signatures
 from tokenmill.data.dedup.tables import write_blocks
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 
 NUM_BANDS, NUM_FILES = 14, 10
 MAX_BYTES_PER_NODE = 24

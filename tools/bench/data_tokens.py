@@ -18,7 +18,7 @@ from lib.program import Row, new_row
 from lib.tasks import new_task, port
 
 from tokenmill.data.tokenize import TokenizeConfig, run
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.merge import ShardMergeConfig
 from tokenmill.tokens.merge import run as run_merge
 from tokenmill.tokens.shards import ShardOutput, TokenDataset, TokenShard

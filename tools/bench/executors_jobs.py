@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 
 _STEP_SECONDS = 0.02
 

@@ -6,11 +6,11 @@ from typing import Any
 import torch
 from bench.data_frame import Stopwatch
 
-from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.generation.batching import Batcher, TextRequest
 from tokenmill.inference.loading import load_model
 from tokenmill.inference.quantization.quantised import kept_bytes
+from tokenmill.run_folder.jobs.hardware import Hardware
 from tokenmill.training.planning.calibration import measure_hardware
 
 NUM_PROMPT, NUM_NEW, NUM_TEXTS = 512, 64, 16

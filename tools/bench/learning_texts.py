@@ -13,7 +13,7 @@ from lib.program import shared_data
 from lib.tasks import new_task, port
 
 from tokenmill.data import tokenize
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.shards import TokenShard
 
 __all__ = ["NAMES", "Shards", "shards_of"]

@@ -9,9 +9,9 @@ from lib.program import Row, new_row, work_folder
 from lib.s3_servers import environment, serve
 
 from tokenmill import storage
-from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.job import Job, Recipe, Resources, Sharding, Task
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding, Task
 
 SIZES = (100, 300, 1000)
 KINDS = ("put", "list", "head", "get", "delete")

@@ -6,7 +6,7 @@ import time
 from dataclasses import dataclass
 
 from tokenmill import storage
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -8,13 +8,13 @@ from typing import Any
 import numpy as np
 import orjson
 
-from tokenmill.executors.gangs.curve_files import CurveWriter, RowKind
-from tokenmill.executors.graph import lay_out, write_run
-from tokenmill.executors.job import Job, Recipe, Sharding
 from tokenmill.executors.launch import Launch, record_intent
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.training_status import TrainingStatus, write_training_status
+from tokenmill.operations.curves.curve_files import CurveWriter, RowKind
 from tokenmill.operations.report import write_report
+from tokenmill.run_folder.files.training_status import TrainingStatus, write_training_status
+from tokenmill.run_folder.graph import lay_out, write_run
+from tokenmill.run_folder.jobs.job import Job, Recipe, Sharding
+from tokenmill.run_folder.ledger import JobFolder
 
 NUM_RUNS = 200
 NUM_SHARDS = 20_000

@@ -29,13 +29,13 @@ import tokenmill
 from tokenmill import checkpoint
 from tokenmill.alignment.examples import Examples, tokenizer_sha256_of
 from tokenmill.alignment.model import ExampleModel
-from tokenmill.executors.job import Piece
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.generation.decoding import Prompt
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.loading import folder_of, load_model
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.jobs.job import Piece
 
 MAX_NATS = 1e-4
 """Largest difference of a log-probability in float32."""

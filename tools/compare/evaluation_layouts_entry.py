@@ -15,7 +15,7 @@ from lib.runs import wait_until
 from tokenmill.evaluation import runner
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.journal import Journal
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 
 MAX_SECONDS = 600.0
 """Timeout of the pause."""

@@ -11,8 +11,8 @@ from lib.cluster import Cluster
 from lib.program import Row, new_row
 from lib.runs import running_driver, wait_until
 
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.run_state import folders_of
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of
 
 DISTURBED = Layout(name="disturbed", num_shards=6, num_tasks=6)
 SECONDS, STOP_AFTER = 0.5, 8

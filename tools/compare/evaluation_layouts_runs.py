@@ -13,7 +13,7 @@ from lib.cluster import Cluster
 from lib.program import Row, new_row
 from lib.runs import driver_environment, job_spec, output_files, run_cli, training_jobs, write_yaml
 
-from tokenmill.executors.run_state import folders_of
+from tokenmill.run_folder.reading import folders_of
 
 MAX_NATS = 1e-5
 SHORT_NATS = 10.0

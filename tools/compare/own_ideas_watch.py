@@ -12,7 +12,7 @@ from torch import Tensor, UntypedStorage
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.custom.callbacks import FinishedStep
 
 MAX_HOLD_SECONDS = 240.0

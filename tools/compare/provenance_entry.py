@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training import trainer
 from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training.trainer_config import TrainerConfig

@@ -11,7 +11,7 @@ from lib.tasks import piece_of
 
 from tokenmill.data.document import Document
 from tokenmill.data.readers import read_documents
-from tokenmill.executors.run_state import folders_of
+from tokenmill.run_folder.reading import folders_of
 
 Documents = Mapping[str, Document]
 

@@ -15,7 +15,7 @@ from unittest import mock
 import numpy as np
 import tokenizers
 
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training import trainer
 from tokenmill.training.learner import Learner
 from tokenmill.training.parallel_model import ParallelModel

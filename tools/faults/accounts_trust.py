@@ -14,7 +14,7 @@ _MARKER = f"{SCRATCH}/executed-by-"
 _MARKING = f"\nimport os\nopen({_MARKER!r} + str(os.getuid()), 'w').close()\n"
 _ENTRY = """
 from dataclasses import dataclass
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 
 @dataclass(frozen=True)
 class Config:

@@ -12,11 +12,11 @@ from unittest.mock import patch
 
 from lib.runs import wait_until
 
-from tokenmill.executors.job import Task
 from tokenmill.inference.batch import job as batch
 from tokenmill.inference.batch.answers import Answers
 from tokenmill.inference.batch.config import BatchConfig
 from tokenmill.inference.generation.batching import Batcher, SequenceState, TextRequest
+from tokenmill.run_folder.jobs.job import Task
 
 MAX_SECONDS = 900.0
 """Timeout of the pause."""

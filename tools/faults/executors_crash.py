@@ -19,7 +19,7 @@ from lib.program import new_parser
 from lib.runs import disk_checksums
 
 from tokenmill import cli, storage
-from tokenmill.executors.run_state import folders_of
+from tokenmill.run_folder.reading import folders_of
 
 WRITES = ("write_atomic", "publish_once", "create", "remove")
 MAX_WRITES = 500

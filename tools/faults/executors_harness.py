@@ -24,9 +24,9 @@ from lib.program import TOKENMILL
 from lib.runs import IMPORTS, Process, disk_checksums, file_checksum, wait_until, write_yaml
 
 from tokenmill import recipes
-from tokenmill.executors.graph import lay_out
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.run_state import folders_of
+from tokenmill.run_folder.graph import lay_out
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of
 
 LINES = 10
 """Lines of a shard."""

@@ -27,7 +27,7 @@ from lib.program import TOOLS
 from lib.runs import IMPORTS, wait_until
 
 from tokenmill import recipes
-from tokenmill.executors.graph import lay_out, write_run
+from tokenmill.run_folder.graph import lay_out, write_run
 
 CLOCK_SECONDS = 600.0
 

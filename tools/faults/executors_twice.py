@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tokenmill.executors.attempt import TaskPosition, run_attempt
 from tokenmill.executors.launch import Launch, new_token, record_intent
-from tokenmill.executors.ledger import JobFolder
+from tokenmill.run_folder.ledger import JobFolder
 
 MEET_SECONDS = 60.0
 

@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import State
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_loop import train
 

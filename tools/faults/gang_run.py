@@ -15,8 +15,8 @@ from lib.cluster import Cluster
 from lib.program import NO_PEER, Row, new_row
 from lib.runs import Process, running_driver
 
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.run_state import folders_of
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of
 
 END_SECONDS = 600.0
 """Timeout of a driver."""

@@ -11,7 +11,7 @@ import torch
 from lib.nccl_semantics import keep_nccl_semantics
 
 from tokenmill import storage
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_loop import train
 

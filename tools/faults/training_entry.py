@@ -13,7 +13,7 @@ from typing import Any, Literal
 from torch import Tensor
 
 from tokenmill import storage
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.learner import Learner
 from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training.trainer_config import TrainerConfig

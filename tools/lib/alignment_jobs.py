@@ -14,11 +14,11 @@ from safetensors.torch import save_file
 
 from tokenmill import checkpoint, values
 from tokenmill.checkpoint import Box, State
-from tokenmill.executors.job import Job, Piece, Shard, Task
 from tokenmill.models.huggingface.families import write_config
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Task
 from tokenmill.tokens.tokenizer import Tokenizer, train
 
 Files = tuple[Piece, ...]

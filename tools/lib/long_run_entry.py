@@ -16,8 +16,8 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 
-from tokenmill.executors.job import Task
-from tokenmill.executors.ports import ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import ports
 from tokenmill.training.trainer import ports_of_training
 from tokenmill.training.trainer_config import TrainerConfig
 

@@ -7,11 +7,11 @@ import time
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
-from tokenmill.executors.run_state import folders_of
 from tokenmill.html.units import duration
 from tokenmill.operations.funnel import funnel_of
 from tokenmill.operations.job_labels import shards_done
 from tokenmill.operations.watch import Watcher
+from tokenmill.run_folder.reading import folders_of
 
 SECONDS = 5.0
 """Seconds between two lines of a stage."""

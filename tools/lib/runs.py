@@ -17,8 +17,8 @@ from lib.program import TOKENMILL, TOOLS, Row, machine, new_row
 
 import tokenmill
 from tokenmill.errors import TokenmillError
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.run_state import folders_of
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of
 
 IMPORTS = f"{TOOLS}:{Path(tokenmill.__file__).parents[1]}"
 """PYTHONPATH of drivers and workers: the entries of tools, and the tokenmill of this process."""

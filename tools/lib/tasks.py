@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from tokenmill.executors.job import Job, Piece, Shard, Task
+from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Task
 
 
 def piece_of(path: Path | str, index: int = 0, name: str = "") -> Piece:

@@ -23,8 +23,8 @@ from lib.program import Row, new_row
 from null_cuda.device import counting
 
 from tokenmill.api.estimates import estimate_jobs
-from tokenmill.executors.job import Recipe
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.values import build
 
 __all__ = [

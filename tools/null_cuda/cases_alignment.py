@@ -36,10 +36,10 @@ from tokenmill.alignment.result import TunedWeights
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.weights import SCORE, Role
 from tokenmill.api.estimates import check_estimates, fit_recipe
-from tokenmill.executors.job import Job, Recipe, Task
 from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.jobs.job import Job, Recipe, Task
 from tokenmill.tokens.files import load_tokenizer
 
 __all__ = ["load", "numbered", "run_steps"]

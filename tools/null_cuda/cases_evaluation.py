@@ -19,7 +19,6 @@ from tokenmill import recipes, values
 from tokenmill.checkpoint import Box, State, write_index, write_shard
 from tokenmill.evaluation import runner
 from tokenmill.evaluation.evaluate_config import EvaluateConfig, GenerativeConfig
-from tokenmill.executors.job import Job, Piece, Shard, Sharding, Task
 from tokenmill.inference import requests
 from tokenmill.inference.configs import EngineConfig, GenerateConfig
 from tokenmill.inference.engine import Engine
@@ -33,6 +32,7 @@ from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Sharding, Task
 from tokenmill.tokens.shards import ShardWriter
 from tokenmill.tokens.tokenizer import train
 from tokenmill.values import plain

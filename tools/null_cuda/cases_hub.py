@@ -21,8 +21,8 @@ from null_cuda.device import counting
 from pyarrow import parquet
 
 from tokenmill import recipes, values
-from tokenmill.executors.graph import lay_out, write_run
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.graph import lay_out, write_run
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.telemetry import NoTracker
 from tokenmill.training import training_loop
 from tokenmill.training.trainer_config import TrainerConfig

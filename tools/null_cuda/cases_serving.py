@@ -26,7 +26,6 @@ from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Box, State
 from tokenmill.data.readers import read_documents
 from tokenmill.errors import ConfigError
-from tokenmill.executors.job import Job, Piece, Shard, Task, TaskStopped
 from tokenmill.inference.batch import job as batch
 from tokenmill.inference.batch.config import BatchConfig
 from tokenmill.inference.configs import EngineConfig
@@ -44,6 +43,7 @@ from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Task, TaskStopped
 from tokenmill.serving import job as serve_job
 from tokenmill.tokens.shards import ShardWriter
 from tokenmill.tokens.tokenizer import TrainOptions, train

@@ -34,8 +34,6 @@ from tokenmill.alignment.weights import adopt_checkpoint, write_weights
 from tokenmill.checkpoint import Box, Checkpoint
 from tokenmill.checkpoint_index import NEW_TOKENS_KEY, ORIGIN_KEY, TUNING_KEY
 from tokenmill.errors import ConfigError, FormatError, InputError
-from tokenmill.executors.job import Piece, Task
-from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.kernels.packed_products import pack, unpacked
 from tokenmill.models.huggingface.convert import (
     MULTIMODAL_KEY,
@@ -51,6 +49,8 @@ from tokenmill.models.layers.protocol import load_with_torch
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import alone
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX, show_tokens
 from tokenmill.tokens.special import TOKENIZER_NAME, parse_companion

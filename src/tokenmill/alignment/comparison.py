@@ -35,9 +35,9 @@ from tokenmill.alignment.verdict.scores import identify_task
 from tokenmill.alignment.weights import Role
 from tokenmill.errors import InputError
 from tokenmill.evaluation.uncertainty import t_critical_value
-from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import checker, estimator
-from tokenmill.executors.ports import ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import ports
 from tokenmill.training.parallel_model import evaluation_mode
 from tokenmill.values import added, check_range
 

@@ -7,8 +7,8 @@ from typing import ClassVar, Literal
 
 from tokenmill.alignment.planning.work import PART_EXAMPLES, HeldModel, Work
 from tokenmill.errors import ConfigError
-from tokenmill.executors.planning.tracking import TrackerKind
-from tokenmill.executors.ports import Ports
+from tokenmill.run_folder.jobs.ports import Ports
+from tokenmill.run_folder.jobs.tracking import TrackerKind
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.schedules.lr import CustomShape, LearningRateSchedule, Shape

@@ -17,7 +17,7 @@ import orjson
 
 from tokenmill import storage
 from tokenmill.errors import FormatError, IdentityError, InputError, VersionError
-from tokenmill.executors.job import Piece, Task, TaskOutput
+from tokenmill.run_folder.jobs.job import Piece, Task, TaskOutput
 from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__ = [

@@ -8,9 +8,9 @@ from tokenmill.alignment.configs import ModelOptions
 from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.planning.fit import Fit
 from tokenmill.alignment.planning.memory import peaks_of
-from tokenmill.executors.job import Task
 from tokenmill.kernels.checking.verdicts import is_check_due
 from tokenmill.parallel.collectives import World
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.first_step.job import JobCheck
 from tokenmill.training.planning.fitting import MAX_SHARE
 

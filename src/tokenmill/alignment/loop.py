@@ -30,13 +30,13 @@ from tokenmill.alignment.weights import Role, adopt_checkpoint, merged_weights, 
 from tokenmill.checkpoint_index import TUNING_KEY
 from tokenmill.errors import ConfigError, DivergenceError, TokenmillError
 from tokenmill.executors.gangs.ending import record_error
-from tokenmill.executors.gangs.logged_steps import write_diverged_steps
-from tokenmill.executors.graph import DIAGNOSTIC_OPTIONS
-from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.models.huggingface.convert import MULTIMODAL_KEY
 from tokenmill.models.layers.named import layer_code
+from tokenmill.operations.curves.logged_steps import write_diverged_steps
 from tokenmill.parallel.collectives import gather_objects
 from tokenmill.parallel.devices import takes_gpu_paths
+from tokenmill.run_folder.graph import DIAGNOSTIC_OPTIONS
+from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.training.checkpointing.checkpointer import Checkpointer, RunIdentity, SavePolicy
 from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
 from tokenmill.training.compute_settings import collecting_together

@@ -9,8 +9,8 @@ from tokenmill import storage
 from tokenmill.alignment.configs import TuningConfig
 from tokenmill.alignment.session import Session
 from tokenmill.errors import FormatError
-from tokenmill.executors.gangs.episode_files import list_episode_steps, read_episodes
 from tokenmill.html.units import counted
+from tokenmill.operations.curves.episode_files import list_episode_steps, read_episodes
 from tokenmill.operations.curves.labels import METHOD_LABELS, TERM_PREFIX
 from tokenmill.training.monitoring.metrics import TimeLeft, finite, peak_memory_bytes
 from tokenmill.training.monitoring.status import StatusWriter

@@ -17,10 +17,10 @@ from tokenmill.alignment.rows import RowEncoder, RowError, first_question
 from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.readers import ReaderConfig, account_of, report_reading
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Piece, Task
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.planning.workload import Workload, workload
-from tokenmill.executors.ports import Ports, ports, role
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.run_folder.jobs.workload import Workload, workload
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.tokens.chat.row_formats import Row, renamed
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.special import TEMPLATE_NAME, TOKENIZER_NAME

@@ -17,12 +17,12 @@ from tokenmill.alignment.weights import SCORE, Role
 from tokenmill.checkpoint_index import NEW_TOKENS_KEY
 from tokenmill.errors import IdentityError, InputError
 from tokenmill.evaluation.grading.sandbox_warnings import report_isolations
-from tokenmill.executors.job import Piece, Task, TaskStopped
 from tokenmill.kernels.checking.fast_paths import job_scope
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.devices import choose_dtype, dtype_name, log_device
 from tokenmill.parallel.gpu_check import choose_task_device
+from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX
 from tokenmill.tokens.tokenizer import Tokenizer

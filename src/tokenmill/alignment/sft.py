@@ -13,9 +13,9 @@ from tokenmill.alignment.planning.checks import check_alignment
 from tokenmill.alignment.planning.estimate import estimate_alignment
 from tokenmill.alignment.session import open_session
 from tokenmill.alignment.weights import Role
-from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import checker, estimator
-from tokenmill.executors.ports import ports, role
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import ports, role
 
 __all__ = ["run"]
 

@@ -9,7 +9,7 @@ from tokenmill.alignment.configs import TuningConfig
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.checkpoint_index import NEW_TOKENS_KEY
 from tokenmill.errors import TrainingError
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.checkpointing.masters import load_masters
 from tokenmill.training.checkpointing.saving import LocalTensor, local_tensors
 from tokenmill.training.optimization.guard import GuardConfig

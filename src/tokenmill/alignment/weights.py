@@ -12,13 +12,13 @@ from tokenmill import checkpoint, storage
 from tokenmill.alignment.configs import LoraConfig, ModelOptions
 from tokenmill.alignment.lora import FrozenLinear, adaptable_layers
 from tokenmill.checkpoint import Box, Checkpoint, State
-from tokenmill.executors.job import Task
 from tokenmill.models.parameters import fill_buffers, placements, set_dtype
 from tokenmill.models.transformer import Transformer
 from tokenmill.parallel.collectives import Group, barrier, gather_objects
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import Shape, divide
 from tokenmill.parallel.sharded_weights import ShardGroups, gathered_in_turn, shard_parameters
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.checkpointing.saving import local_buffers
 
 __all__ = ["Role", "merged_weights"]

@@ -9,11 +9,11 @@ from typing import Any
 from tokenmill import config, storage
 from tokenmill.differences import find_differences
 from tokenmill.errors import ConfigError, FormatError
-from tokenmill.executors.graph import Node, lay_out
-from tokenmill.executors.job import Recipe
 from tokenmill.executors.planning.estimate import continuation_of
-from tokenmill.executors.record.files import is_job, is_run
-from tokenmill.executors.run_state import read_run
+from tokenmill.run_folder.files.paths import is_job, is_run
+from tokenmill.run_folder.graph import Node, lay_out
+from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.reading import read_run
 
 __all__: list[str] = []
 

@@ -10,12 +10,12 @@ from tokenmill.api.arguments import PathLike, path_text
 from tokenmill.data import readers
 from tokenmill.data.document import Document
 from tokenmill.errors import FixScope, InputError
-from tokenmill.executors.graph import source_of
-from tokenmill.executors.inputs.finder import InputFinder
-from tokenmill.executors.job import Piece, Recipe
-from tokenmill.executors.ledger import input_files
-from tokenmill.executors.plan import cut
+from tokenmill.inputs.finder import InputFinder
 from tokenmill.recipes.run_documents import resolve_run_folder
+from tokenmill.run_folder.graph import source_of
+from tokenmill.run_folder.jobs.job import Piece, Recipe
+from tokenmill.run_folder.jobs.plan import cut
+from tokenmill.run_folder.ledger import input_files
 
 __all__ = ["read_documents"]
 

@@ -46,28 +46,23 @@ from tokenmill.api.removal.starting import refuse_changed_runs
 from tokenmill.api.saved_command import SavedCommand, describe_command, read_command, save_command
 from tokenmill.api.tuning.threads import choose_threads, count_free_cores, describe_excess_threads
 from tokenmill.api.used_weights import print_commits
+from tokenmill.backends.controllers import check_kind, hand_over, leave_gate
+from tokenmill.backends.stopping import interruptible
+from tokenmill.backends.torchrun import TorchrunExecutor
 from tokenmill.errors import ConfigError, FixScope, JobError, StorageError
-from tokenmill.executors import secrets, worker
-from tokenmill.executors.backends.capabilities import CountsNodes, FreezesCode, HasSite
-from tokenmill.executors.backends.stopping import interruptible
-from tokenmill.executors.backends.torchrun import TorchrunExecutor
-from tokenmill.executors.control.controller import check_kind, hand_over, leave_gate
+from tokenmill.executors import worker
+from tokenmill.executors.capabilities import CountsNodes, FreezesCode, HasSite
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.polling import RunObserver
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.frozen.modules import UserModules
-from tokenmill.executors.inputs.edits import follow_edits
-from tokenmill.executors.inputs.task_limit import describe_task_limits
-from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.estimate import JobEstimate
-from tokenmill.executors.quota.full import full_disk_error
-from tokenmill.executors.quota.intermediates import releases, with_release
 from tokenmill.executors.run_state import JobStatus
-from tokenmill.executors.secrets.declared import describe_webhooks, find_signed_inputs, recipe_redactor
-from tokenmill.executors.secrets.streams import hide_in_streams
 from tokenmill.executors.sites import fabric_settings
 from tokenmill.executors.sites.user_settings import with_user_secrets
+from tokenmill.inputs.edits import follow_edits
+from tokenmill.inputs.task_limit import describe_task_limits
 from tokenmill.operations import report as reports
 from tokenmill.operations.billing.text import print_bill
 from tokenmill.operations.planning.budget import print_budget
@@ -78,6 +73,12 @@ from tokenmill.operations.results import print_next, print_results, results_of
 from tokenmill.operations.tables import print_completion, print_views
 from tokenmill.operations.watch import JobView, Watcher, plain
 from tokenmill.recipes.upgrades import load_for_run
+from tokenmill.run_folder import secrets
+from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.quota.full import full_disk_error
+from tokenmill.run_folder.quota.intermediates import releases, with_release
+from tokenmill.run_folder.secrets.declared import describe_webhooks, find_signed_inputs, recipe_redactor
+from tokenmill.run_folder.secrets.streams import hide_in_streams
 
 __all__: list[str] = []
 

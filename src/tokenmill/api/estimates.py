@@ -10,18 +10,14 @@ import typer
 
 from tokenmill import config, recipes, storage
 from tokenmill.api.options import print_warning
+from tokenmill.backends.controllers import nodes_can_submit
 from tokenmill.checkpoint_index import list_steps
 from tokenmill.errors import ConfigError, FixScope, InputError, SubmissionError, TokenmillError
 from tokenmill.evaluation.grading.sandbox_warnings import check_sandboxes
-from tokenmill.executors.backends.capabilities import ChecksRequests, HasLimitPolicy
-from tokenmill.executors.control.controller import nodes_can_submit
+from tokenmill.executors.capabilities import ChecksRequests, HasLimitPolicy
 from tokenmill.executors.control.partners import find_partner_refusal
 from tokenmill.executors.control.preview import preview_recipe
-from tokenmill.executors.graph import Node, lay_out, source_of
-from tokenmill.executors.job import Job, Recipe, Resources
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.ledger import input_files
-from tokenmill.executors.named_files import load_hardware
 from tokenmill.executors.planning.estimate import (
     EstimateRequest,
     Findings,
@@ -34,11 +30,8 @@ from tokenmill.executors.planning.estimate import (
 )
 from tokenmill.executors.planning.forecast import Forecast
 from tokenmill.executors.planning.groups import list_pairs
-from tokenmill.executors.planning.hardware import Hardware, read_run_hardware
 from tokenmill.executors.planning.shortages import describe_refusals
-from tokenmill.executors.ports import role_of_entry
-from tokenmill.executors.record.files import has_manifest, is_run
-from tokenmill.executors.sources import Source
+from tokenmill.inputs.named_files import load_hardware
 from tokenmill.operations.billing.planned import check_hours
 from tokenmill.operations.planning.needs import estimate_needs
 from tokenmill.operations.tables import print_table
@@ -46,6 +39,13 @@ from tokenmill.recipes.custom_layers import check_stored_layers
 from tokenmill.recipes.draft import is_shipped
 from tokenmill.recipes.loading import read_draft
 from tokenmill.recipes.role_checks import check_job, estimate_import, estimate_job, is_planned
+from tokenmill.run_folder.files.paths import has_manifest, is_run
+from tokenmill.run_folder.graph import Node, lay_out, source_of
+from tokenmill.run_folder.jobs.hardware import Hardware, read_run_hardware
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
+from tokenmill.run_folder.jobs.ports import role_of_entry
+from tokenmill.run_folder.jobs.sources import Source
+from tokenmill.run_folder.ledger import input_files
 
 __all__: list[str] = []
 

@@ -18,11 +18,11 @@ from tokenmill.evaluation.analysis import leaderboard as boards
 from tokenmill.evaluation.analysis import scorecard
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import read_details
-from tokenmill.executors.job import Piece
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.record.files import is_job, is_run
-from tokenmill.executors.run_state import folders_of
 from tokenmill.recipes.benchmarks_config import RANKING_JOB
+from tokenmill.run_folder.files.paths import is_job, is_run
+from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of
 from tokenmill.values import unknown
 
 __all__: list[str] = []

@@ -22,14 +22,7 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.analysis import scorecard
 from tokenmill.evaluation.limits import MAX_REFUSED_SHARE
 from tokenmill.evaluation.tasks.suites import DEFAULT, SUITES
-from tokenmill.executors.backends.gpus import visible_gpus
-from tokenmill.executors.inputs.model_names import hub_name, path_or_hub
-from tokenmill.executors.inputs.options import split_options
-from tokenmill.executors.inputs.other_runs import results_of
-from tokenmill.executors.inputs.weights_origin import WeightsOrigin, find_origin, refuse_adapter
-from tokenmill.executors.record.files import is_run
-from tokenmill.executors.record.originals import find_run_with_tokenizer
-from tokenmill.executors.run_state import folders_of, refuse_swept
+from tokenmill.executors.machine_gpus import visible_gpus
 from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.endpoint import check_endpoint
 from tokenmill.inference.unfinished_runs import (
@@ -38,10 +31,17 @@ from tokenmill.inference.unfinished_runs import (
     may_be_running,
     refuse_unfinished_training,
 )
+from tokenmill.inputs.model_names import hub_name, path_or_hub
+from tokenmill.inputs.other_runs import results_of
+from tokenmill.inputs.weights_origin import WeightsOrigin, find_origin, refuse_adapter
+from tokenmill.listing.options import split_options
 from tokenmill.models.by_name import fetch_model
 from tokenmill.operations.tables import print_table, print_wrapped
 from tokenmill.recipes.benchmarks_config import COMMAND, RANKING_JOB, job_name
 from tokenmill.recipes.external_models import is_external
+from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.originals import find_run_with_tokenizer
+from tokenmill.run_folder.reading import folders_of, refuse_swept
 
 __all__ = ["Evaluation"]
 

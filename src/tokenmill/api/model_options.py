@@ -12,11 +12,11 @@ import typer
 from tokenmill import system
 from tokenmill.api.options import AllowModulesOption, Output
 from tokenmill.api.used_weights import print_origin
-from tokenmill.executors.inputs.weights_origin import find_origin
 from tokenmill.inference.api.sampling_defaults import SamplingDefaults
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.generation.detokenise import stop_condition
 from tokenmill.inference.generation.sampling import Penalties, SamplingConfig
+from tokenmill.inputs.weights_origin import find_origin
 from tokenmill.native.compiling import on_first_compile
 from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.prompts import Conversation, prompt_ids

@@ -16,11 +16,8 @@ from tokenmill.api.prometheus import PrometheusOption, write_metrics
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, JobError, TokenmillError
 from tokenmill.executors.control.driver_lock import TakenOverError
-from tokenmill.executors.events import Event
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.record.files import is_run
-from tokenmill.executors.run_state import JobStatus, read_run
-from tokenmill.executors.secrets import Redactor, exposure_warning
+from tokenmill.executors.run_state import JobStatus
 from tokenmill.executors.sites.site import Site
 from tokenmill.operations.alerts.log import event_line
 from tokenmill.operations.alerts.relay import Relay, warning_on_error
@@ -28,6 +25,10 @@ from tokenmill.operations.cost import total
 from tokenmill.operations.job_labels import state_of_run
 from tokenmill.operations.report_sections.run_warnings import list_warnings
 from tokenmill.operations.watch import JobView
+from tokenmill.run_folder.files.events import Event
+from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.reading import read_run
+from tokenmill.run_folder.secrets import Redactor, exposure_warning
 
 if TYPE_CHECKING:
     from tokenmill.operations.alerts.outbox import Outbox

@@ -9,8 +9,8 @@ from typing import Annotated, Any
 
 import typer
 
-from tokenmill.executors.secrets.streams import data_stream, filtered_streams, unfiltered
 from tokenmill.html.units import escape_controls
+from tokenmill.run_folder.secrets.streams import data_stream, filtered_streams, unfiltered
 from tokenmill.system import is_main_thread
 
 __all__: list[str] = []

@@ -10,26 +10,26 @@ import typer
 import yaml
 
 from tokenmill import config, recipes, storage, system
+from tokenmill.backends.local import LocalExecutor
+from tokenmill.backends.mpi.executor import MpiExecutor
+from tokenmill.backends.processes import ProcessesExecutor
+from tokenmill.backends.slurm.allocation.executor import AllocationExecutor
+from tokenmill.backends.slurm.executor import SlurmExecutor
+from tokenmill.backends.torchrun import TorchrunExecutor
 from tokenmill.custom import import_custom
 from tokenmill.errors import ConfigError, TokenmillError
-from tokenmill.executors.backends.capabilities import ChecksMachine, HasLimitPolicy, HasSite
-from tokenmill.executors.backends.local import LocalExecutor
-from tokenmill.executors.backends.mpi.executor import MpiExecutor
-from tokenmill.executors.backends.processes import ProcessesExecutor
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
-from tokenmill.executors.backends.slurm.sharing.executor import AllocationExecutor
-from tokenmill.executors.backends.torchrun import TorchrunExecutor
+from tokenmill.executors.capabilities import ChecksMachine, HasLimitPolicy, HasSite
+from tokenmill.executors.control.code_updates import restart_frozen
 from tokenmill.executors.control.trust import confirm_run
-from tokenmill.executors.frozen.updates import restart_frozen
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.secrets import Redactor
-from tokenmill.executors.secrets.declared import run_redactor
 from tokenmill.executors.sites.site import Site, site_file_values
 from tokenmill.executors.sites.user_settings import with_user_settings
-from tokenmill.executors.submissions import warn_once
 from tokenmill.executors.worker import redactor
 from tokenmill.operations.cost import Prices, record_prices
 from tokenmill.recipes.loading import locate_site
+from tokenmill.run_folder.files.events import warn_once
+from tokenmill.run_folder.secrets import Redactor
+from tokenmill.run_folder.secrets.declared import run_redactor
 
 __all__ = ["PlacementOptions"]
 

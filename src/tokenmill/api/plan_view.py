@@ -23,22 +23,22 @@ from tokenmill.api.placement import site_of
 from tokenmill.api.tracking import with_tracking
 from tokenmill.api.used_weights import print_commits
 from tokenmill.errors import MissingExtraError
-from tokenmill.executors.backends.capabilities import CountsNodes, DescribesQueue
+from tokenmill.executors.capabilities import CountsNodes, DescribesQueue
 from tokenmill.executors.control.partners import find_partner_refusal
 from tokenmill.executors.control.preview import JobPreview, preview_recipe
-from tokenmill.executors.inputs.edits import follow_edits
-from tokenmill.executors.inputs.task_limit import describe_reading_times, describe_task_limits
-from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.estimate import problem_text
 from tokenmill.executors.planning.shortages import describe_shortages
 from tokenmill.executors.sites.fabric_settings import warn_of_sockets
 from tokenmill.html import units
+from tokenmill.inputs.edits import follow_edits
+from tokenmill.inputs.task_limit import describe_reading_times, describe_task_limits
 from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.planning.summary import summarize_plan
 from tokenmill.operations.planning.summary_text import print_summary
 from tokenmill.operations.tables import print_one_script, print_plan
 from tokenmill.recipes.upgrades import load_for_run
+from tokenmill.run_folder.jobs.job import Recipe
 
 __all__ = ["RunPlan", "show_plan"]
 

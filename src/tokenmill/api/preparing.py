@@ -6,12 +6,12 @@ from tokenmill import recipes
 from tokenmill.api.placement import site_of
 from tokenmill.api.tracking import with_tracking
 from tokenmill.api.tuning.row_checks import check_rows
-from tokenmill.executors.inputs.downloads import download_models
-from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.record.files import has_manifest
-from tokenmill.executors.run_state import excused_jobs, folders_of
+from tokenmill.inputs.downloads import download_models
 from tokenmill.native.ahead import compile_ahead
+from tokenmill.run_folder.files.paths import has_manifest
+from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.reading import excused_jobs, folders_of
 
 __all__: list[str] = []
 

@@ -22,11 +22,11 @@ from tokenmill.api.plan_view import RunPlan, load_for_plan, show_plan
 from tokenmill.api.runs import Run
 from tokenmill.config import Override
 from tokenmill.errors import ConfigError, JobError
-from tokenmill.executors.backends.main_module import names_in_main, without_main_module
 from tokenmill.executors.control.trust import trust_scope
-from tokenmill.executors.inputs.cache import cached_listings
-from tokenmill.executors.job import Recipe
-from tokenmill.executors.secrets.streams import filtered_streams
+from tokenmill.executors.main_module import names_in_main, without_main_module
+from tokenmill.listing.cache import cached_listings
+from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.secrets.streams import filtered_streams
 
 __all__ = ["plan", "run"]
 

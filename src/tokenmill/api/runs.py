@@ -7,17 +7,19 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.api.arguments import PathLike, path_text
 from tokenmill.api.placement import redactor_of
+from tokenmill.backends.queues import recipe_status
 from tokenmill.checkpoint_index import list_steps, read_metrics
 from tokenmill.errors import InputError
-from tokenmill.executors.gangs.logged_steps import read_logged_steps
-from tokenmill.executors.inputs.other_runs import find_result
-from tokenmill.executors.ledger import JobFolder, input_files
-from tokenmill.executors.quota.marks import released_ports
-from tokenmill.executors.run_state import JobStatus, driver_of, folders_of, read_run, recipe_status
-from tokenmill.executors.sources import Source
+from tokenmill.executors.run_state import JobStatus
+from tokenmill.inputs.other_runs import find_result
+from tokenmill.operations.curves.logged_steps import read_logged_steps
 from tokenmill.operations.job_labels import state_of_run
 from tokenmill.operations.report import write_report
 from tokenmill.operations.sweep import summarise_sweep
+from tokenmill.run_folder.files.marks import released_ports
+from tokenmill.run_folder.jobs.sources import Source
+from tokenmill.run_folder.ledger import JobFolder, input_files
+from tokenmill.run_folder.reading import driver_of, folders_of, read_run
 
 __all__ = ["Plot", "Run", "open_run"]
 

@@ -14,13 +14,13 @@ from pathlib import Path
 
 from tokenmill import config, recipes, storage
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.graph import lay_out
-from tokenmill.executors.inputs.finder import HOME, use_input_home
-from tokenmill.executors.job import Recipe
-from tokenmill.executors.record.stored import read_record
-from tokenmill.executors.run_state import read_run
+from tokenmill.inputs.finder import HOME, use_input_home
 from tokenmill.recipes.draft import is_shipped
 from tokenmill.recipes.upgrades import load_for_run
+from tokenmill.run_folder.graph import lay_out
+from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.reading import read_run
+from tokenmill.run_folder.record.stored import read_record
 
 __all__ = ["SavedCommand", "describe_command", "load_changed", "read_command", "save_command"]
 

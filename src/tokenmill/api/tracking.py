@@ -5,11 +5,11 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 
 from tokenmill.api.options import print_warning
-from tokenmill.executors.job import Recipe
-from tokenmill.executors.planning.tracking import TrackingConfig
-from tokenmill.executors.record.files import is_run
-from tokenmill.executors.run_state import read_run
 from tokenmill.executors.sites.site import Site
+from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.jobs.tracking import TrackingConfig
+from tokenmill.run_folder.reading import read_run
 from tokenmill.training.tracking.target import check_destination, check_package, own_trackers
 from tokenmill.values import build
 

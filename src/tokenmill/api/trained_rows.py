@@ -4,9 +4,9 @@ import os
 from collections.abc import Iterator, Sequence
 
 from tokenmill import storage
-from tokenmill.executors.inputs.listing import list_input
-from tokenmill.executors.ports import role_of_entry
-from tokenmill.executors.run_state import folders_of
+from tokenmill.listing.locations import list_input
+from tokenmill.run_folder.jobs.ports import role_of_entry
+from tokenmill.run_folder.reading import folders_of
 
 __all__: list[str] = []
 

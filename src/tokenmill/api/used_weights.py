@@ -8,12 +8,12 @@ from collections.abc import Sequence
 from tokenmill import storage
 from tokenmill.api.options import Output
 from tokenmill.errors import IdentityError
-from tokenmill.executors.changes import describe_changes, find_input_changes, is_fresh
-from tokenmill.executors.inputs.downloads import describe_models
-from tokenmill.executors.inputs.weights_origin import WeightsOrigin
-from tokenmill.executors.job import Recipe
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.record.files import is_job
+from tokenmill.inputs.downloads import describe_models
+from tokenmill.inputs.weights_origin import WeightsOrigin
+from tokenmill.run_folder.changes import describe_changes, find_input_changes, is_fresh
+from tokenmill.run_folder.files.paths import is_job
+from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.tokens.special import COMPANIONS, TOKENIZER_NAME
 
 __all__: list[str] = []

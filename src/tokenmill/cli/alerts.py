@@ -9,14 +9,14 @@ import typer
 from tokenmill import storage
 from tokenmill.api.notifications import Warnings, load_saved_site, open_saved_outboxes
 from tokenmill.api.placement import redactor_of
+from tokenmill.backends.slurm.commands.unattended import check_queue
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.executors.control.trust import confirm_run
-from tokenmill.executors.events import Event
-from tokenmill.executors.run_state import read_run
-from tokenmill.executors.waiting.unattended import check_queue
 from tokenmill.html.units import moment
 from tokenmill.operations.alerts.log import EventLog, event_line
 from tokenmill.operations.alerts.relay import Relay, warning_on_error
+from tokenmill.run_folder.files.events import Event
+from tokenmill.run_folder.reading import read_run
 
 __all__ = ["alerts"]
 

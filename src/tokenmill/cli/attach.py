@@ -9,11 +9,9 @@ from typing import Annotated, Any
 
 import typer
 
+from tokenmill.backends.queues import on_route, queue_access
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.cli.queue import Queue
-from tokenmill.executors.backends.queues import on_route, queue_access
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.run_state import find_shard, folders_of
 from tokenmill.operations.attach import (
     follow,
     outcome_of,
@@ -22,6 +20,8 @@ from tokenmill.operations.attach import (
     shell_command,
     slurm_task,
 )
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import find_shard, folders_of
 
 __all__: list[str] = []
 

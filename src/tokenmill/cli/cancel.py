@@ -11,9 +11,9 @@ from tokenmill.cli.command import (
     command,
 )
 from tokenmill.cli.queue import observing_executor
-from tokenmill.executors.run_state import read_run
 from tokenmill.operations.cancel import cancel as cancel_run
 from tokenmill.operations.cancel import cancel_shard
+from tokenmill.run_folder.reading import read_run
 
 __all__: list[str] = []
 

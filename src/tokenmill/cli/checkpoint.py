@@ -8,21 +8,22 @@ from typing import Annotated, Any
 import typer
 
 from tokenmill import storage
+from tokenmill.backends.queues import recipe_status
 from tokenmill.checkpoint_index import known_steps, step_folder
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.errors import ConfigError, JobError
-from tokenmill.executors.checkpoint_requests import (
+from tokenmill.html import units
+from tokenmill.object_store.names import MANIFEST_JSON
+from tokenmill.operations.job_labels import state_label
+from tokenmill.run_folder.files.checkpoint_requests import (
     allow_skips,
     pending_saves,
     remove_requests,
     request_save,
 )
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.run_state import folders_of, recipe_status
-from tokenmill.executors.training_status import TrainingStatus, read_training_statuses
-from tokenmill.html import units
-from tokenmill.object_store.names import MANIFEST_JSON
-from tokenmill.operations.job_labels import state_label
+from tokenmill.run_folder.files.training_status import TrainingStatus, read_training_statuses
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of
 
 __all__ = ["checkpoint"]
 

@@ -19,10 +19,10 @@ from tokenmill.commit import find_commit
 from tokenmill.environment import variables
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.control.trust import TRUST_OPTION, trust_scope
-from tokenmill.executors.inputs.cache import cached_listings
-from tokenmill.executors.secrets import Redactor, secret_values
-from tokenmill.executors.secrets.declared import build_redactor, run_redactor
-from tokenmill.executors.secrets.streams import filtered_streams, hide_in_streams
+from tokenmill.listing.cache import cached_listings
+from tokenmill.run_folder.secrets import Redactor, secret_values
+from tokenmill.run_folder.secrets.declared import build_redactor, run_redactor
+from tokenmill.run_folder.secrets.streams import filtered_streams, hide_in_streams
 from tokenmill.values import missing_package
 
 __all__ = [

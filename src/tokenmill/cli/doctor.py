@@ -19,6 +19,10 @@ from tokenmill.api.driving import warn_of_fabric_settings, with_secrets
 from tokenmill.api.estimates import build_request
 from tokenmill.api.placement import PlacementOptions, make_executor, save_placement
 from tokenmill.api.plan_view import show_plan
+from tokenmill.backends.slurm.cluster.limits import ClusterFacts
+from tokenmill.backends.slurm.commands.clusters import on_cluster
+from tokenmill.backends.slurm.executor import SlurmExecutor
+from tokenmill.backends.slurm.policy.access import with_trial
 from tokenmill.cli.command import Output, SetOption, command
 from tokenmill.config import Override, parse_overrides
 from tokenmill.doctor.diagnosis import Diagnosis, diagnose
@@ -31,27 +35,23 @@ from tokenmill.doctor.recipe.results import RecipeResult, judge_recipe, read_job
 from tokenmill.doctor.submission import judge_trial
 from tokenmill.doctor.tables import kernel_table, main_tables
 from tokenmill.errors import ConfigError, JobError, SubmissionError
-from tokenmill.executors.backends.capabilities import HasSite
-from tokenmill.executors.backends.gpus import visible_gpus
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
-from tokenmill.executors.backends.slurm.limits import ClusterFacts
-from tokenmill.executors.backends.slurm.placement.access import with_trial
-from tokenmill.executors.backends.slurm.placement.clusters import on_cluster
+from tokenmill.executors.capabilities import HasSite
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.trust import confirm_run
-from tokenmill.executors.graph import lay_out
-from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor, launches_of
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.named_files import load_hardware
-from tokenmill.executors.planning.hardware import Hardware
+from tokenmill.executors.machine_gpus import visible_gpus
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.executors.sites.site import Site
 from tokenmill.html import units
+from tokenmill.inputs.named_files import load_hardware
 from tokenmill.operations.progress import progress
 from tokenmill.operations.tables import print_heading, print_table
 from tokenmill.operations.watch import Watcher
 from tokenmill.recipes.loading import load_without_data
+from tokenmill.run_folder.graph import lay_out
+from tokenmill.run_folder.jobs.hardware import Hardware
+from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.ledger import JobFolder
 
 __all__ = ["doctor"]
 

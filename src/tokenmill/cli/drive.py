@@ -11,17 +11,17 @@ from tokenmill import recipes
 from tokenmill.api.driving import DriverArguments, drive_run, leave_run, with_secrets
 from tokenmill.api.notifications import NotifyOptions, load_notify_options
 from tokenmill.api.placement import PlacementOptions, load_placement, make_executor, site_of, use_frozen_code
+from tokenmill.backends.controllers import check_kind, hand_over, with_standby
 from tokenmill.cli.command import ControllerOption, Output, RunArgument, command
 from tokenmill.environment import variable
 from tokenmill.errors import IdentityError
-from tokenmill.executors.backends.capabilities import HasLimitPolicy
-from tokenmill.executors.control.controller import check_kind, hand_over, with_standby
+from tokenmill.executors.capabilities import HasLimitPolicy
 from tokenmill.executors.control.trust import confirm_run
-from tokenmill.executors.record.files import locate_run_file
-from tokenmill.executors.record.repeating import use_repeated_modules
-from tokenmill.executors.run_state import driver_of, read_run
 from tokenmill.executors.sites.fabric_settings import warn_of_lost
 from tokenmill.executors.waiting.episodes import forget_refusals
+from tokenmill.operations.repeating import use_repeated_modules
+from tokenmill.run_folder.files.paths import locate_run_file
+from tokenmill.run_folder.reading import driver_of, read_run
 
 __all__: list[str] = []
 

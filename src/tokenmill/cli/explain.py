@@ -8,9 +8,9 @@ import typer
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.cli.queue import observing_executor
-from tokenmill.executors.run_state import read_run
 from tokenmill.operations.explain import explain as explain_target
 from tokenmill.operations.explain import explain_run
+from tokenmill.run_folder.reading import read_run
 
 __all__: list[str] = []
 

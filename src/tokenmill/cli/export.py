@@ -18,15 +18,15 @@ from tokenmill.api.used_weights import print_origin
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.generate import ModelArgument
 from tokenmill.errors import ConfigError, IdentityError, InputError
-from tokenmill.executors.inputs.options import split_options
-from tokenmill.executors.inputs.other_runs import results_of
-from tokenmill.executors.inputs.weights_origin import find_origin, refuse_adapter
-from tokenmill.executors.job import Piece
-from tokenmill.executors.quota.removal import Remover
-from tokenmill.executors.record.files import is_run
-from tokenmill.executors.run_state import folders_of
 from tokenmill.html.units import rough_duration
+from tokenmill.inputs.other_runs import results_of
+from tokenmill.inputs.weights_origin import find_origin, refuse_adapter
+from tokenmill.listing.options import split_options
 from tokenmill.models.gguf.file import parts_of
+from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.files.removal import Remover
+from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.reading import folders_of
 from tokenmill.telemetry import ProgressMeter
 from tokenmill.tokens.special import TOKENIZER_NAME
 

@@ -12,10 +12,10 @@ from tokenmill.cli.command import Output, command
 from tokenmill.cli.run import serve_torchrun_rank
 from tokenmill.config import Place
 from tokenmill.errors import IdentityError
-from tokenmill.executors.inputs.finder import FETCH_RUN, InputFinder
-from tokenmill.executors.job import Job, Recipe, Resources, Sharding
-from tokenmill.executors.record.files import is_run
-from tokenmill.executors.run_state import read_run
+from tokenmill.inputs.finder import FETCH_RUN, InputFinder
+from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding
+from tokenmill.run_folder.reading import read_run
 
 __all__ = ["fetch"]
 

@@ -29,11 +29,11 @@ from tokenmill.editing.lookup import (
 )
 from tokenmill.editing.schema_builder import SchemaBuilder
 from tokenmill.errors import ConfigError
-from tokenmill.executors.named_files import is_path
-from tokenmill.executors.ports import ports_of
+from tokenmill.inputs.named_files import is_path
 from tokenmill.operations.tables import print_table
 from tokenmill.recipes.keys.schema import Schema
 from tokenmill.recipes.keys.walking import walk_keys
+from tokenmill.run_folder.jobs.ports import ports_of
 from tokenmill.training.optimization.class_options import SCHEDULED, is_optimizer, options_of
 
 __all__: list[str] = []

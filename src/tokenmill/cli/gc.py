@@ -16,20 +16,20 @@ from tokenmill.cli.command import Output, command
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.quota.intermediates import with_release
-from tokenmill.executors.quota.release import ReleasedPort, release_ports
-from tokenmill.executors.quota.removal import LeftFile, collect_left
-from tokenmill.executors.record.files import has_manifest, is_run, locate_run_file
-from tokenmill.executors.record.removals import refuse_unfinished
-from tokenmill.executors.record.repeating import use_repeated_modules
-from tokenmill.executors.run_state import folders_of, read_run
 from tokenmill.html import units
 from tokenmill.operations.gc import gc as collect
 from tokenmill.operations.gc import totals
 from tokenmill.operations.idle import refuse_live
+from tokenmill.operations.repeating import use_repeated_modules
 from tokenmill.operations.runs import disk
 from tokenmill.operations.runs.listing import find_runs
 from tokenmill.operations.tables import print_table
+from tokenmill.run_folder.files.paths import has_manifest, is_run, locate_run_file
+from tokenmill.run_folder.files.removal import LeftFile, collect_left
+from tokenmill.run_folder.quota.intermediates import with_release
+from tokenmill.run_folder.quota.release import ReleasedPort, release_ports
+from tokenmill.run_folder.reading import folders_of, read_run
+from tokenmill.run_folder.removals import refuse_unfinished
 
 __all__: list[str] = []
 

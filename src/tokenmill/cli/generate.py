@@ -14,7 +14,7 @@ from tokenmill.cli.command import Output, command
 from tokenmill.cli.conversation.screen import print_note
 from tokenmill.data.formats.text_encoding import form_of
 from tokenmill.errors import InputError
-from tokenmill.executors.secrets.streams import data_stream
+from tokenmill.run_folder.secrets.streams import data_stream
 from tokenmill.tokens.prompts import Conversation
 
 if TYPE_CHECKING:  # --help works without the extras, so functions import what needs one

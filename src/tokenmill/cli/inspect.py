@@ -10,8 +10,8 @@ import typer
 from tokenmill import storage
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.errors import ConfigError
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.run_state import folders_of
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of
 
 __all__: list[str] = []
 

@@ -6,21 +6,21 @@ from typing import Annotated, Any
 
 import typer
 
+from tokenmill.backends.queues import queue_access
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.executors.activity import activity_of
-from tokenmill.executors.backends.queues import queue_access
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.run_state import (
+from tokenmill.executors.waiting.submissions import QueueAnswer, submissions_of
+from tokenmill.operations import report as reports
+from tokenmill.operations.cost import final_record
+from tokenmill.operations.tables import print_table
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import (
     driver_of,
     find_replaced_folders,
     find_shard,
     folders_of,
     skip_if_damaged,
 )
-from tokenmill.executors.submissions import QueueAnswer, submissions_of
-from tokenmill.operations import report as reports
-from tokenmill.operations.cost import final_record
-from tokenmill.operations.tables import print_table
 
 __all__: list[str] = []
 

@@ -10,9 +10,9 @@ import typer
 
 from tokenmill import storage
 from tokenmill.api.placement import PlacementOptions, load_placement, make_idle_executor, site_of
+from tokenmill.backends.queues import on_route, queue_access
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.errors import ConfigError
-from tokenmill.executors.backends.queues import on_route, queue_access
 from tokenmill.executors.launch import ChoosesNodes, launches_of
 from tokenmill.executors.nodes.blame import lift_suspicion
 from tokenmill.executors.nodes.exclusions import (
@@ -23,9 +23,9 @@ from tokenmill.executors.nodes.exclusions import (
     excluded_nodes,
     read_exclusions,
 )
-from tokenmill.executors.run_state import folders_of, read_run
 from tokenmill.executors.sites.hostlist import expand_hostlist
 from tokenmill.operations.tables import print_table
+from tokenmill.run_folder.reading import folders_of, read_run
 from tokenmill.values import unknown
 
 __all__ = ["nodes"]

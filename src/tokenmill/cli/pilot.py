@@ -12,8 +12,6 @@ from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.placement import PlacementOptions, make_executor, site_of
 from tokenmill.cli.command import Output
 from tokenmill.errors import ConfigError
-from tokenmill.executors.graph import lay_out
-from tokenmill.executors.job import Job, Recipe
 from tokenmill.html import units
 from tokenmill.native.ahead import compile_ahead
 from tokenmill.operations.planning.pilot import measure, pilot_recipe
@@ -25,6 +23,8 @@ from tokenmill.operations.planning.prediction import (
     predict,
 )
 from tokenmill.operations.tables import print_table
+from tokenmill.run_folder.graph import lay_out
+from tokenmill.run_folder.jobs.job import Job, Recipe
 
 __all__ = ["pilot_url", "run_pilot", "show_prediction"]
 

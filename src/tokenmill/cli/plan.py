@@ -29,8 +29,8 @@ from tokenmill.cli.command import (
 from tokenmill.cli.simulation import SimulationOptions, show_simulation
 from tokenmill.config import parse_overrides
 from tokenmill.errors import ConfigError
-from tokenmill.executors.inputs.downloads import download_models
-from tokenmill.executors.job import Recipe
+from tokenmill.inputs.downloads import download_models
+from tokenmill.run_folder.jobs.job import Recipe
 
 __all__: list[str] = []
 

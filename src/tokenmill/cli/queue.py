@@ -4,10 +4,10 @@ import time
 from collections.abc import Mapping
 
 from tokenmill.api.placement import PlacementOptions, executor_class, load_placement, make_executor
-from tokenmill.executors.backends.capabilities import DescribesQueue
+from tokenmill.executors.capabilities import DescribesQueue
 from tokenmill.executors.launch import Executor, Launch, launches_of
-from tokenmill.executors.record.files import has_manifest
-from tokenmill.executors.run_state import driver_of, folders_of
+from tokenmill.run_folder.files.paths import has_manifest
+from tokenmill.run_folder.reading import driver_of, folders_of
 
 __all__: list[str] = []
 

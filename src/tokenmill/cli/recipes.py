@@ -30,11 +30,11 @@ from tokenmill import config, storage
 from tokenmill.cli.command import Output, command
 from tokenmill.editing.schemas import with_schema_line, without_schema_line
 from tokenmill.errors import ConfigError, FormatError, InputError, MissingExtraError, StorageError
-from tokenmill.executors.job import Recipe
 from tokenmill.operations.tables import print_heading, terminal_width
 from tokenmill.recipes import find_recipe, list_recipes, load_outline, recipe_of_values
 from tokenmill.recipes.draft import is_shipped
 from tokenmill.recipes.keys.short import find_model_input
+from tokenmill.run_folder.jobs.job import Recipe
 
 __all__ = ["STAGES", "recipes"]
 

@@ -10,14 +10,14 @@ from tokenmill.api.repetition.changed_trainings import describe_changed_training
 from tokenmill.api.saved_command import read_command
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.changes import describe_changes
-from tokenmill.executors.record.fields import STORED_PREFIX, RunRecord, RunSoftware
-from tokenmill.executors.record.repeating import list_changed_modules
-from tokenmill.executors.record.software import MAIN_PACKAGES, locate_archive, read_task_packages
-from tokenmill.executors.record.stored import read_record
-from tokenmill.executors.run_state import read_run
-from tokenmill.executors.secrets.declared import build_redactor
+from tokenmill.executors.frozen.software import MAIN_PACKAGES, locate_archive, read_task_packages
+from tokenmill.operations.repeating import list_changed_modules
 from tokenmill.operations.tables import print_table
+from tokenmill.run_folder.changes import describe_changes
+from tokenmill.run_folder.reading import read_run
+from tokenmill.run_folder.record.fields import STORED_PREFIX, RunRecord, RunSoftware
+from tokenmill.run_folder.record.stored import read_record
+from tokenmill.run_folder.secrets.declared import build_redactor
 from tokenmill.values import plain
 
 __all__: list[str] = []

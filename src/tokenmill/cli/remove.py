@@ -14,9 +14,9 @@ from tokenmill.api.removal.readers import accept_trainings
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.data.removal.record import read_removals
 from tokenmill.errors import ConfigError
-from tokenmill.executors.record.removals import FOLDER, is_unfinished, refuse_unfinished
-from tokenmill.executors.run_state import read_run
 from tokenmill.operations.tables import print_table
+from tokenmill.run_folder.reading import read_run
+from tokenmill.run_folder.removals import FOLDER, is_unfinished, refuse_unfinished
 from tokenmill.system import count_cores
 
 if TYPE_CHECKING:

@@ -19,15 +19,15 @@ from tokenmill.api.repetition.options import SavedRepeat, recall_options, save_o
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.cli.run import serve_torchrun_rank
 from tokenmill.config import parse_overrides
-from tokenmill.executors.changes import describe_changes
 from tokenmill.executors.control.trust import confirm_remote_modules, confirm_run
 from tokenmill.executors.frozen.snapshot import site_folders
-from tokenmill.executors.job import Recipe
-from tokenmill.executors.record import repeating
-from tokenmill.executors.secrets.declared import run_redactor
-from tokenmill.executors.secrets.streams import hide_in_streams
+from tokenmill.operations import repeating
 from tokenmill.operations.tables import print_table
 from tokenmill.recipes.repetition import load_repetition
+from tokenmill.run_folder.changes import describe_changes
+from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.secrets.declared import run_redactor
+from tokenmill.run_folder.secrets.streams import hide_in_streams
 
 __all__: list[str] = []
 

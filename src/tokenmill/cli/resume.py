@@ -30,11 +30,11 @@ from tokenmill.cli.command import (
 from tokenmill.cli.run import serve_torchrun_rank
 from tokenmill.config import parse_overrides
 from tokenmill.executors.control.trust import confirm_run
-from tokenmill.executors.job import Recipe
-from tokenmill.executors.quota.intermediates import with_release
-from tokenmill.executors.record.files import locate_run_file
-from tokenmill.executors.record.repeating import use_repeated_modules
-from tokenmill.executors.run_state import read_run
+from tokenmill.operations.repeating import use_repeated_modules
+from tokenmill.run_folder.files.paths import locate_run_file
+from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.quota.intermediates import with_release
+from tokenmill.run_folder.reading import read_run
 
 __all__: list[str] = []
 

@@ -10,6 +10,7 @@ from tokenmill.api.changes import refuse_other_inputs
 from tokenmill.api.driving import RunMode, load_run, start_run
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.placement import PlacementOptions
+from tokenmill.backends.torchrun import serve_if_rank
 from tokenmill.cli.command import (
     Output,
     RecipeArgument,
@@ -20,8 +21,7 @@ from tokenmill.cli.command import (
     command,
 )
 from tokenmill.config import parse_overrides
-from tokenmill.executors.backends.torchrun import serve_if_rank
-from tokenmill.executors.record.files import is_run
+from tokenmill.run_folder.files.paths import is_run
 
 __all__: list[str] = []
 

@@ -21,11 +21,11 @@ from tokenmill.cli.generate import ModelArgument, TemplateOption
 from tokenmill.cli.serve_job import JobOptions, arguments_of, submit
 from tokenmill.cli.trained_prompt import choose_template_options
 from tokenmill.errors import ConfigError, EndpointError, GangError, InputError
-from tokenmill.executors.inputs.model_names import path_or_hub
-from tokenmill.executors.inputs.weights_origin import find_origin
-from tokenmill.executors.record.files import is_run
-from tokenmill.executors.secrets import exposure_warning
 from tokenmill.inference.api.sampling_defaults import read_sampling_defaults
+from tokenmill.inputs.model_names import path_or_hub
+from tokenmill.inputs.weights_origin import find_origin
+from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.secrets import exposure_warning
 from tokenmill.tokens.chat.messages import template_options
 
 if TYPE_CHECKING:  # --help works without the extras, so functions import what needs one

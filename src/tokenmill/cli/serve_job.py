@@ -17,13 +17,15 @@ from tokenmill import recipes, storage
 from tokenmill.api.driving import with_secrets
 from tokenmill.api.placement import PlacementOptions, make_executor, save_placement
 from tokenmill.api.plan_view import show_plan
+from tokenmill.backends.queues import recipe_status
 from tokenmill.cli.command import Output, SetOption
 from tokenmill.config import Override, parse_overrides
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.record.files import is_run
-from tokenmill.executors.run_state import JobStatus, read_run, recipe_status
-from tokenmill.executors.secrets import exposure_warning
+from tokenmill.executors.run_state import JobStatus
+from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.reading import read_run
+from tokenmill.run_folder.secrets import exposure_warning
 from tokenmill.serving.job import ADDRESS_NAME, is_healthy
 
 __all__: list[str] = []

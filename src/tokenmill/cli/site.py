@@ -7,10 +7,10 @@ import typer
 import yaml
 
 from tokenmill import recipes, storage, values
+from tokenmill.backends.slurm.cluster.limits import ClusterFacts
 from tokenmill.cli.command import Output, command
 from tokenmill.editing.schemas import with_schema_line
 from tokenmill.errors import ConfigError
-from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.sites.site import site_file_values
 from tokenmill.operations.site_probe import site_text
 

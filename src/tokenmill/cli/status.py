@@ -14,8 +14,6 @@ from tokenmill import storage
 from tokenmill.api.prometheus import PrometheusOption, write_metrics
 from tokenmill.cli.command import Output, command
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.record.files import is_run
-from tokenmill.executors.run_state import driver_of
 from tokenmill.object_store.names import RUN_JSON
 from tokenmill.operations.billing.bill import make_bill
 from tokenmill.operations.billing.records import refresh_records
@@ -31,6 +29,8 @@ from tokenmill.operations.sweep import print_sweep, summarise_sweep
 from tokenmill.operations.tables import print_events, print_trainings, print_views
 from tokenmill.operations.training_labels import collect_events
 from tokenmill.operations.watch import JobView, Watcher, plain
+from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.reading import driver_of
 
 __all__: list[str] = []
 

@@ -14,9 +14,9 @@ from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.analysis.tracking import record_of_results
 from tokenmill.executors.control.trust import confirm_run
-from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.operations.tables import print_table
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.training.samples.starts import read_starts
 from tokenmill.training.tracking.clients import Ending
 from tokenmill.training.tracking.target import check_destination, check_package, find_target, own_trackers

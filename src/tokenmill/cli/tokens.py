@@ -9,7 +9,7 @@ from tokenmill import storage
 from tokenmill.alignment.examples import Example, marked_texts, read_file
 from tokenmill.cli.command import Output, command
 from tokenmill.errors import ConfigError
-from tokenmill.executors.inputs.model_names import open_hub_model, path_or_hub
+from tokenmill.inputs.model_names import open_hub_model, path_or_hub
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.provenance import OriginFinder
 from tokenmill.tokens.shards import TokenShard, list_origin_tables

@@ -7,7 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from tokenmill.executors.failures import NOT_THE_NODE, at_fault
+from tokenmill.run_folder.evidence.failures import NOT_THE_NODE, at_fault
 
 __all__ = ["bad_hosts_of_gang"]
 

@@ -1,12 +1,12 @@
 """The download of a model whose files the caller has listed and chosen.
 
-Deprecated: use ``tokenmill.executors.inputs.model_names.downloaded``.
+Deprecated: use ``tokenmill.inputs.model_names.downloaded``.
 """
 
 from collections.abc import Sequence
 from dataclasses import replace
 
-from tokenmill.executors.inputs.model_names import downloaded
+from tokenmill.inputs.model_names import downloaded
 from tokenmill.object_store.hub import HubPath
 from tokenmill.object_store.hub_download import HubModel, download_file
 from tokenmill.object_store.model_files import is_description, whole_name

@@ -8,13 +8,13 @@ from dataclasses import replace
 from typing import Any
 
 from tokenmill.config import Place, parse_overrides, plain
-from tokenmill.executors.planning.budget import BudgetSplit
 from tokenmill.recipes.benchmark_names import fetch_named_benchmarks
 from tokenmill.recipes.budget.config import BudgetConfig
 from tokenmill.recipes.budget.section import apply_budget
 from tokenmill.recipes.draft import Inputs, Jobs, RecipeDraft
 from tokenmill.recipes.external_models import import_encoders, import_external_models, resolve_hub_names
 from tokenmill.recipes.given_tokenizer import use_given_tokenizers
+from tokenmill.run_folder.jobs.budget import BudgetSplit
 
 __all__ = [
     "with_benchmarks",

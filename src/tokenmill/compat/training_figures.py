@@ -6,8 +6,8 @@ Deprecated: use ``tokenmill.operations.curves.figures.figures_so_far``.
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from tokenmill.executors.gangs.logged_steps import on_usual_sample
 from tokenmill.operations.curves.labels import METHOD_LABELS
+from tokenmill.operations.curves.logged_steps import on_usual_sample
 from tokenmill.telemetry import Report
 
 __all__ = ["add_to_report"]

@@ -9,7 +9,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.evaluation.tasks.early_signal import EARLY_SIGNAL
 from tokenmill.evaluation.tasks.items import PREPARED, Item, _prepared_item, read_rows
 from tokenmill.evaluation.tasks.questions import Benchmark, Question, Row
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 __all__ = ["read_items"]
 

@@ -6,7 +6,7 @@ from tokenmill.data.extract import ExtractConfig
 from tokenmill.data.multilingual.by_language import ByLanguageConfig
 from tokenmill.data.words.languages import JIEBA, SPACY_PREFIX
 from tokenmill.data.writers import WriterConfig
-from tokenmill.executors.planning.workload import Workload
+from tokenmill.run_folder.jobs.workload import Workload
 
 __all__ = ["pipeline_workload"]
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Any, TypeVar, cast
 
 from tokenmill.errors import ConfigError
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 
 __all__: list[str] = []
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from tokenmill.data.formats.reading import Account, ReaderConfig
 from tokenmill.data.readers import read_documents
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.tokens.chat.row_formats import COLUMNS, NAMES, Row, without_nulls
 
 __all__: list[str] = []

@@ -27,10 +27,10 @@ from tokenmill.data.readers import ReaderConfig, account_of, read_documents, rep
 from tokenmill.data.removal.later_jobs import without_removed
 from tokenmill.data.writers import PortWriter, WriterConfig
 from tokenmill.errors import ConfigError
-from tokenmill.executors.job import Piece, Task
-from tokenmill.executors.planning.workload import Workload, workload
-from tokenmill.executors.ports import Ports, ports
 from tokenmill.native import optional
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.values import added
 
 __all__ = ["DatasetExportConfig", "FolderConfig", "copy_checked", "run", "run_folder"]

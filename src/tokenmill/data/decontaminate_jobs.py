@@ -33,9 +33,9 @@ from tokenmill.data.words.chunks import ngram_hashes
 from tokenmill.data.words.languages import check_code
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, FormatError, InputError
-from tokenmill.executors.job import Piece, Task
-from tokenmill.executors.planning.workload import Workload, workload
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.values import added
 
 __all__ = ["DecontaminateJobConfig", "NgramIndexConfig", "TaskConfig", "run_filter", "run_index"]

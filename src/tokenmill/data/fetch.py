@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from tokenmill import storage
 from tokenmill.data.readers import open_piece
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Piece, Task
-from tokenmill.executors.ports import Ports, ports
 from tokenmill.html.units import size
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
 
 __all__ = ["FetchConfig", "run"]
 

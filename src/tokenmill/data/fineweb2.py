@@ -21,10 +21,10 @@ from tokenmill.data.trained.fasttext_model import read_labels
 from tokenmill.data.words import languages
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, InputError, MissingExtraError
-from tokenmill.executors.job import Task
-from tokenmill.executors.planning.workload import workload
-from tokenmill.executors.ports import Ports, ports
 from tokenmill.native import optional
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.workload import workload
 from tokenmill.values import Place, check_range, unknown
 
 __all__ = ["FineWeb2FilterConfig", "FineWeb2LanguageConfig", "filters_of", "run_filter", "run_language"]

@@ -16,8 +16,10 @@ from typing import NoReturn, TypeVar
 
 from tokenmill.data.document import Document
 from tokenmill.errors import InputError, TokenmillError
-from tokenmill.executors.documents.faults import DocumentFault
-from tokenmill.executors.documents.watch import (
+from tokenmill.run_folder.evidence.failures import error_class
+from tokenmill.run_folder.jobs.job import Task, TaskStopped
+from tokenmill.run_folder.task.document_faults import DocumentFault
+from tokenmill.run_folder.task.document_watch import (
     SKIPPED_COUNTER,
     SKIPPED_TITLE,
     SearchStep,
@@ -26,8 +28,6 @@ from tokenmill.executors.documents.watch import (
     document_key,
     shorten,
 )
-from tokenmill.executors.failures import error_class
-from tokenmill.executors.job import Task, TaskStopped
 
 __all__: list[str] = []
 

@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from tokenmill.data.document import Document
 from tokenmill.data.selection.copies import original_id
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.engine import Encoded
 
 __all__ = ["choose_heldout", "is_chosen", "is_heldout"]

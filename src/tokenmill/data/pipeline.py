@@ -59,10 +59,10 @@ from tokenmill.data.text.prose import CONTENT_KINDS, KINDS_KEY
 from tokenmill.data.trained.encoder_files import PACKAGES
 from tokenmill.data.writers import PortWriter, WriterConfig
 from tokenmill.errors import ConfigError, FixScope, FormatError, InputError, TokenmillError
-from tokenmill.executors.documents.watch import shorten
-from tokenmill.executors.job import Piece, Task
-from tokenmill.executors.planning.workload import workload
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.workload import workload
+from tokenmill.run_folder.task.document_watch import shorten
 from tokenmill.telemetry import Counters
 from tokenmill.values import added
 

@@ -43,8 +43,8 @@ from tokenmill.data.formats.xlsx import read_xlsx
 from tokenmill.data.guard import report_skipped
 from tokenmill.data.wiki.reader import read_mediawiki, wiki_worker
 from tokenmill.errors import FormatError, InputError
-from tokenmill.executors.job import Piece, Task
-from tokenmill.executors.ledger import JobFolder
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.ledger import JobFolder
 
 __all__ = [
     "Account",

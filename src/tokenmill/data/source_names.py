@@ -5,10 +5,10 @@ from collections import Counter
 from collections.abc import Sequence
 
 from tokenmill.errors import InputError
-from tokenmill.executors.inputs.options import split_options
-from tokenmill.executors.job import Piece, Task
-from tokenmill.executors.ledger import JobFolder, input_files
-from tokenmill.executors.sources import Source, differences
+from tokenmill.listing.options import split_options
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.jobs.sources import Source, differences
+from tokenmill.run_folder.ledger import JobFolder, input_files
 
 __all__ = ["group_by_source"]
 

@@ -38,9 +38,9 @@ from tokenmill.data.tokenize import (
     load_document_tokenizer,
 )
 from tokenmill.errors import ConfigError, FormatError, InputError, VersionError
-from tokenmill.executors.job import Piece, Task
-from tokenmill.executors.planning.workload import Workload, workload
-from tokenmill.executors.ports import Ports, ports, role
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.tokens.engine import Encoded
 from tokenmill.tokens.provenance import DocumentOrigin
 from tokenmill.tokens.tokenizer import Tokenizer

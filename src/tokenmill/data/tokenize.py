@@ -29,11 +29,11 @@ from tokenmill.data.tokenizer_report import add_to_report
 from tokenmill.data.trained.bpe import train_tokenizer
 from tokenmill.data.trained.text_sample import TextSample
 from tokenmill.errors import ConfigError, FormatError
-from tokenmill.executors.job import Piece, Task, TaskStopped
-from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, checker
-from tokenmill.executors.planning.workload import Workload, workload
-from tokenmill.executors.ports import Ports, ports, role
+from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.run_folder.jobs.workload import Workload, workload
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.tokens import files
 from tokenmill.tokens.engine import Encoded
 from tokenmill.tokens.provenance import ProvenanceWriter

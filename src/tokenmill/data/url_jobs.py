@@ -11,9 +11,9 @@ from tokenmill.data.list_entries import read_entries
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.url_lists import HASHED, MAX_COUNTED, WORDS, kind_of, name_hash, write_list
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Piece, Task
-from tokenmill.executors.ports import Ports, ports
 from tokenmill.paths import is_description
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
 from tokenmill.values import added
 
 __all__ = ["CompileUrlsConfig", "run_compile"]

@@ -11,7 +11,7 @@ from tokenmill.data.formats.tables import TableSink
 from tokenmill.data.removal.frames import LayoutWriter, read_layout
 from tokenmill.data.removal.later_jobs import read_run_rules
 from tokenmill.errors import ConfigError
-from tokenmill.executors.job import Task, TaskOutput
+from tokenmill.run_folder.jobs.job import Task, TaskOutput
 from tokenmill.values import check_range
 
 __all__ = ["PortWriter", "WriterConfig", "WriterFormat"]

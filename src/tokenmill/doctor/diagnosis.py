@@ -10,8 +10,8 @@ from tokenmill.doctor.fabric_findings import find_slow_fabrics, find_unused_fabr
 from tokenmill.doctor.findings import Finding, find
 from tokenmill.doctor.hardware import TrainingSpeed, expected_hardware, measured_hardware, training_speed
 from tokenmill.doctor.recipe.results import RecipeResult
-from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.executors.sites.site import Site
+from tokenmill.run_folder.jobs.hardware import Hardware
 
 __all__ = ["Diagnosis", "diagnose"]
 

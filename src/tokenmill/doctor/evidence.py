@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from tokenmill import storage
 from tokenmill.doctor.journal import RankRecord, read_records
-from tokenmill.executors.ledger import JobFolder
+from tokenmill.run_folder.ledger import JobFolder
 
 __all__ = ["Evidence", "RankExit", "read_evidence", "srun_exits"]
 

@@ -13,13 +13,13 @@ from tokenmill.doctor.evidence import Evidence
 from tokenmill.doctor.journal import CheckResult
 from tokenmill.doctor.pairs import ranks_by_node
 from tokenmill.evaluation.grading.sandbox import describe_gaps
-from tokenmill.executors.evidence.records import (
-    read_records,
-)
-from tokenmill.executors.failures import at_fault
 from tokenmill.executors.gangs.roll_call import TIMEOUT_KEY
 from tokenmill.html import units
 from tokenmill.installer import install_hint
+from tokenmill.run_folder.evidence.failures import at_fault
+from tokenmill.run_folder.evidence.records import (
+    read_records,
+)
 
 __all__ = ["Finding", "deviations", "find", "link_bandwidths", "slower_than_peers"]
 

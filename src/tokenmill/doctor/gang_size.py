@@ -2,10 +2,10 @@
 
 from dataclasses import dataclass, replace
 
+from tokenmill.backends.slurm.cluster.limits import MEGABYTE, ClusterFacts, Fields, count_gpus
+from tokenmill.backends.slurm.scripts.request import flags_of
 from tokenmill.errors import ConfigError
-from tokenmill.executors.backends.gpus import visible_gpus
-from tokenmill.executors.backends.slurm.limits import MEGABYTE, ClusterFacts, Fields, count_gpus
-from tokenmill.executors.backends.slurm.request import flags_of
+from tokenmill.executors.machine_gpus import visible_gpus
 from tokenmill.executors.sites.site import Site
 
 __all__ = ["GangSize", "gang_size"]

@@ -11,7 +11,7 @@ from tokenmill.doctor.evidence import Evidence
 from tokenmill.doctor.findings import link_bandwidths
 from tokenmill.doctor.pairs import ranks_by_node
 from tokenmill.doctor.workloads import speed_training
-from tokenmill.executors.planning.hardware import Hardware
+from tokenmill.run_folder.jobs.hardware import Hardware
 from tokenmill.training.planning.memory import TrainingLayout
 from tokenmill.training.planning.speed import speed_of
 

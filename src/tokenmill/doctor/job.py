@@ -4,8 +4,8 @@ outputs  checks/RANK.json  the journal of each rank
 """
 
 from tokenmill.doctor.config import DoctorConfig
-from tokenmill.executors.job import Task
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
 
 __all__ = ["run"]
 

@@ -13,7 +13,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.environment import variable
 from tokenmill.errors import GangError
-from tokenmill.executors.job import Task, TaskStopped
+from tokenmill.run_folder.jobs.job import Task, TaskStopped
 
 __all__ = ["CheckJournal", "CheckResult", "RankRecord", "error_of", "read_records"]
 

@@ -18,8 +18,8 @@ from tokenmill.doctor.timing import best_seconds, sustained_rate
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, StorageError
 from tokenmill.evaluation.grading.sandbox import Sandbox, SandboxConfig
-from tokenmill.executors.backends.gpus import visible_gpus
-from tokenmill.executors.job import Task
+from tokenmill.executors.machine_gpus import visible_gpus
+from tokenmill.run_folder.jobs.job import Task
 
 __all__ = ["check_folder", "device_facts", "matmul_speed", "memory_speed", "versions"]
 

@@ -13,12 +13,12 @@ from tokenmill.doctor.pairs import network_partners
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError
 from tokenmill.executors.gangs.fabric import TRANSPORT_KEY
-from tokenmill.executors.job import Task
 from tokenmill.executors.worker import VISIBLE_GPUS
 from tokenmill.kernels.jit import reporting_compilations
 from tokenmill.parallel.devices import choose_dtype, log_device
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.compute_settings import compute_settings
 from tokenmill.training.gang import connect
 

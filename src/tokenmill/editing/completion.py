@@ -21,10 +21,10 @@ from tokenmill.editing.keys import DescribedKey, list_recipe_keys
 from tokenmill.editing.schemas import load_schema
 from tokenmill.editing.shells import CompletedWord
 from tokenmill.errors import TokenmillError
-from tokenmill.executors.named_files import named_files
-from tokenmill.executors.run_state import read_run
+from tokenmill.inputs.named_files import named_files
 from tokenmill.object_store.names import RUN_JSON
 from tokenmill.recipes.keys.short import find_model_input, preview_overrides
+from tokenmill.run_folder.reading import read_run
 
 __all__: list[str] = []
 

@@ -21,13 +21,13 @@ from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.remote import remote_generator, score_remotely
 from tokenmill.evaluation.scoring import HeldoutText, score_items, score_texts
 from tokenmill.evaluation.tasks.items import Item, Problem
-from tokenmill.executors.job import Task
 from tokenmill.inference.configs import EndpointConfig, EngineConfig
 from tokenmill.inference.endpoint import Endpoint
 from tokenmill.inference.engine import Engine, load_engine, resolve_engine, threads
 from tokenmill.parallel.collectives import World, all_reduce, gather_objects
 from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.tokens.usual_sizes import BYTES_PER_TOKEN

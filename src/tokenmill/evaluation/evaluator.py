@@ -24,9 +24,9 @@ from tokenmill.evaluation.tasks.core import CORE_TASKS
 from tokenmill.evaluation.tasks.core_items import check_core_model
 from tokenmill.evaluation.tasks.items import REWARD, Item, Problem
 from tokenmill.evaluation.tasks.manager import TaskManager
-from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import task_engine
+from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import open_shards
 from tokenmill.values import plain

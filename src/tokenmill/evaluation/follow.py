@@ -26,10 +26,10 @@ from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.evaluator import check_questions, evaluate_shard, make_task_manager, read_items
 from tokenmill.evaluation.step_results import StepResults
-from tokenmill.executors.job import Piece, Shard, Sharding, Task, TaskStopped
-from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.run_state import folders_of
 from tokenmill.inference.engine import task_engine
+from tokenmill.run_folder.jobs.job import Piece, Shard, Sharding, Task, TaskStopped
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.reading import folders_of
 from tokenmill.training.tracking.tracked_job import TrackedJob, track_job
 from tokenmill.values import check_range
 

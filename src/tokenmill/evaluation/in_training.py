@@ -23,9 +23,7 @@ from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.evaluator import check_questions, make_header, make_task_manager, read_items
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.step_results import StepResults
-from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.executors.planning.estimate import checker, continues, estimator
-from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.inference.engine import Engine, check_engine
 from tokenmill.inference.gpu.first_step import EngineCheck
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, turned_off
@@ -33,6 +31,8 @@ from tokenmill.models.dtypes import dtype_name
 from tokenmill.models.parameters import fill_buffers
 from tokenmill.models.transformer import Transformer
 from tokenmill.parallel.collectives import alone, gather_objects
+from tokenmill.run_folder.jobs.job import Task, TaskStopped
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.telemetry import Number
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import open_shards

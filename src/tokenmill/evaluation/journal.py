@@ -15,7 +15,7 @@ from typing import Self
 
 from tokenmill import storage
 from tokenmill.evaluation.metrics import Record
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 
 __all__ = ["Journal"]
 

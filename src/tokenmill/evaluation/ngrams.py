@@ -18,9 +18,9 @@ from numpy.typing import NDArray
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Task
-from tokenmill.executors.planning.workload import Workload, workload
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.tokens.shards import TokenShard, check_tokenizer, open_shards
 from tokenmill.values import check_range
 

@@ -23,11 +23,11 @@ from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
 from tokenmill.evaluation.tasks.items import PREPARED
 from tokenmill.evaluation.tasks.manager import OTHERS
 from tokenmill.evaluation.tasks.suites import SUITES
-from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import checker
-from tokenmill.executors.planning.workload import Workload, workload
-from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.models.origins import check_model_inputs
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.values import nearest
 
 __all__ = ["run", "run_merge"]

@@ -15,7 +15,7 @@ from tokenmill.errors import InputError
 from tokenmill.evaluation.analysis.tracking import record_of_results, scores_of
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import report, summarise
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 
 __all__ = ["Results", "scores_of"]
 

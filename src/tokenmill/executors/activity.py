@@ -10,9 +10,10 @@ from typing import Any, Literal, NamedTuple
 
 from tokenmill import storage
 from tokenmill.executors.launch import Launch
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.submissions import QueueAnswer, QueuedJob, is_open, warn_once
 from tokenmill.executors.waiting.reasons import find_wait_cause
+from tokenmill.executors.waiting.submissions import QueueAnswer, QueuedJob, is_open
+from tokenmill.run_folder.files.events import warn_once
+from tokenmill.run_folder.ledger import JobFolder
 
 __all__ = ["Activity", "activity_of", "resume_hint", "running_seconds", "unseen_launches"]
 

@@ -14,12 +14,14 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 
 from tokenmill.executors.attempt import TaskPosition, new_record, run_watched
-from tokenmill.executors.documents.faults import needs_isolation, resume_search
-from tokenmill.executors.documents.isolation import can_isolate, run_isolated
-from tokenmill.executors.documents.watch import DocumentWatch
-from tokenmill.executors.failures import memory_cap
-from tokenmill.executors.job import Shard
-from tokenmill.executors.leases import (
+from tokenmill.executors.isolation import can_isolate, run_isolated
+from tokenmill.executors.nodes.blame import blame_own_node
+from tokenmill.executors.stop import Stop
+from tokenmill.executors.waiting.losses import report_silent_holder
+from tokenmill.run_folder.evidence.failures import memory_cap
+from tokenmill.run_folder.files.layout import PER_GROUP
+from tokenmill.run_folder.jobs.job import Shard
+from tokenmill.run_folder.leases import (
     Heartbeat,
     HeldShard,
     Observer,
@@ -27,12 +29,10 @@ from tokenmill.executors.leases import (
     is_suspect,
     straggler_seconds,
 )
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.nodes.blame import blame_own_node
-from tokenmill.executors.quota.folding import folds_early
-from tokenmill.executors.quota.layout import PER_GROUP
-from tokenmill.executors.stop import Stop
-from tokenmill.executors.waiting.losses import report_silent_holder
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.quota.folding import folds_early
+from tokenmill.run_folder.task.document_faults import needs_isolation, resume_search
+from tokenmill.run_folder.task.document_watch import DocumentWatch
 
 __all__ = [
     "MANY_TASKS",

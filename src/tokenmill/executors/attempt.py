@@ -23,25 +23,25 @@ from tokenmill import storage, values
 from tokenmill.allowed_code import allow_imports
 from tokenmill.errors import ConfigError, FixScope, GangError, StorageError, TokenmillError
 from tokenmill.executors.documents.attempts import record_search_step, watch_documents
-from tokenmill.executors.documents.watch import DocumentWatch, SearchStep
-from tokenmill.executors.evidence.attempt_log import open_attempt_log
-from tokenmill.executors.evidence.last_failure import note_failure
-from tokenmill.executors.evidence.records import (
-    AttemptFailure,
-)
-from tokenmill.executors.failures import error_class
 from tokenmill.executors.gangs.ending import MAX_CLEANUP_SECONDS, errors_recorded_by, exit_after, holds_nccl
 from tokenmill.executors.gangs.gpu_health import check_gpu_health, roll_call_seconds
 from tokenmill.executors.gangs.hang import watch_for_hang
 from tokenmill.executors.gangs.roll_call import call_roll, check_size, stop_check
-from tokenmill.executors.gangs.world import FileWorld, TaskWorld
-from tokenmill.executors.inputs.job_pause import open_pause
-from tokenmill.executors.job import Job, Shard, Task, TaskStopped, cpu_seconds
-from tokenmill.executors.leases import Heartbeat, Overtaken
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.planning.hardware import read_hardware
-from tokenmill.executors.quota.full import full_disk_error
-from tokenmill.executors.quota.release import mark_unread, release_unread
+from tokenmill.run_folder.attempt_log import open_attempt_log
+from tokenmill.run_folder.evidence.failures import error_class
+from tokenmill.run_folder.evidence.last_failure import note_failure
+from tokenmill.run_folder.evidence.records import (
+    AttemptFailure,
+)
+from tokenmill.run_folder.files.job_pause import open_pause
+from tokenmill.run_folder.jobs.hardware import read_hardware
+from tokenmill.run_folder.jobs.job import Job, Shard, Task, TaskStopped, cpu_seconds
+from tokenmill.run_folder.leases import Heartbeat, Overtaken
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.quota.full import full_disk_error
+from tokenmill.run_folder.quota.release import mark_unread, release_unread
+from tokenmill.run_folder.task.document_watch import DocumentWatch, SearchStep
+from tokenmill.run_folder.task.world import FileWorld, TaskWorld
 from tokenmill.system import peak_rss_bytes
 from tokenmill.telemetry import Counters, Report
 

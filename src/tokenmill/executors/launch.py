@@ -13,9 +13,9 @@ from typing import Any, Literal, NamedTuple, Protocol, runtime_checkable
 from tokenmill import storage
 from tokenmill.child_python import python_command
 from tokenmill.errors import ConfigError
-from tokenmill.executors.job import Recipe, Resources
-from tokenmill.executors.ledger import JobFolder
 from tokenmill.object_store.sharing import user_name
+from tokenmill.run_folder.jobs.job import Recipe, Resources
+from tokenmill.run_folder.ledger import JobFolder
 
 __all__ = [
     "BlockingExecutor",

@@ -26,22 +26,22 @@ from tokenmill import storage
 from tokenmill.child_python import python_command
 from tokenmill.environment import variable, variables
 from tokenmill.errors import GangError, TokenmillError, VersionError
-from tokenmill.executors import secrets
 from tokenmill.executors.array import PoolLink, work_array
 from tokenmill.executors.attempt import TaskPosition
-from tokenmill.executors.evidence.earlier import OTHER_IMAGE_MESSAGE
 from tokenmill.executors.frozen import loader
 from tokenmill.executors.frozen.packages import check_packages
-from tokenmill.executors.frozen.versions import check_code, code_digest, read_driver_version
+from tokenmill.executors.gang_rank import work_gang
 from tokenmill.executors.gangs.ending import holds_nccl, leave_nccl, report_exit
-from tokenmill.executors.gangs.gang import work_gang
-from tokenmill.executors.job import Shard
 from tokenmill.executors.launch import PREEMPTIBLE_MARK, is_queued
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.secrets.declared import run_redactor
-from tokenmill.executors.secrets.streams import hide_in_streams
 from tokenmill.executors.stop import Stop, find_seconds_left
 from tokenmill.native.folders import use_node_caches
+from tokenmill.run_folder import secrets
+from tokenmill.run_folder.evidence.earlier import OTHER_IMAGE_MESSAGE
+from tokenmill.run_folder.files.versions import check_code, code_digest, read_driver_version
+from tokenmill.run_folder.jobs.job import Shard
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.secrets.declared import run_redactor
+from tokenmill.run_folder.secrets.streams import hide_in_streams
 
 __all__ = [
     "EXIT_DONE",
@@ -305,7 +305,7 @@ def _release_children(folder: JobFolder, launch: str) -> None:
     """Keep SLURM from cancelling the jobs behind a complete array if it counts a task as preempted."""
     if launch not in variable("SLURM_JOB_NAME"):
         return
-    module = "tokenmill.executors.backends.slurm.obstacles.dependents"
+    module = "tokenmill.backends.slurm.cluster.dependents"
     with contextlib.suppress(OSError):  # there is no mark, or another task has taken it
         storage.local_path(folder.at("submissions", launch, PREEMPTIBLE_MARK)).unlink()
         subprocess.run(python_command("-m", module), check=False)

@@ -5,11 +5,11 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Task
 from tokenmill.inference.configs import GenerateConfig
 from tokenmill.inference.engine import load_engine, task_engine, threads
 from tokenmill.inference.generation.decoding import Prompt, StoppingCriteria
 from tokenmill.inference.generation.detokenise import cut_at, new_text, stop_condition
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.prompts import Conversation, prompt_ids
 

@@ -30,11 +30,11 @@ from typing import Any, Self, TypeVar
 
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, EndpointError, InputError
-from tokenmill.executors.secrets import Redactor
 from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.connections import ConnectionPool
 from tokenmill.inference.generation.sampling import SamplingConfig, uniform
 from tokenmill.object_store.retries import Backoff, read_retry_after
+from tokenmill.run_folder.secrets import Redactor
 from tokenmill.telemetry import Counters, Number
 from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.chat.openai_form import openai_request

@@ -18,7 +18,6 @@ from torch import Tensor
 
 from tokenmill.checkpoint import Checkpoint, State, open_pieces
 from tokenmill.errors import ConfigError, IdentityError, InputError
-from tokenmill.executors.job import Piece, Task
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.generation.decoding import Generated, Prompt, StoppingCriteria
 from tokenmill.inference.generation.sampling import SamplingConfig
@@ -49,6 +48,7 @@ from tokenmill.parallel.collectives import Group, World
 from tokenmill.parallel.devices import threads
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.values import check_range
 

@@ -18,20 +18,16 @@ from tokenmill.allowed_code import allow_imports
 from tokenmill.checkpoint import INDEX_NAME, Checkpoint, open_folder
 from tokenmill.checkpoint_index import TUNING_KEY
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.inputs.model_names import hub_name, open_hub_model, path_or_hub
-from tokenmill.executors.inputs.options import InputOptions, split_options
-from tokenmill.executors.inputs.weights_origin import refuse_adapter
-from tokenmill.executors.job import Piece
-from tokenmill.executors.record.files import is_run
-from tokenmill.executors.record.originals import find_run_with_tokenizer
-from tokenmill.executors.run_state import folders_of, refuse_swept
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import DTYPES, Engine, resolve_engine
 from tokenmill.inference.memory_check import check_memory
 from tokenmill.inference.newest_checkpoint import find_newest_checkpoint
 from tokenmill.inference.stored_weights import checkpoint_tensors, load_part, packed_gguf_model, whole_tensors
 from tokenmill.inference.unfinished_runs import refuse_unfinished_training
+from tokenmill.inputs.model_names import hub_name, open_hub_model, path_or_hub
+from tokenmill.inputs.weights_origin import refuse_adapter
 from tokenmill.kernels.cpu.panel_products import has_panel_kernels
+from tokenmill.listing.options import InputOptions, split_options
 from tokenmill.models.by_name import fetch_model
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.huggingface.convert import CONFIG_NAME, HfModel
@@ -41,6 +37,10 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.object_store.names import RUN_JSON
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.originals import find_run_with_tokenizer
+from tokenmill.run_folder.reading import folders_of, refuse_swept
 from tokenmill.tokens.files import load_gguf_tokenizer, load_tokenizer
 from tokenmill.tokens.special import GENERATION_NAME, TOKENIZER_NAME, parse_companion
 from tokenmill.tokens.tokenizer import Tokenizer

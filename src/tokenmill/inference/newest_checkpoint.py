@@ -13,14 +13,14 @@ from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Box, Checkpoint
 from tokenmill.checkpoint_index import list_steps, step_folder
 from tokenmill.errors import FormatError, InputError
-from tokenmill.executors.ledger import JobFolder, input_files
-from tokenmill.executors.run_state import folders_of
 from tokenmill.inference.unfinished_runs import (
     is_training,
     is_untrained,
     may_be_running,
     refuse_unfinished_training,
 )
+from tokenmill.run_folder.ledger import JobFolder, input_files
+from tokenmill.run_folder.reading import folders_of
 
 __all__: list[str] = []
 

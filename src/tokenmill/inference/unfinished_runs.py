@@ -4,18 +4,13 @@ import shlex
 from collections.abc import Sequence
 
 from tokenmill import storage
+from tokenmill.backends.queues import queue_of
 from tokenmill.checkpoint_index import INDEX_NAME, list_steps, step_folder
 from tokenmill.errors import InputError
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.ports import role_of_entry
-from tokenmill.executors.run_state import (
-    driver_of,
-    find_replaced_folders,
-    folders_of,
-    job_status,
-    queue_of,
-    skip_if_damaged,
-)
+from tokenmill.executors.run_state import job_status
+from tokenmill.run_folder.jobs.ports import role_of_entry
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import driver_of, find_replaced_folders, folders_of, skip_if_damaged
 
 __all__: list[str] = []
 

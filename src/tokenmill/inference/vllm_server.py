@@ -29,12 +29,12 @@ from tokenmill import storage
 from tokenmill.checkpoint import Checkpoint
 from tokenmill.environment import LOOPBACK_SOCKETS, user_variable
 from tokenmill.errors import EndpointError, InputError
-from tokenmill.executors.job import Task
 from tokenmill.inference.batch.server import Server, ServerConfig
 from tokenmill.inference.connections import ConnectionPool
 from tokenmill.inference.vllm_config import CHECKED_VERSION, VllmConfig, check_model
 from tokenmill.models.huggingface.convert import hf_files
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.jobs.job import Task
 
 __all__ = ["SampledTokens", "TokenRequest", "VllmServer"]
 

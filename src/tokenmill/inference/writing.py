@@ -3,11 +3,11 @@
 checkpoint, tokenizer, prompts ──run──▶ text/<shard>.jsonl
 """
 
-from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import checker
-from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.inference.configs import GenerateConfig
 from tokenmill.models.origins import check_model_inputs
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 
 __all__ = ["run"]
 

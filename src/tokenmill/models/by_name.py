@@ -1,8 +1,8 @@
 """A model of the Hub on this machine: checked by its description first, so that no weights come in vain."""
 
 from tokenmill import storage
-from tokenmill.executors.inputs.model_names import open_hub_model
-from tokenmill.executors.inputs.weights_origin import refuse_adapter
+from tokenmill.inputs.model_names import open_hub_model
+from tokenmill.inputs.weights_origin import refuse_adapter
 from tokenmill.models.stored import check_supported, find_model
 
 __all__ = ["fetch_model"]

@@ -18,7 +18,7 @@ from typing import Any, Literal
 from tokenmill import storage
 from tokenmill.checkpoint_index import INDEX_NAME, NEW_TOKENS_KEY, read_index, state_of
 from tokenmill.errors import ConfigError, FormatError, InputError, MissingExtraError
-from tokenmill.executors.plan import InputFile
+from tokenmill.listing.input_files import InputFile
 from tokenmill.models.gguf.file import GgufFile, parts_of
 from tokenmill.models.huggingface.families import read_config
 from tokenmill.models.huggingface.family_table import FAMILIES

@@ -7,8 +7,8 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.submissions import submission_of
+from tokenmill.executors.waiting.submissions import submission_of
+from tokenmill.run_folder.ledger import JobFolder
 
 __all__ = ["follow", "outcome_of", "raw_job_id", "running_attempt", "shell_command", "slurm_task"]
 

@@ -13,24 +13,24 @@ import time
 from collections.abc import Sequence
 
 from tokenmill import storage
+from tokenmill.backends.queues import ReachesQueue, on_route, queue_access
 from tokenmill.config import unknown
 from tokenmill.errors import JobError, StorageError, SubmissionError
 from tokenmill.executors.activity import activity_of
-from tokenmill.executors.backends.queues import ReachesQueue, on_route, queue_access
 from tokenmill.executors.launch import Executor, is_queued, launches_of
-from tokenmill.executors.leases import HEARTBEATS_PER_LEASE, is_running
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.record.files import is_job
-from tokenmill.executors.run_state import driver_of, find_shard, folders_of, is_on_this_machine
-from tokenmill.executors.submissions import (
+from tokenmill.executors.waiting.submissions import (
     QueueAnswer,
     QueuedJob,
     abandon,
     controllers_of,
     is_open,
     submissions_of,
-    warn_once,
 )
+from tokenmill.run_folder.files.events import warn_once
+from tokenmill.run_folder.files.paths import is_job
+from tokenmill.run_folder.leases import HEARTBEATS_PER_LEASE, is_running
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import driver_of, find_shard, folders_of, is_on_this_machine
 
 __all__ = ["cancel", "cancel_shard"]
 

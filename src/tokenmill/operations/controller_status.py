@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Literal
 
-from tokenmill.executors.submissions import QueueAnswer
+from tokenmill.executors.waiting.submissions import QueueAnswer
 
 __all__ = ["ControllerStatus", "controller_label", "find_controller"]
 

@@ -23,10 +23,10 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
-from tokenmill.executors.job import Resources
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.quota.folding import folded_heartbeats
-from tokenmill.executors.run_state import skip_if_damaged
+from tokenmill.run_folder.jobs.job import Resources
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.quota.folding import folded_heartbeats
+from tokenmill.run_folder.reading import skip_if_damaged
 
 __all__ = ["Prices", "Usage", "record_prices", "total"]
 

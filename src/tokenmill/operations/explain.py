@@ -13,23 +13,16 @@ from functools import cached_property
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.backends.queues import queue_of
 from tokenmill.executors.activity import running_seconds
-from tokenmill.executors.backends.capabilities import DescribesQueue
+from tokenmill.executors.capabilities import DescribesQueue
 from tokenmill.executors.launch import Executor, launches_of
-from tokenmill.executors.leases import is_running
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.quota.marks import released_ports
-from tokenmill.executors.run_state import (
-    JobStatus,
-    driver_of,
-    find_shard,
-    folders_of,
-    job_status,
-    queue_of,
-    read_progress,
-    read_run,
-)
+from tokenmill.executors.run_state import JobStatus, job_status, read_progress
 from tokenmill.html.units import duration, moment
+from tokenmill.run_folder.files.marks import released_ports
+from tokenmill.run_folder.leases import is_running
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import driver_of, find_shard, folders_of, read_run
 
 __all__ = ["Explanation", "explain", "explain_run"]
 

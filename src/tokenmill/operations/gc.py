@@ -13,13 +13,13 @@ The run's events, marks of alerts, excluded nodes and code stay, and so do a job
 checkpoints that it has set aside. While any file of a job's checkpoints is unreadable, all of them stay: the
 job may have left that one out of its outputs, or the others may be the last that load.
 
-Then the records and logs of larger jobs are folded; see ``executors.quota.folding``.
+Then the records and logs of larger jobs are folded; see ``run_folder.quota.folding``.
 
 Files of a live launch, and files that a commit record or manifest refers to, are never removed. A launch
 that seems dead may still have a process on a lost node, whose commit would then refer to missing files; so a
 file is removed only if another attempt has done its shard, or its own attempt has ended. Uploads without a
 known attempt are aborted after a day. Foreign files, and those behind links, stay and are reported; see
-``executors.quota.removal``.
+``run_folder.files.removal``.
 """
 
 import logging
@@ -35,14 +35,14 @@ from tokenmill.errors import TokenmillError
 from tokenmill.executors.control.postmortem import is_classified
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.ledger import FORMAT, JobFolder
-from tokenmill.executors.quota.marks import was_restored
-from tokenmill.executors.quota.release import references_of
-from tokenmill.executors.quota.removal import CHECKPOINT_FILE, FOREIGN, JOB_FILE, Remover
-from tokenmill.executors.record.files import has_manifest, is_job
-from tokenmill.executors.record.removals import refuse_unfinished
-from tokenmill.executors.run_state import driver_of, folders_of
 from tokenmill.operations.idle import live_launches
+from tokenmill.run_folder.files.marks import was_restored
+from tokenmill.run_folder.files.paths import has_manifest, is_job
+from tokenmill.run_folder.files.removal import CHECKPOINT_FILE, FOREIGN, JOB_FILE, Remover
+from tokenmill.run_folder.ledger import FORMAT, JobFolder
+from tokenmill.run_folder.quota.release import references_of
+from tokenmill.run_folder.reading import driver_of, folders_of
+from tokenmill.run_folder.removals import refuse_unfinished
 
 __all__ = ["Orphan", "gc", "totals"]
 

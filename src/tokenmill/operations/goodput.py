@@ -16,10 +16,14 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.executors.evidence.earlier import recover_step
-from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import JobStatus, State
-from tokenmill.executors.training_status import TrainingStatus, read_training_statuses, training_status_url
+from tokenmill.run_folder.evidence.earlier import recover_step
+from tokenmill.run_folder.files.training_status import (
+    TrainingStatus,
+    read_training_statuses,
+    training_status_url,
+)
+from tokenmill.run_folder.ledger import JobFolder
 
 __all__ = ["PARTS", "Attempt", "AttemptHistory", "TrainingView", "summarize"]
 

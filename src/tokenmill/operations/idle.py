@@ -5,8 +5,8 @@ from collections.abc import Iterable
 
 from tokenmill.errors import IdentityError, SubmissionError
 from tokenmill.executors.launch import Executor, is_queued, launches_of
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.run_state import driver_of
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import driver_of
 
 __all__: list[str] = []
 

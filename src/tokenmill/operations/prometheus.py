@@ -15,9 +15,9 @@ from typing import Any, get_args
 
 from tokenmill import storage
 from tokenmill.errors import IdentityError
-from tokenmill.executors.events import EventKind, count_events
 from tokenmill.operations.goodput import TrainingView
 from tokenmill.operations.watch import JobView
+from tokenmill.run_folder.files.events import EventKind, count_events
 
 __all__ = ["write"]
 

@@ -13,22 +13,10 @@ from dataclasses import asdict
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.backends.queues import queue_of
 from tokenmill.errors import InputError
-from tokenmill.executors.commits import merge_commits
 from tokenmill.executors.launch import is_queued
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.quota.archives import read_file
-from tokenmill.executors.quota.marks import released_ports
-from tokenmill.executors.run_state import (
-    JobStatus,
-    driver_of,
-    find_replaced_folders,
-    job_status,
-    queue_of,
-    read_run,
-)
-from tokenmill.executors.secrets import Redactor
-from tokenmill.executors.secrets.declared import run_redactor
+from tokenmill.executors.run_state import JobStatus, job_status
 from tokenmill.operations import cost
 from tokenmill.operations.billing.bill import make_bill
 from tokenmill.operations.billing.records import read_records, refresh_records
@@ -41,6 +29,13 @@ from tokenmill.operations.report_page import html_page
 from tokenmill.operations.report_sections.protection import protection_figures
 from tokenmill.operations.sweep import summarise_sweep
 from tokenmill.operations.training_labels import collect_events
+from tokenmill.run_folder.files.archives import read_file
+from tokenmill.run_folder.files.commits import merge_commits
+from tokenmill.run_folder.files.marks import released_ports
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import driver_of, find_replaced_folders, read_run
+from tokenmill.run_folder.secrets import Redactor
+from tokenmill.run_folder.secrets.declared import run_redactor
 from tokenmill.telemetry import Counters
 
 __all__ = ["FAILED_OUTCOMES", "collect", "log_tail", "mark_lost", "write_report"]

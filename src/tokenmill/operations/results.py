@@ -12,12 +12,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.executors.documents.watch import SKIPPED_TITLE
-from tokenmill.executors.inputs.other_runs import merge_command_of_run
-from tokenmill.executors.record.files import is_run
-from tokenmill.executors.run_state import read_run
-from tokenmill.executors.secrets.streams import filtered_streams
 from tokenmill.html.units import counted
+from tokenmill.inputs.other_runs import merge_command_of_run
 from tokenmill.operations.curves.labels import PRETRAINING_LOSS_UNIT
 from tokenmill.operations.curves.stored import training_curves
 from tokenmill.operations.funnel import language_warnings
@@ -33,6 +29,10 @@ from tokenmill.operations.tables import (
     print_table,
     terminal_width,
 )
+from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.reading import read_run
+from tokenmill.run_folder.secrets.streams import filtered_streams
+from tokenmill.run_folder.task.document_watch import SKIPPED_TITLE
 
 __all__ = ["print_next", "print_results", "results_of"]
 

@@ -9,12 +9,12 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from tokenmill.backends.slurm.cluster.limits import ClusterFacts, count_gpus
+from tokenmill.backends.slurm.cluster.nodes import count_nodes, node_size, without_reserved
+from tokenmill.backends.slurm.policy.access import Charge, find_default_account, list_charges
 from tokenmill.environment import variable
-from tokenmill.executors.backends.slurm.limits import ClusterFacts, count_gpus
-from tokenmill.executors.backends.slurm.packing.nodes import count_nodes, node_size, without_reserved
-from tokenmill.executors.backends.slurm.placement.access import Charge, find_default_account, list_charges
-from tokenmill.executors.job import Resources
 from tokenmill.executors.sites.site import DEFAULT_MAX_TASKS, Site
+from tokenmill.run_folder.jobs.job import Resources
 
 __all__ = ["site_text"]
 

@@ -15,12 +15,12 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.config import format_value
 from tokenmill.errors import TokenmillError
-from tokenmill.executors.gangs.logged_steps import read_logged_steps
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.planning.sweep import Sweep, SweptJob, recorded_sweep
-from tokenmill.executors.run_state import diverged_jobs, folders_of, read_run
+from tokenmill.operations.curves.logged_steps import read_logged_steps
 from tokenmill.operations.seeds.groups import describe_verdict, group_seeds, is_seed
 from tokenmill.operations.tables import print_heading, print_table
+from tokenmill.run_folder.jobs.sweep import Sweep, SweptJob, recorded_sweep
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import diverged_jobs, folders_of, read_run
 from tokenmill.telemetry import Report
 from tokenmill.values import nearest
 

@@ -5,10 +5,10 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
 
-from tokenmill.executors.events import read_events
 from tokenmill.executors.waiting.episodes import WaitEpisode
 from tokenmill.html.units import duration, si
 from tokenmill.operations.goodput import PARTS
+from tokenmill.run_folder.files.events import read_events
 
 __all__ = ["collect_events", "goodput_label", "goodput_rows", "progress_label"]
 

@@ -26,21 +26,21 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import IdentityError, InputError, StorageError
-from tokenmill.executors.checkpoint_requests import allow_skips
-from tokenmill.executors.commits import merge_commits
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.ledger import JobFolder, input_files
-from tokenmill.executors.plan import InputFile
-from tokenmill.executors.quota.layout import PER_GROUP, group_name, is_reference
-from tokenmill.executors.quota.marks import released_ports, was_restored
-from tokenmill.executors.quota.release import references_of
-from tokenmill.executors.quota.removal import RECORDED_OUTPUT, Remover
-from tokenmill.executors.record.files import has_manifest, is_job
-from tokenmill.executors.record.removals import differ_by_removals, has_removals, is_merge, refuse_unfinished
-from tokenmill.executors.run_state import folders_of
-from tokenmill.executors.sources import Source, digest_of
+from tokenmill.listing.input_files import InputFile
 from tokenmill.object_store.names import MANIFEST_JSON
 from tokenmill.operations.idle import refuse_live
+from tokenmill.run_folder.files.checkpoint_requests import allow_skips
+from tokenmill.run_folder.files.commits import merge_commits
+from tokenmill.run_folder.files.layout import PER_GROUP, group_name, is_reference
+from tokenmill.run_folder.files.marks import released_ports, was_restored
+from tokenmill.run_folder.files.paths import has_manifest, is_job
+from tokenmill.run_folder.files.removal import RECORDED_OUTPUT, Remover
+from tokenmill.run_folder.jobs.sources import Source, digest_of
+from tokenmill.run_folder.ledger import JobFolder, input_files
+from tokenmill.run_folder.quota.release import references_of
+from tokenmill.run_folder.reading import folders_of
+from tokenmill.run_folder.removals import differ_by_removals, has_removals, is_merge, refuse_unfinished
 
 __all__ = ["Damage", "Verification", "repair", "verify"]
 

@@ -13,22 +13,17 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.backends.queues import queue_of
 from tokenmill.errors import InputError, StorageError
-from tokenmill.executors.leases import Observer
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.record.files import has_manifest
-from tokenmill.executors.run_state import (
-    JobStatus,
-    driver_of,
-    find_replaced_folders,
-    job_status,
-    queue_of,
-    read_run,
-)
-from tokenmill.executors.submissions import QueueAnswer
+from tokenmill.executors.run_state import JobStatus, job_status
+from tokenmill.executors.waiting.submissions import QueueAnswer
 from tokenmill.operations.cost import Usage, UsageTracker, prices_of
 from tokenmill.operations.goodput import AttemptHistory, TrainingView, update_message
 from tokenmill.operations.planning.planned_times import read_planned_seconds
+from tokenmill.run_folder.files.paths import has_manifest
+from tokenmill.run_folder.leases import Observer
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import driver_of, find_replaced_folders, read_run
 from tokenmill.telemetry import Counters
 
 __all__ = ["JobView", "Watcher", "plain"]

@@ -4,10 +4,10 @@ import torch
 
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, NodeError
-from tokenmill.executors.backends.gpus import were_gpus_given
 from tokenmill.executors.gangs.gpu_health import count_own_gpus, read_driver_version
-from tokenmill.executors.job import Task
+from tokenmill.executors.machine_gpus import were_gpus_given
 from tokenmill.parallel.devices import choose_device, choose_dtype, install_command
+from tokenmill.run_folder.jobs.job import Task
 
 __all__ = ["check_matmul", "choose_task_device", "require_given_gpu"]
 

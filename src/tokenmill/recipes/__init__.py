@@ -37,7 +37,7 @@ warning names the one that gives way.
 [{'tokenizer': 'given-tokenizer'}]
 """
 
-from tokenmill.executors.named_files import find
+from tokenmill.inputs.named_files import find
 from tokenmill.recipes.building import check_packages, recipe_of_run
 from tokenmill.recipes.loading import (
     find_recipe,

@@ -18,16 +18,16 @@ from tokenmill import storage
 from tokenmill.checkpoint_index import INDEX_NAME, list_steps, read_index, state_of, step_folder
 from tokenmill.config import Override
 from tokenmill.errors import FormatError, InputError
-from tokenmill.executors.graph import Node, lay_out
-from tokenmill.executors.inputs.finder import input_home
-from tokenmill.executors.inputs.model_names import describe_commit
-from tokenmill.executors.job import Job, Recipe
-from tokenmill.executors.ledger import input_files
-from tokenmill.executors.ports import role_of_entry
-from tokenmill.executors.record.fields import RunChoices
-from tokenmill.executors.record.files import is_run
-from tokenmill.executors.run_state import folders_of, read_run
+from tokenmill.inputs.finder import input_home
+from tokenmill.inputs.model_names import describe_commit
 from tokenmill.recipes.robots import FOUND_INPUT, is_without_robots
+from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.graph import Node, lay_out
+from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.jobs.ports import role_of_entry
+from tokenmill.run_folder.ledger import input_files
+from tokenmill.run_folder.reading import folders_of, read_run
+from tokenmill.run_folder.record.fields import RunChoices
 
 __all__: list[str] = []
 

@@ -20,11 +20,11 @@ from tokenmill.evaluation.tasks.cache import fetch
 from tokenmill.evaluation.tasks.items import whole_file
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.evaluation.tasks.suites import DEFAULT, SUITES
-from tokenmill.executors.inputs.finder import InputFinder, is_bare_name
-from tokenmill.executors.inputs.listing import list_input
-from tokenmill.executors.job import Piece
+from tokenmill.inputs.finder import InputFinder, is_bare_name
+from tokenmill.listing.locations import list_input
 from tokenmill.recipes.draft import JobValues, RecipeDraft, is_shipped, paths_of
 from tokenmill.recipes.overrides import find_job_overrides
+from tokenmill.run_folder.jobs.job import Piece
 
 __all__ = ["fetch_named_benchmarks"]
 

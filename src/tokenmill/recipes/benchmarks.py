@@ -29,11 +29,8 @@ from tokenmill.evaluation.tasks.items import REWARD, whole_file
 from tokenmill.evaluation.tasks.manager import OTHERS, TaskManager
 from tokenmill.evaluation.tasks.own_files import TaskFiles, TaskKinds, check_task_files, sort_task_files
 from tokenmill.evaluation.tasks.suites import SUITES, Suite
-from tokenmill.executors.graph import source_of
-from tokenmill.executors.inputs.finder import InputFinder
-from tokenmill.executors.job import Recipe
-from tokenmill.executors.ledger import input_files
-from tokenmill.executors.plan import InputFile
+from tokenmill.inputs.finder import InputFinder
+from tokenmill.listing.input_files import InputFile
 from tokenmill.models.import_memory import count_quantized_parameters
 from tokenmill.recipes.benchmarks_config import (
     COMMAND,
@@ -45,6 +42,9 @@ from tokenmill.recipes.benchmarks_config import (
 from tokenmill.recipes.draft import Inputs, Jobs, RecipeDraft
 from tokenmill.recipes.external_models import resolve_hub_names
 from tokenmill.recipes.preflight import ModelFacts, facts_of, request_tokens, tokens_needed
+from tokenmill.run_folder.graph import source_of
+from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.ledger import input_files
 from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__ = ["add_benchmark_jobs"]

@@ -13,13 +13,13 @@ from typing import Any
 from tokenmill import config, values
 from tokenmill.allowed_code import allow_imports
 from tokenmill.config import Place
-from tokenmill.executors.inputs.finder import InputFinder, check_files
-from tokenmill.executors.job import Job, Recipe
-from tokenmill.executors.planning.sizes import leave_open
-from tokenmill.executors.planning.workload import workload_of
-from tokenmill.executors.ports import Ports, check_port, ports_of
+from tokenmill.inputs.finder import InputFinder, check_files
 from tokenmill.recipes import given_tokenizer
 from tokenmill.recipes.draft import JobValues, RecipeDraft
+from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.jobs.ports import Ports, check_port, ports_of
+from tokenmill.run_folder.jobs.sizes import leave_open
+from tokenmill.run_folder.jobs.workload import workload_of
 
 __all__ = ["build_job", "build_recipe", "check_packages", "recipe_of_run"]
 

@@ -4,8 +4,8 @@ import typing
 from collections.abc import Mapping
 from dataclasses import replace
 
-from tokenmill.executors.ports import role_of_entry
 from tokenmill.recipes.draft import RecipeDraft
+from tokenmill.run_folder.jobs.ports import role_of_entry
 from tokenmill.values import load_entry
 
 __all__ = ["drop_unused_tokenizing", "move_partial_models"]

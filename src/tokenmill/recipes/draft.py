@@ -5,10 +5,10 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tokenmill.config import Override, Place, parse_overrides
-from tokenmill.executors.inputs.finder import HOME
-from tokenmill.executors.job import Recipe
-from tokenmill.executors.planning.budget import BudgetSplit
-from tokenmill.executors.ports import role_of_entry
+from tokenmill.inputs.finder import HOME
+from tokenmill.run_folder.jobs.budget import BudgetSplit
+from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.jobs.ports import role_of_entry
 
 __all__ = ["Inputs", "JobValues", "Jobs", "RecipeDraft", "is_shipped", "paths_of"]
 

@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.executors.job import Recipe
-from tokenmill.executors.record.fields import EDITION
 from tokenmill.recipes.draft import RecipeDraft, is_shipped, paths_of
 from tokenmill.recipes.keys.block_defaults import find_new_defaults
+from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.record.fields import EDITION
 
 __all__ = ["EDITION", "file_of_edition", "has_new_defaults", "write_new_defaults"]
 

@@ -12,15 +12,16 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError
-from tokenmill.executors.inputs.downloads import MODEL_INPUTS, NAMED_INPUTS
-from tokenmill.executors.inputs.finder import HOME
-from tokenmill.executors.inputs.listing import list_input
-from tokenmill.executors.inputs.model_names import open_hub_model, path_or_hub
-from tokenmill.executors.inputs.options import split_options
-from tokenmill.executors.inputs.weights_origin import refuse_adapter
-from tokenmill.executors.job import Job, Recipe, Resources
+from tokenmill.inputs.downloads import NAMED_INPUTS
+from tokenmill.inputs.finder import HOME
+from tokenmill.inputs.model_names import open_hub_model, path_or_hub
+from tokenmill.inputs.weights_origin import refuse_adapter
+from tokenmill.listing.locations import list_input
+from tokenmill.listing.options import split_options
 from tokenmill.recipes.draft import JobValues, RecipeDraft, paths_of
 from tokenmill.recipes.given_tokenizer import replacing_inputs
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
+from tokenmill.run_folder.jobs.ports import MODEL_INPUTS
 
 __all__ = [
     "import_encoders",

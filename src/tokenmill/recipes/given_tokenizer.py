@@ -12,9 +12,9 @@ from collections.abc import Mapping, Sequence
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError
-from tokenmill.executors.ports import role_of_entry
 from tokenmill.recipes.draft import Jobs, RecipeDraft
 from tokenmill.recipes.overrides import find_job_overrides
+from tokenmill.run_folder.jobs.ports import role_of_entry
 from tokenmill.tokens.special import ADDED_NAME, COMPANIONS, PIECES_NAME, TOKENIZER_NAME
 
 __all__ = ["PREFIX", "replacing_inputs", "use_given_tokenizers"]

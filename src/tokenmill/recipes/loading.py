@@ -9,14 +9,10 @@ from typing import Any
 
 from tokenmill import config
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.inputs.finder import is_bare_name
-from tokenmill.executors.inputs.task_limit import with_task_limits
-from tokenmill.executors.job import Recipe
-from tokenmill.executors.named_files import find, is_path, named_files
-from tokenmill.executors.planning.tracking import TrackingConfig
-from tokenmill.executors.secrets.declared import build_redactor
-from tokenmill.executors.secrets.streams import hide_in_streams
 from tokenmill.executors.sites.site import Site
+from tokenmill.inputs.finder import is_bare_name
+from tokenmill.inputs.named_files import find, is_path, named_files
+from tokenmill.inputs.task_limit import with_task_limits
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
 from tokenmill.recipes.building import build_job, build_recipe
 from tokenmill.recipes.code.inputs import list_by_repository
@@ -46,6 +42,10 @@ from tokenmill.recipes.scorers import with_scorer_workloads
 from tokenmill.recipes.sweep.gathering import without_stars
 from tokenmill.recipes.sweep.members import load_sweep
 from tokenmill.recipes.sweep.section import overrides_of_mapping, read_section
+from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.jobs.tracking import TrackingConfig
+from tokenmill.run_folder.secrets.declared import build_redactor
+from tokenmill.run_folder.secrets.streams import hide_in_streams
 from tokenmill.values import Place
 
 __all__ = [

@@ -15,8 +15,8 @@ from typing import Any
 from tokenmill import config, storage
 from tokenmill.config import Place
 from tokenmill.errors import ConfigError, FormatError, InputError
-from tokenmill.executors.inputs.downloads import MODEL_INPUTS
 from tokenmill.recipes.draft import JobValues, RecipeDraft, paths_of
+from tokenmill.run_folder.jobs.ports import MODEL_INPUTS
 from tokenmill.tokens.new_tokens import NewTokens
 
 __all__ = ["NewTokensConfig", "add_new_tokens"]

@@ -11,9 +11,9 @@ from tokenmill.evaluation.harness.folder import MANIFEST, REQUESTS, ROLLING, rea
 from tokenmill.evaluation.tasks.core import CORE_TASKS
 from tokenmill.evaluation.tasks.items import Item, Problem
 from tokenmill.evaluation.tasks.manager import TaskManager
-from tokenmill.executors.job import Piece
-from tokenmill.executors.plan import InputFile
+from tokenmill.listing.input_files import InputFile
 from tokenmill.models.stored import find_model, load_own_tokenizer, read_model
+from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 

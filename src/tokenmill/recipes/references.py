@@ -8,7 +8,7 @@ from typing import Any
 from tokenmill import config
 from tokenmill.config import Place
 from tokenmill.errors import ConfigError
-from tokenmill.executors.inputs.finder import input_url
+from tokenmill.inputs.finder import input_url
 from tokenmill.recipes.draft import Inputs, Jobs, RecipeDraft
 
 __all__ = ["resolve_input_references", "resolve_job_references"]

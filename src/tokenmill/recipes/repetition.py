@@ -13,20 +13,20 @@ from typing import Any
 
 from tokenmill import config, storage
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.graph import source_of
-from tokenmill.executors.inputs.finder import HOME, InputFinder, check_files
-from tokenmill.executors.inputs.listing import list_input
-from tokenmill.executors.job import Recipe, Result
-from tokenmill.executors.ledger import JobFolder, input_files
-from tokenmill.executors.plan import load_header
-from tokenmill.executors.planning.hardware import read_run_hardware
-from tokenmill.executors.planning.sweep import recorded_sweep
-from tokenmill.executors.ports import ports_of, role_of_entry
-from tokenmill.executors.record.fields import STORED_PREFIX
-from tokenmill.executors.record.files import has_manifest, is_run, locate_run_file
-from tokenmill.executors.record.stored import read_record
-from tokenmill.executors.run_state import folders_of, read_run
+from tokenmill.inputs.finder import HOME, InputFinder, check_files
+from tokenmill.listing.locations import list_input
 from tokenmill.recipes.building import recipe_of_run
+from tokenmill.run_folder.files.paths import has_manifest, is_run, locate_run_file
+from tokenmill.run_folder.graph import source_of
+from tokenmill.run_folder.jobs.hardware import read_run_hardware
+from tokenmill.run_folder.jobs.job import Recipe, Result
+from tokenmill.run_folder.jobs.plan import load_header
+from tokenmill.run_folder.jobs.ports import ports_of, role_of_entry
+from tokenmill.run_folder.jobs.sweep import recorded_sweep
+from tokenmill.run_folder.ledger import JobFolder, input_files
+from tokenmill.run_folder.reading import folders_of, read_run
+from tokenmill.run_folder.record.fields import STORED_PREFIX
+from tokenmill.run_folder.record.stored import read_record
 
 __all__: list[str] = []
 

@@ -8,7 +8,6 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from tokenmill.errors import ConfigError, FixScope, TokenmillError
-from tokenmill.executors.job import Job
 from tokenmill.executors.planning.estimate import (
     Checker,
     EstimateRequest,
@@ -18,7 +17,8 @@ from tokenmill.executors.planning.estimate import (
     checker_of,
     estimator_of,
 )
-from tokenmill.executors.ports import ONLY, entry_name, ports_of, role_of, role_of_entry
+from tokenmill.run_folder.jobs.job import Job
+from tokenmill.run_folder.jobs.ports import ONLY, entry_name, ports_of, role_of, role_of_entry
 from tokenmill.values import unknown
 
 __all__ = ["check_job", "estimate_import", "estimate_job", "is_planned"]

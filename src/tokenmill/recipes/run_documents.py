@@ -16,14 +16,14 @@ from typing import Any
 
 from tokenmill import moved, storage
 from tokenmill.errors import InputError, NetworkError, StorageError
-from tokenmill.executors.inputs.options import split_options
-from tokenmill.executors.inputs.other_runs import results_of
-from tokenmill.executors.job import Job, Recipe
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.ports import role_of_entry
-from tokenmill.executors.record.files import is_run
-from tokenmill.executors.run_state import folders_of
+from tokenmill.inputs.other_runs import results_of
+from tokenmill.listing.options import split_options
 from tokenmill.recipes.draft import RecipeDraft, paths_of
+from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.jobs.ports import role_of_entry
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of
 
 __all__ = ["resolve_run_folder", "use_last_documents", "warn_of_uncleaned_inputs"]
 

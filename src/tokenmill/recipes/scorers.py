@@ -7,9 +7,9 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from tokenmill import config
-from tokenmill.executors.graph import source_of
-from tokenmill.executors.job import Job, Recipe
-from tokenmill.executors.ledger import input_files
+from tokenmill.run_folder.graph import source_of
+from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.ledger import input_files
 
 __all__ = ["with_scorer_workloads"]
 

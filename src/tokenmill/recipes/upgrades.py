@@ -12,17 +12,17 @@ from dataclasses import replace
 
 from tokenmill import config, storage
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.graph import lay_out
-from tokenmill.executors.inputs.edits import with_recorded_edits
-from tokenmill.executors.job import Recipe
-from tokenmill.executors.record.fields import RunChoices
-from tokenmill.executors.record.files import is_run
-from tokenmill.executors.record.removals import list_earlier_runs
-from tokenmill.executors.record.stored import read_record
+from tokenmill.inputs.edits import with_recorded_edits
 from tokenmill.recipes import begun
 from tokenmill.recipes.editions import EDITION, file_of_edition
 from tokenmill.recipes.loading import find_recipe, load_edition, select_understood
 from tokenmill.recipes.robots import FOUND_INPUT
+from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.graph import lay_out
+from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.record.fields import RunChoices
+from tokenmill.run_folder.record.stored import read_record
+from tokenmill.run_folder.removals import list_earlier_runs
 
 __all__ = ["load_for_run"]
 

@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from tokenmill import storage
 from tokenmill.child_python import python_command
 from tokenmill.errors import EndpointError
-from tokenmill.executors.backends.gpus import were_gpus_given
-from tokenmill.executors.job import Task, TaskStopped
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.machine_gpus import were_gpus_given
 from tokenmill.object_store.network.transport import probe_status
+from tokenmill.run_folder.jobs.job import Task, TaskStopped
+from tokenmill.run_folder.jobs.ports import Ports, ports
 
 __all__ = ["ADDRESS_NAME", "ServeConfig", "is_healthy", "run"]
 

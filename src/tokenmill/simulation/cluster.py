@@ -25,7 +25,7 @@ CLASSES = {
     "timeout": "timeout",
     "cancelled": "cancelled",
 }
-"""Cause of death -> class of failure (see ``executors.failures``)."""
+"""Cause of death -> class of failure (see ``run_folder.evidence.failures``)."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from tokenmill.executors.job import Job, Recipe
+from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.simulation.scenario import Scenario
 from tokenmill.simulation.simulate import Bytes, Outcome, count_shards, simulate
 

@@ -4,13 +4,13 @@ import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
+from tokenmill.backends.slurm.packing.pool import MAX_REPLACEMENTS
+from tokenmill.backends.slurm.scripts.arithmetic import NodeSize, PackingRules
+from tokenmill.backends.slurm.scripts.script import chunks_of
 from tokenmill.errors import ConfigError
-from tokenmill.executors.backends.slurm.packing.arithmetic import NodeSize, PackingRules
-from tokenmill.executors.backends.slurm.packing.pool import MAX_REPLACEMENTS
-from tokenmill.executors.backends.slurm.script import chunks_of
-from tokenmill.executors.job import Resources
 from tokenmill.executors.launch import Launch, record_intent
 from tokenmill.executors.sites.billing import GPU, Quote, parse_weights
+from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.simulation.cluster import AllocationShape, Cluster
 from tokenmill.simulation.tasks import SimulatedJob
 

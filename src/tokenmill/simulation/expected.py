@@ -4,10 +4,10 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from tokenmill.errors import InputError
-from tokenmill.executors.graph import lay_out
-from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.planning.forecast import Forecast, JobSize
-from tokenmill.executors.planning.sizes import sized_resources
+from tokenmill.run_folder.graph import lay_out
+from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.jobs.sizes import sized_resources
 from tokenmill.simulation.scenario import Scenario
 
 __all__ = ["expected_sizes", "with_sizes"]

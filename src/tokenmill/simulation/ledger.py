@@ -8,12 +8,12 @@ from collections.abc import Iterator, Mapping
 from functools import cached_property
 from typing import Any
 
-from tokenmill.executors.commits import PER_SEGMENT
-from tokenmill.executors.evidence.records import (
+from tokenmill.run_folder.evidence.records import (
     AttemptFailure,
 )
-from tokenmill.executors.ledger import FORMAT, JobFolder
-from tokenmill.executors.plan import Plan
+from tokenmill.run_folder.files.commits import PER_SEGMENT
+from tokenmill.run_folder.jobs.plan import Plan
+from tokenmill.run_folder.ledger import FORMAT, JobFolder
 from tokenmill.simulation.cluster import SimulatedTask
 from tokenmill.simulation.events import Events
 

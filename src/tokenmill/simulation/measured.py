@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 from tokenmill.errors import InputError
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.run_state import folders_of
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of
 from tokenmill.simulation.scenario import Durations, Scenario
 
 __all__ = ["with_measured"]

@@ -13,12 +13,12 @@ import numpy.typing as npt
 
 from tokenmill.errors import InputError
 from tokenmill.executors.control.driver import Driver
-from tokenmill.executors.graph import Node, lay_out, write_run
-from tokenmill.executors.job import Job, Recipe
-from tokenmill.executors.ledger import input_files
-from tokenmill.executors.plan import make_plan
 from tokenmill.executors.planning.forecast import JobSize
 from tokenmill.executors.sites.billing import BilledHours
+from tokenmill.run_folder.graph import Node, lay_out, write_run
+from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.jobs.plan import make_plan
+from tokenmill.run_folder.ledger import input_files
 from tokenmill.simulation.cluster import Cluster
 from tokenmill.simulation.events import Events
 from tokenmill.simulation.executor import SimulatedExecutor

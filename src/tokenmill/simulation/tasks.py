@@ -25,9 +25,9 @@ from tokenmill.executors.array import (
     NUM_CHECKED,
     SAMPLE,
 )
-from tokenmill.executors.job import Job
 from tokenmill.executors.launch import Launch
-from tokenmill.executors.leases import (
+from tokenmill.run_folder.jobs.job import Job
+from tokenmill.run_folder.leases import (
     HEARTBEATS_PER_LEASE,
     MAX_TAKEOVERS,
     HeldShard,

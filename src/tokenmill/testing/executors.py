@@ -5,12 +5,13 @@ from typing import Any
 
 import pytest
 
+from tokenmill.backends.local import LocalExecutor
+from tokenmill.backends.queues import recipe_status
 from tokenmill.errors import JobError
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.run_state import folders_of, recipe_status
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of
 from tokenmill.testing.jobs import LEFT_WAITING, make_recipe
 
 __all__ = ["ExecutorContract"]

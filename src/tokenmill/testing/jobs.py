@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tokenmill import storage
-from tokenmill.executors.job import Job, Recipe, Resources, Sharding, Task
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding, Task
 
 __all__ = ["LEFT_WAITING", "JobConfig", "make_recipe", "run_array", "run_count", "run_gang"]
 

@@ -20,9 +20,9 @@ from numpy.typing import NDArray
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, FormatError
-from tokenmill.executors.job import Piece, Task
-from tokenmill.executors.planning.workload import Workload, workload
-from tokenmill.executors.ports import Ports, ports, role
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.tokens.foreign import MEGATRON_HEADER, MEGATRON_MAGIC, MEGATRON_TYPES
 from tokenmill.tokens.shards import ShardOutput, TokenShard
 

@@ -28,9 +28,9 @@ from numpy.typing import NDArray
 
 from tokenmill import storage, values
 from tokenmill.errors import ConfigError, FormatError, InputError, VersionError
-from tokenmill.executors.job import Piece, Task
-from tokenmill.executors.planning.workload import Workload, workload
-from tokenmill.executors.ports import Ports, ports, role
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.tokens.mixture import key_of, permutation
 from tokenmill.tokens.provenance import MergedChunk, ProvenanceWriter
 from tokenmill.tokens.shards import ShardOutput, ShardSink, TokenShard, open_shards

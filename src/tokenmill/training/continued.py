@@ -17,8 +17,6 @@ from typing import Any, Literal
 from tokenmill import storage
 from tokenmill.checkpoint_index import INDEX_NAME, State, list_steps, read_index, state_of, step_folder
 from tokenmill.errors import ConfigError, FixScope, FormatError, InputError, TokenmillError
-from tokenmill.executors.job import Job, Task
-from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.planning.estimate import (
     EstimateRequest,
     Findings,
@@ -27,10 +25,12 @@ from tokenmill.executors.planning.estimate import (
     continues,
     estimator,
 )
-from tokenmill.executors.ports import Ports, ports, role
-from tokenmill.executors.record.files import is_job
-from tokenmill.executors.sources import Source
 from tokenmill.models.stored import find_model, read_model
+from tokenmill.run_folder.files.paths import is_job
+from tokenmill.run_folder.jobs.job import Job, Task
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.run_folder.jobs.sources import Source
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.tokens.shards import open_shards
 from tokenmill.training.checkpointing.previous_run import continued_step
 from tokenmill.training.planning.checks import check_training

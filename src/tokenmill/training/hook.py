@@ -10,7 +10,7 @@ from typing import Protocol
 
 import torch
 
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.telemetry import Number, Tracker
 from tokenmill.training.parallel_model import ParallelModel
 

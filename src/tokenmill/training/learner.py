@@ -13,12 +13,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from tokenmill.executors.job import Task
 from tokenmill.kernels.cross_entropy import IGNORED
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World, all_reduce
 from tokenmill.parallel.data_parallel import finish_step
 from tokenmill.parallel.devices import choose_dtype
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.checkpointing.saving import LocalTensor, local_buffers, local_state, local_tensors
 from tokenmill.training.custom.losses import Objective
 from tokenmill.training.custom.trial import measure_losses

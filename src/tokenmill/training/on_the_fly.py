@@ -14,9 +14,9 @@ from dataclasses import dataclass, field, replace
 from tokenmill.data.text_index import TextShard
 from tokenmill.data.tokenize import load_tokenizer
 from tokenmill.errors import FixScope, InputError, TokenmillError
-from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, checker, continues, estimator
-from tokenmill.executors.ports import Ports, ports, role
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.tokenizer import END_TOKEN
 from tokenmill.training.checkpointing.previous_run import continued_step
 from tokenmill.training.planning.checks import check_training

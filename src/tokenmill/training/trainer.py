@@ -11,9 +11,9 @@ outputs  checkpoint/…  the files of the last checkpoint
 
 from dataclasses import replace
 
-from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import checker, continues, estimator
-from tokenmill.executors.ports import Ports, ports, role
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.training.checkpointing.previous_run import continued_step
 from tokenmill.training.mixing.weights import INPUT as WEIGHTS
 from tokenmill.training.mixing.weights import weighted

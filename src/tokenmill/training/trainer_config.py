@@ -7,9 +7,9 @@ from typing import Any, Literal
 
 from tokenmill import values
 from tokenmill.errors import ConfigError
-from tokenmill.executors.planning.tracking import TrackerKind
 from tokenmill.models.continued import model_pins
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.jobs.tracking import TrackerKind
 from tokenmill.training.custom.interfaces import CustomCallback, CustomLoss
 from tokenmill.training.optimization.guard import GuardConfig
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig

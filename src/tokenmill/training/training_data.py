@@ -7,11 +7,11 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.checkpoint import State
 from tokenmill.errors import InputError
-from tokenmill.executors.job import Piece, Task
 from tokenmill.models.continued import changed_model
 from tokenmill.models.presets import preset
 from tokenmill.object_store.names import FileRange
 from tokenmill.parallel.collectives import Group, gather_objects
+from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.tokens.block_packing import is_large
 from tokenmill.tokens.ranges import NUM_READERS
 from tokenmill.tokens.shards import TokenSource, check_tokenizer, read_footers

@@ -11,12 +11,12 @@ from tokenmill import checkpoint
 from tokenmill.checkpoint import Checkpoint, State
 from tokenmill.errors import DivergenceError
 from tokenmill.executors.gangs.ending import recording_errors
-from tokenmill.executors.gangs.logged_steps import keeping_diverged_steps
-from tokenmill.executors.job import Piece, Task, TaskStopped
 from tokenmill.kernels.checking.fast_paths import job_scope
 from tokenmill.object_store.names import FileRange
+from tokenmill.operations.curves.logged_steps import keeping_diverged_steps
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.gpu_check import choose_task_device
+from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
 from tokenmill.telemetry import NoTracker, Tracker
 from tokenmill.tokens.shards import TokenShard, TokenSource, open_shards
 from tokenmill.training.checkpointing.branch import check_branch

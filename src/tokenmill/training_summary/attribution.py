@@ -21,8 +21,8 @@ import numpy as np
 from tokenmill.data.stats.groups import domain_of
 from tokenmill.data.text_index import TextShard
 from tokenmill.errors import FormatError, InputError
-from tokenmill.executors.backends.main_module import open_pool
-from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.main_module import open_pool
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.tokens.mixture import permutation
 from tokenmill.tokens.packing import Array
 from tokenmill.tokens.provenance import MergedChunk, OriginTable

@@ -7,11 +7,11 @@ from dataclasses import dataclass, field, replace
 from tokenmill import storage
 from tokenmill.data.formats.reading import ReaderConfig
 from tokenmill.data.publishing.history import PastJob, read_result_history
-from tokenmill.executors.job import Piece
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.plan import load_header
-from tokenmill.executors.ports import entry_name
 from tokenmill.inference.batch import job as batch_job
+from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.jobs.plan import load_header
+from tokenmill.run_folder.jobs.ports import entry_name
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.training.samples.cuts import resolve_url
 from tokenmill.training.samples.job_files import find_job, read_inputs
 from tokenmill.training_summary.lineage import list_writers, name_lost_results, name_model, name_served_model

@@ -9,10 +9,10 @@ from typing import Any
 from tokenmill.checkpoint_index import INDEX_NAME, list_steps
 from tokenmill.data.publishing.history import locate_result, name_paths, public_name
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Piece
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.record.files import is_job
-from tokenmill.executors.run_state import folders_of
+from tokenmill.run_folder.files.paths import is_job
+from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of
 from tokenmill.training.samples.cuts import resolve_url
 from tokenmill.training.samples.history import Stretch, read_stretches
 from tokenmill.training.samples.job_files import find_job, read_inputs

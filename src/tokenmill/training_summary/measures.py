@@ -4,9 +4,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from tokenmill.data.publishing.history import PastJob, locate_result
-from tokenmill.executors.ledger import JobFolder
 from tokenmill.html.units import counted
 from tokenmill.operations.report_sections.consent import SIGNALS, count_dropped
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.training_summary.datasets import SourceDataset
 from tokenmill.training_summary.lineage import name_run
 from tokenmill.training_summary.routes import InputRoute, name_routes

@@ -18,7 +18,7 @@ from tokenmill.data.filters.consent import recorded_names
 from tokenmill.data.formats.reading import ReaderConfig
 from tokenmill.data.readers import read_documents
 from tokenmill.errors import FormatError, InputError
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.tokens.packing import Array
 from tokenmill.training_summary.tally import DocumentTraits
 

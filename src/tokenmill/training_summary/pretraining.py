@@ -7,9 +7,9 @@ import numpy as np
 
 from tokenmill import storage
 from tokenmill.errors import FormatError, InputError
-from tokenmill.executors.job import Piece
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.record.removals import find_run
+from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.removals import find_run
 from tokenmill.tokens.foreign import is_foreign
 from tokenmill.tokens.mixture import StagedMixture
 from tokenmill.tokens.packing import Array

@@ -11,10 +11,10 @@ from dataclasses import dataclass, replace
 
 from tokenmill import config, storage
 from tokenmill.data.publishing.history import find_documents_input, locate_result, name_paths
-from tokenmill.executors.inputs.options import split_options
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.run_state import read_run
-from tokenmill.executors.sources import Source
+from tokenmill.listing.options import split_options
+from tokenmill.run_folder.jobs.sources import Source
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import read_run
 
 __all__: list[str] = []
 

@@ -12,10 +12,10 @@ from tokenmill.alignment.examples import Example, count_draws
 from tokenmill.alignment.preferences import dpo, reward_model
 from tokenmill.alignment.reinforcement import on_policy
 from tokenmill.errors import InputError
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.ports import entry_name
 from tokenmill.moved import first_name
 from tokenmill.operations.curves.reading import CurveReader
+from tokenmill.run_folder.jobs.ports import entry_name
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.training.samples.job_files import read_inputs
 from tokenmill.training_summary.datasets import DatasetFinder, SourceDataset
 from tokenmill.training_summary.lineage import list_writers, name_model, name_served_model

@@ -3,8 +3,8 @@
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.executors.quota.archives import read_file
 from tokenmill.html.units import printable
+from tokenmill.run_folder.files.archives import read_file
 from tokenmill.ui.open_run import OpenRun
 from tokenmill.ui.query import Query
 

@@ -7,14 +7,14 @@ from typing import Any, TypeVar
 
 from tokenmill import storage
 from tokenmill.api.placement import redactor_of
-from tokenmill.executors.events import Event, read_events
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.run_state import driver_of, read_run
 from tokenmill.object_store.confinement import check_url
 from tokenmill.operations.cost import is_large_gang
 from tokenmill.operations.report import collect, mark_lost
 from tokenmill.operations.runs.listing import RunSummary, RunWatch
 from tokenmill.operations.watch import JobView
+from tokenmill.run_folder.files.events import Event, read_events
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import driver_of, read_run
 from tokenmill.ui.caching import Polled, RecentResults, poll_seconds
 
 __all__: list[str] = []

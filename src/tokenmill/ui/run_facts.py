@@ -17,11 +17,11 @@ from tokenmill.checkpoint_index import INDEX_NAME, list_steps, read_index, step_
 from tokenmill.differences import flatten, join_keys
 from tokenmill.errors import TokenmillError
 from tokenmill.evaluation.analysis.scorecard import benchmarks_of, primary_score
-from tokenmill.executors.gangs.curve_files import read_last_value
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.quota.marks import released_ports
-from tokenmill.executors.run_state import read_run
 from tokenmill.object_store.confinement import check_url
+from tokenmill.operations.curves.curve_files import read_last_value
+from tokenmill.run_folder.files.marks import released_ports
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import read_run
 from tokenmill.ui.score_labels import LEADERBOARD, format_value, is_share, name_models
 from tokenmill.ui.verdicts import read_verdict
 

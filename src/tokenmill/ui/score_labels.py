@@ -8,7 +8,7 @@ from tokenmill.evaluation.analysis import leaderboard
 from tokenmill.evaluation.analysis.scorecard import find_row, percent, primary_score
 from tokenmill.evaluation.metrics import Estimate
 from tokenmill.evaluation.results import show
-from tokenmill.executors.ports import entry_name
+from tokenmill.run_folder.jobs.ports import entry_name
 
 __all__: list[str] = []
 

@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from tokenmill.executors.gangs.curve_files import list_curve_files
-from tokenmill.executors.gangs.episode_files import list_episode_steps
-from tokenmill.executors.gangs.logged_steps import list_step_files
+from tokenmill.operations.curves.curve_files import list_curve_files
+from tokenmill.operations.curves.episode_files import list_episode_steps
+from tokenmill.operations.curves.logged_steps import list_step_files
 from tokenmill.ui.open_run import OpenRun
 from tokenmill.ui.query import Query
 

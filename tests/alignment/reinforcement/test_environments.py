@@ -24,8 +24,8 @@ from tokenmill.alignment.reinforcement.episodes import Episodes, episodes_of
 from tokenmill.alignment.reinforcement.multi_turn.tool_episodes import ToolEpisode
 from tokenmill.alignment.reinforcement.rewards import FunctionReward, samples_of
 from tokenmill.errors import ConfigError, InputError, TrainingError
-from tokenmill.executors.job import TaskStopped
 from tokenmill.parallel.collectives import alone
+from tokenmill.run_folder.jobs.job import TaskStopped
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.special import TEMPLATE_NAME
 from tokenmill.tokens.tokenizer import Tokenizer

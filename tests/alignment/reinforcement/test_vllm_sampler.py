@@ -22,14 +22,14 @@ from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError, TrainingError
 from tokenmill.executors.control.preparation import prepare_run
-from tokenmill.executors.graph import lay_out
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.named_files import load_hardware
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.inference.vllm_config import VllmConfig, check_model
+from tokenmill.inputs.named_files import load_hardware
 from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.models.presets import preset
 from tokenmill.recipes import load_recipe
+from tokenmill.run_folder.graph import lay_out
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.training.parallel_config import ParallelConfig
 
 VLLM = "jobs.policy.config.rollouts.sampler=vllm"

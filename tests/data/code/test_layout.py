@@ -7,6 +7,7 @@ import pytest
 import tokenizers
 
 from tokenmill import recipes
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.data import document as documents_format
 from tokenmill.data.code.grouping import JoinFilesConfig, SortFilesConfig, run_join, run_sort
 from tokenmill.data.code.layout import RepositoryLayout, encode_repositories
@@ -14,9 +15,8 @@ from tokenmill.data.code.parts import join_files, split_files
 from tokenmill.data.document import Document, to_line
 from tokenmill.data.readers import read_documents
 from tokenmill.errors import ConfigError, FormatError
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.job import Sharding
+from tokenmill.run_folder.jobs.job import Sharding
 from tokenmill.tokens.provenance import OriginFinder
 from tokenmill.tokens.shards import TokenShard
 from tokenmill.tokens.tokenizer import Tokenizer, train

@@ -15,19 +15,19 @@ import zstandard
 from dulwich.object_store import DiskObjectStore
 
 from tokenmill import recipes, storage
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.data.code import sources
 from tokenmill.data.code.notebooks import convert_notebook
 from tokenmill.data.document import Document
 from tokenmill.data.filters.code_origin import CodeSource, CodeSourceConfig
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
 from tokenmill.errors import InputError
-from tokenmill.executors.backends.local import LocalExecutor
-from tokenmill.executors.changes import changed_inputs
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.inputs.cache import listings
-from tokenmill.executors.inputs.listing import files_of_paths
-from tokenmill.executors.plan import cut
-from tokenmill.executors.run_state import folders_of
+from tokenmill.listing.cache import listings
+from tokenmill.listing.locations import files_of_paths
+from tokenmill.run_folder.changes import changed_inputs
+from tokenmill.run_folder.jobs.plan import cut
+from tokenmill.run_folder.reading import folders_of
 
 CODE = "def double(value):\n    return 2 * value\n"
 PROJECT = {

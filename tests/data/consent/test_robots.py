@@ -14,8 +14,8 @@ from tokenmill.data.consent.robots_txt import AI_CRAWLERS, find_disallowed, pars
 from tokenmill.data.consent.signals import read_signals
 from tokenmill.data.readers import read_documents
 from tokenmill.errors import ConfigError, FormatError
-from tokenmill.executors.run_state import folders_of
 from tokenmill.recipes.loading import load_edition
+from tokenmill.run_folder.reading import folders_of
 
 GPT = "User-agent: GPTBot\n"
 CLOSED = f"{GPT}Disallow: /".encode()
@@ -150,7 +150,7 @@ def test_a_run_that_began_without_records_stays_so_and_says_it(has_record, dump,
 
 
 def test_a_job_of_an_earlier_release_records_nothing_and_the_filter_warns(dump, tmp_path, monkeypatch):
-    monkeypatch.setattr("tokenmill.executors.ledger._REVISION", 2)
+    monkeypatch.setattr("tokenmill.run_folder.ledger._REVISION", 2)
     keep = "jobs.consent.config.blocks.consent.unrecorded=keep"
     assert "Opt-outs are unknown for 3 kept" in run(
         "consent", tmp_path / "run", f"inputs.documents={dump}", keep

@@ -22,8 +22,8 @@ from tokenmill.data.dedup.minhash import (
 )
 from tokenmill.data.document import Document
 from tokenmill.data.readers import read_documents
-from tokenmill.executors.gangs.world import FileWorld
-from tokenmill.executors.job import Piece, Task
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.task.world import FileWorld
 
 Shards = Sequence[Sequence[Piece]]
 CONFIG = SignaturesConfig()

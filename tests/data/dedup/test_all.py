@@ -16,7 +16,7 @@ from tokenmill.data.dedup.exact import ExactConfig, run_hashes
 from tokenmill.data.dedup.order import PriorityConfig
 from tokenmill.data.readers import read_documents
 from tokenmill.data.text.plain import plain
-from tokenmill.executors.job import Piece, Task
+from tokenmill.run_folder.jobs.job import Piece, Task
 
 Step = tuple[Callable[[Any, Task], None], Any, str]
 Left = Callable[..., list[str]]

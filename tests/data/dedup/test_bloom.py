@@ -28,7 +28,7 @@ from tokenmill.data.readers import read_documents
 from tokenmill.data.words import normalise
 from tokenmill.data.words.chunks import letters_of
 from tokenmill.errors import ConfigError, FormatError, VersionError
-from tokenmill.executors.job import Piece, Task
+from tokenmill.run_folder.jobs.job import Piece, Task
 
 Whole = Callable[..., tuple[Piece, ...]]
 Cut = Callable[[Piece, Sequence[int]], list[Piece]]

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from tokenmill.data.dedup.components import Pairs, components, forest
-from tokenmill.executors.gangs.world import FileWorld, TaskWorld
+from tokenmill.run_folder.task.world import FileWorld, TaskWorld
 
 
 def roots_of(size: int, pairs: Pairs) -> list[int]:

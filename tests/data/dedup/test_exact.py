@@ -10,7 +10,7 @@ from tokenmill.data.dedup.exact import ExactConfig, ExactHasher, UrlFormConfig, 
 from tokenmill.data.dedup.order import PriorityConfig
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.errors import FormatError
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 Whole = Callable[..., tuple[Piece, ...]]
 FORM = UrlFormConfig()

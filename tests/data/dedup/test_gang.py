@@ -11,20 +11,20 @@ import numpy as np
 import pytest
 
 from tokenmill import storage
+from tokenmill.backends.local import LocalExecutor
+from tokenmill.backends.mpi.executor import MpiExecutor
+from tokenmill.backends.processes import ProcessesExecutor
+from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.data.dedup.exact import ExactConfig, run_hashes
 from tokenmill.data.dedup.exact import run_together as run_exact_together
 from tokenmill.data.dedup.gang import share_of
 from tokenmill.data.dedup.tables import read_table
 from tokenmill.data.readers import read_documents
 from tokenmill.errors import FormatError
-from tokenmill.executors.backends.local import LocalExecutor
-from tokenmill.executors.backends.mpi.executor import MpiExecutor
-from tokenmill.executors.backends.processes import ProcessesExecutor
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.job import Job, Piece, Recipe, Resources, Sharding
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.sites.site import Site
+from tokenmill.run_folder.jobs.job import Job, Piece, Recipe, Resources, Sharding
 
 Whole = Callable[..., tuple[Piece, ...]]
 ROOM = "tokenmill.data.dedup.minhash"

@@ -14,7 +14,7 @@ from tokenmill.data.dedup.minhash import SignaturesConfig
 from tokenmill.data.dedup.order import PriorityConfig
 from tokenmill.data.dedup.signatures import SignatureFile
 from tokenmill.errors import ConfigError, FormatError
-from tokenmill.executors.job import Piece, Task
+from tokenmill.run_folder.jobs.job import Piece, Task
 
 Whole = Callable[..., tuple[Piece, ...]]
 

@@ -15,7 +15,7 @@ from tokenmill.data.filters.base import Filter
 from tokenmill.data.readers import read_documents
 from tokenmill.data.words import normalise
 from tokenmill.errors import ConfigError
-from tokenmill.executors.job import Piece, Task
+from tokenmill.run_folder.jobs.job import Piece, Task
 
 Whole = Callable[..., tuple[Piece, ...]]
 MakeTask = Callable[..., Task]

@@ -26,7 +26,7 @@ from tokenmill.data.readers import read_documents
 from tokenmill.data.words import Lexicon
 from tokenmill.data.words.hashes import codes_of, hash_codes
 from tokenmill.errors import ConfigError, FormatError
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 Whole = Callable[..., tuple[Piece, ...]]
 Cut = Callable[[Piece, Sequence[int]], list[Piece]]

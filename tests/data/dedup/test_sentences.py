@@ -26,7 +26,7 @@ from tokenmill.data.text.plain import plain
 from tokenmill.data.words import languages, lexicon, normalise, split_words, words_of
 from tokenmill.data.words.rules import SENTENCE_ENDS
 from tokenmill.errors import ConfigError
-from tokenmill.executors.job import Piece, Task
+from tokenmill.run_folder.jobs.job import Piece, Task
 
 Whole = Callable[..., tuple[Piece, ...]]
 Cut = Callable[[Piece, Sequence[int]], list[Piece]]

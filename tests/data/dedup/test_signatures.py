@@ -15,7 +15,7 @@ from tokenmill.data.dedup.signatures import (
     write_signatures,
 )
 from tokenmill.errors import FormatError, VersionError
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 GOLDEN = "8b884d36707437b9e2934ae843cc7cf54603b2128745e207826408c37d5feba4"
 

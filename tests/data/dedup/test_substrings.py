@@ -23,7 +23,7 @@ from tokenmill.data.dedup.suffixes import Digits, Places, SuffixFile, Units, bor
 from tokenmill.data.document import Document
 from tokenmill.data.readers import read_documents
 from tokenmill.errors import ConfigError, FormatError, InputError, VersionError
-from tokenmill.executors.job import Piece, Task
+from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.tokens.tokenizer import train
 
 Whole = Callable[..., tuple[Piece, ...]]

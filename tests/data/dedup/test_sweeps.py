@@ -16,7 +16,7 @@ from tokenmill.data.dedup.signatures import Band, Numbering, Signatures, write_s
 from tokenmill.data.dedup.sweeps import range_documents
 from tokenmill.data.dedup.tables import write_blocks
 from tokenmill.errors import ConfigError, FormatError, StorageError
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 
 Prepare = Callable[[int, Pairs], Callable[[int], Task]]
 SIZE = 120

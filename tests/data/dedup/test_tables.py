@@ -16,7 +16,7 @@ from tokenmill.data.dedup.tables import (
 )
 from tokenmill.data.document import first_key
 from tokenmill.errors import FormatError, InputError, VersionError
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 ROWS = np.array([[1, 9], [3, 7], [3, 8], [2**64 - 1, 0]], np.uint64)
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tokenmill.data.dedup import bloom, minhash
-from tokenmill.executors.planning.workload import Workload, workload_of
+from tokenmill.run_folder.jobs.workload import Workload, workload_of
 
 DUMP_BYTES = 2.8e12
 """Filtered documents of a dump."""

@@ -7,7 +7,7 @@ import pytest
 
 from tokenmill.data.document import Document
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 Whole = Callable[..., tuple[Piece, ...]]
 Cut = Callable[[Piece, Sequence[int]], list[Piece]]

@@ -12,7 +12,7 @@ import pytest
 from tokenmill.data.document import Document
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
 from tokenmill.errors import FormatError, InputError
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 Whole = Callable[..., tuple[Piece, ...]]
 

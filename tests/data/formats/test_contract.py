@@ -16,8 +16,8 @@ import zstandard
 
 from tokenmill.data.document import Document, DocumentWriter
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
-from tokenmill.executors import plan
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs import plan
+from tokenmill.run_folder.jobs.job import Piece
 
 Whole = Callable[..., tuple[Piece, ...]]
 Cut = Callable[[Piece, Sequence[int]], list[Piece]]

@@ -11,7 +11,7 @@ import pytest
 from tokenmill.data.document import to_line
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
 from tokenmill.errors import InputError
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 Whole = Callable[..., tuple[Piece, ...]]
 

@@ -10,7 +10,7 @@ from tokenmill.data.document import Document
 from tokenmill.data.extract import Extract, ExtractConfig
 from tokenmill.data.formats.html import is_html
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 BODY = "<p>" + "Ein Satz über den Fluß und die alte Mühle. " * 20 + "</p>"
 PAGE = f"<!DOCTYPE html><html><head><meta charset='iso-8859-1'></head><body>{BODY}</body></html>"

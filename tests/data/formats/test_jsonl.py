@@ -12,7 +12,7 @@ from tokenmill.data.formats.json_text import values_in
 from tokenmill.data.formats.jsonl import why_not_json
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
 from tokenmill.errors import InputError
-from tokenmill.executors.job import Job, Piece, Tolerance
+from tokenmill.run_folder.jobs.job import Job, Piece, Tolerance
 
 Cut = Callable[[Piece, Sequence[int]], list[Piece]]
 

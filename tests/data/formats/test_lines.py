@@ -12,7 +12,7 @@ import zstandard
 from tokenmill.data.document import Document, DocumentWriter
 from tokenmill.data.formats.lines import split_lines
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 Whole = Callable[..., tuple[Piece, ...]]
 Cut = Callable[[Piece, Sequence[int]], list[Piece]]

@@ -8,7 +8,7 @@ from tokenmill.data.extraction.pdf_layout import PdfLine, text_of
 from tokenmill.data.extraction.pdf_margins import without_running_lines
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
 from tokenmill.errors import ConfigError, FormatError
-from tokenmill.executors.job import Job
+from tokenmill.run_folder.jobs.job import Job
 
 IMAGE = b"q 600 0 0 800 0 0 cm BI /W 1 /H 1 /BPC 8 /CS /G ID x EI Q "
 LOCK = b"/Encrypt <</Filter /Standard /V 1 /R 2 /P -4 /O (%b) /U (%b)>> /ID [(a) (a)]" % (

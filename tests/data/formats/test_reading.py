@@ -6,7 +6,7 @@ import pytest
 from tokenmill.data.formats.reading import Account, ReadContext, ReaderConfig, find_text
 from tokenmill.data.readers import read_documents
 from tokenmill.errors import ConfigError, FormatError
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 PIECE = Piece(url="in.jsonl", name="in.jsonl", file_index=2, start=0, end=9, num_bytes=9)
 

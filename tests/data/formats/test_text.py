@@ -3,7 +3,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 Whole = Callable[..., tuple[Piece, ...]]
 Cut = Callable[[Piece, Sequence[int]], list[Piece]]

@@ -13,7 +13,7 @@ import zstandard
 from tokenmill.data.formats.text_encoding import form_of
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
 from tokenmill.errors import ConfigError, FormatError, InputError
-from tokenmill.executors.job import Job, Piece, Tolerance
+from tokenmill.run_folder.jobs.job import Job, Piece, Tolerance
 
 Whole = Callable[..., tuple[Piece, ...]]
 Cut = Callable[[Piece, Sequence[int]], list[Piece]]

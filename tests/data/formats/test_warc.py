@@ -15,7 +15,7 @@ from tokenmill.data.document import Document
 from tokenmill.data.formats.reading import ReadContext
 from tokenmill.data.formats.warc import Account, page_of
 from tokenmill.data.readers import ReaderConfig, read_documents
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 Whole = Callable[..., tuple[Piece, ...]]
 Cut = Callable[[Piece, Sequence[int]], list[Piece]]

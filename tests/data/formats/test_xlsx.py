@@ -7,7 +7,7 @@ import pytest
 
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
 from tokenmill.errors import InputError
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 
 def read(path, account=None, **options):

@@ -8,7 +8,7 @@ import pytest
 from tokenmill.data.document import Document
 from tokenmill.data.inspect.atlas import AtlasConfig, html_of, make_atlas, run, sample
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Piece, Task
+from tokenmill.run_folder.jobs.job import Piece, Task
 
 TOPICS = {
     "cooking": "butter flour oven recipe sugar dough bake pan",

@@ -16,7 +16,7 @@ from tokenmill.data.inspect.search import (
     search_folder,
 )
 from tokenmill.errors import ConfigError, FormatError
-from tokenmill.executors.job import Piece, Task
+from tokenmill.run_folder.jobs.job import Piece, Task
 
 TEXTS = ["a red fox and a blue bird", "a red bird", "nothing of note <b>", "the fox, the fox, the fox"]
 

@@ -20,7 +20,7 @@ from tokenmill.data.removal.rows import cut_rows
 from tokenmill.data.removal.rules import Rules, fingerprint_text
 from tokenmill.data.writers import LineSink
 from tokenmill.errors import ConfigError, FormatError, VersionError
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 URLS = [
     "https://valley.test/cv",

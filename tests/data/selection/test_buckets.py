@@ -17,7 +17,7 @@ from tokenmill.data.selection.budget import BucketPlanConfig, copies_by_bucket, 
 from tokenmill.data.selection.histogram import ScoreHistogram, score_of
 from tokenmill.data.selection.upsample import CopiesStep, UpsampleConfig
 from tokenmill.errors import ConfigError, FormatError, InputError
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 
 Select = Callable[..., tuple[list[Document], Task]]
 

@@ -17,7 +17,7 @@ from tokenmill.data.selection.prompts import (
 from tokenmill.data.selection.topic_jobs import TopicsConfig, run_topics
 from tokenmill.data.selection.topics import TopicsShape
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Piece, Task
+from tokenmill.run_folder.jobs.job import Piece, Task
 
 Whole = Callable[..., tuple[Piece, ...]]
 MakeTask = Callable[..., Task]

@@ -8,7 +8,7 @@ from tokenmill.data.readers import read_documents
 from tokenmill.data.selection.topic_jobs import TopicFilterConfig, TopicsConfig, run_filter, run_topics
 from tokenmill.data.selection.topics import TopicsShape
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Piece, Task
+from tokenmill.run_folder.jobs.job import Piece, Task
 
 Whole = Callable[..., tuple[Piece, ...]]
 MakeTask = Callable[..., Task]

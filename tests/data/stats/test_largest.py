@@ -18,7 +18,7 @@ from tokenmill.data.stats.largest import largest_groups
 from tokenmill.data.stats.shard_tallies import ShardValues, TallyFile
 from tokenmill.data.stats.tally import Tallies
 from tokenmill.errors import ConfigError, FormatError, VersionError
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 
 Shard = Sequence[tuple[str, dict[str, float]]]
 

@@ -15,7 +15,7 @@ from tokenmill.data.stats.groups import domain_of, group_of, suffix_of
 from tokenmill.data.stats.measures import MEASURES, measure
 from tokenmill.data.stats.tally import MeasureTally, Tallies
 from tokenmill.errors import ConfigError, FormatError, InputError
-from tokenmill.executors.job import Piece, Task
+from tokenmill.run_folder.jobs.job import Piece, Task
 
 Whole = Callable[..., tuple[Piece, ...]]
 PortFiles = Callable[[Task, str], list[Path]]

@@ -16,7 +16,7 @@ from tokenmill.data.trained import train_classifier, train_kenlm, train_unigram
 from tokenmill.data.trained.fasttext_model import LABEL_PREFIX, load_text_model
 from tokenmill.data.trained.fasttext_training import ModelShape
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 
 MakeTask = Callable[..., Task]
 SHAPE = ModelShape(dim=8, num_buckets=2000)

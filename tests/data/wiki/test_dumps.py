@@ -12,6 +12,7 @@ from xml.sax.saxutils import escape
 import pytest
 
 from tokenmill import recipes, storage
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.data.extract import Extract, ExtractConfig
 from tokenmill.data.formats.reading import ReadContext
 from tokenmill.data.readers import Account, ReaderConfig, format_of, open_piece, read_documents
@@ -20,12 +21,11 @@ from tokenmill.data.wiki.chunks import open_dump
 from tokenmill.data.wiki.pages import WikiPage, read_pages
 from tokenmill.data.wiki.site import WikiSite
 from tokenmill.errors import FormatError, InputError
-from tokenmill.executors import plan
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.job import Job, Piece, Sharding
 from tokenmill.operations.report import collect
 from tokenmill.recipes.budget.text import amount_of, reading_of
+from tokenmill.run_folder.jobs import plan
+from tokenmill.run_folder.jobs.job import Job, Piece, Sharding
 
 Whole = Callable[..., tuple[Piece, ...]]
 Cut = Callable[[Piece, Sequence[int]], list[Piece]]

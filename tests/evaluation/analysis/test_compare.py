@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 from scipy import stats
 
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.analysis.compare import CompareConfig, compare_results, headline_metrics
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.job import Job, Recipe, Sharding
 from tokenmill.operations.report import collect
+from tokenmill.run_folder.jobs.job import Job, Recipe, Sharding
 
 
 def result(step: int, accuracy: float, bits: float = 2.0, tokens: int | None = None) -> dict[str, Any]:

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.evaluation.analysis.history import HistoryConfig, convert_results
 from tokenmill.evaluation.analysis.leaderboard import scores_of
 from tokenmill.evaluation.analysis.signal import curves_of
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.job import Job, Recipe, Sharding
+from tokenmill.run_folder.jobs.job import Job, Recipe, Sharding
 
 PATTERN = HistoryConfig().step_pattern
 LM_EVAL: dict[str, Any] = {

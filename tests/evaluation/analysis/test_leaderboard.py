@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.errors import ConfigError, InputError, JobError
 from tokenmill.evaluation.analysis.leaderboard import LeaderboardConfig, page, rank_models, scores_of
 from tokenmill.evaluation.metrics import Estimate
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.job import Job, Recipe, Sharding
+from tokenmill.run_folder.jobs.job import Job, Recipe, Sharding
 
 CONFIG = LeaderboardConfig(models={}, metric="accuracy_raw")
 

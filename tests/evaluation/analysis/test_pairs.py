@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 from scipy import stats
 
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.errors import IdentityError, InputError, JobError
 from tokenmill.evaluation.analysis.pairs import changed_items, compare_pairs, pair
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.job import Job, Recipe, Sharding
+from tokenmill.run_folder.jobs.job import Job, Recipe, Sharding
 
 CHANCE = random.Random(0)
 

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 import yaml
 
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.evaluation.analysis.publish import PublishConfig, curves
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.job import Job, Recipe, Sharding
+from tokenmill.run_folder.jobs.job import Job, Recipe, Sharding
 
 
 def result(name: str, step: int, score: float) -> dict[str, Any]:

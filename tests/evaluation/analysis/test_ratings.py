@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 from scipy import optimize
 
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.errors import ConfigError, InputError, JobError
 from tokenmill.evaluation.analysis.ratings import RatingsConfig, Vote, bradley_terry, elo, win_probability
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.job import Job, Recipe, Sharding
+from tokenmill.run_folder.jobs.job import Job, Recipe, Sharding
 
 TRUTH = {"a": 1150.0, "b": 1050.0, "c": 950.0, "d": 850.0}
 

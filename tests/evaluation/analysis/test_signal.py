@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from scipy import stats
 
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.errors import IdentityError, JobError
 from tokenmill.evaluation.analysis.signal import (
     SignalConfig,
@@ -20,10 +21,9 @@ from tokenmill.evaluation.analysis.signal import (
     noise_of,
     spearman,
 )
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.job import Job, Recipe, Sharding
 from tokenmill.operations.report import collect
+from tokenmill.run_folder.jobs.job import Job, Recipe, Sharding
 
 CHANCE = random.Random(0)
 

@@ -7,13 +7,13 @@ import pyarrow.parquet
 import pytest
 
 from tokenmill import storage
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.errors import JobError
 from tokenmill.evaluation.scoring import encode_choices
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.job import Job, Recipe, Sharding
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.run_state import folders_of
+from tokenmill.run_folder.jobs.job import Job, Recipe, Sharding
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of
 from tokenmill.tokens.tokenizer import train
 
 CHOICE = {

@@ -15,8 +15,8 @@ from tokenmill.errors import IdentityError, InputError
 from tokenmill.evaluation.analysis import ratings, voting
 from tokenmill.evaluation.analysis.voting import VotingConfig
 from tokenmill.evaluation.results import DETAILS_VERSION
-from tokenmill.executors.job import Job, Piece, Shard, Sharding, Task
 from tokenmill.inference.configs import EndpointConfig
+from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Sharding, Task
 
 
 def task_of(folder: Path, attempt: str = "0", **inputs: tuple[Piece, ...]) -> Task:

@@ -8,7 +8,7 @@ from trained import TrainedModel, pieces_of
 
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.analysis.weights import WeightsConfig, WeightsVariant, run
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.training.checkpointing.pretrained import ModelExportConfig, run_export
 
 

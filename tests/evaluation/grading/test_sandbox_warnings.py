@@ -21,7 +21,7 @@ from tokenmill.evaluation.grading.sandbox import ProgramResult, Sandbox, Sandbox
 from tokenmill.evaluation.grading.sandbox_warnings import report_isolations
 from tokenmill.evaluation.results import summarise
 from tokenmill.evaluation.tasks.items import Problem
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 
 pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="programs run on Linux only")
 ALLOWED = SandboxConfig(allow=True)

@@ -27,10 +27,10 @@ from tokenmill.evaluation.harness.folder import HarnessItem
 from tokenmill.evaluation.harness.grading import grade, results_of
 from tokenmill.evaluation.harness.prepare import write_requests
 from tokenmill.evaluation.results import read_details
-from tokenmill.executors.job import Piece, Task
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import load_engine
 from tokenmill.inference.generation.decoding import Generated
+from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.tokens.files import load_tokenizer
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::ResourceWarning")

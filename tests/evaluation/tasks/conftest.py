@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from tokenmill.errors import ConfigError, InputError, MissingExtraError
 from tokenmill.evaluation.tasks.items import Item, Problem
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.evaluation.tasks.suites import PromptingConfig
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 Write = Callable[[str, Iterable[Mapping[str, Any]]], Piece]
 EXAMPLES = Path(__file__).parents[3] / "configs" / "evaluation"

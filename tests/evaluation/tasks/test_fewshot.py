@@ -13,7 +13,7 @@ from tokenmill.evaluation.tasks.fewshot import shuffle_indices
 from tokenmill.evaluation.tasks.items import Item, Problem
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.evaluation.tasks.suites import PromptingConfig
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 Write = Callable[[str, Iterable[Mapping[str, Any]]], Piece]
 SAMPLED = PromptingConfig(num_shots=3, shots="sampled", seed=7)

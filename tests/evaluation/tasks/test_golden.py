@@ -18,7 +18,7 @@ from tokenmill.evaluation.tasks.items import Item, Problem
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.evaluation.tasks.questions import Question
 from tokenmill.evaluation.tasks.suites import PromptingConfig
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 GOLDEN = Path(__file__).with_name("golden")
 Row = Mapping[str, Any]

@@ -9,7 +9,7 @@ from trained import pieces_of
 from tokenmill.compat.zero_shot_items import read_items
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.tasks.items import Item, Problem, parse_prepared, read_lines, read_rows
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 GOOD = {"id": "1", "task": "t", "query": "q", "choices": [" a", " b"], "gold": 1}
 

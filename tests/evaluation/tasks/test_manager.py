@@ -12,7 +12,7 @@ from tokenmill.evaluation.tasks.early_signal import EARLY_SIGNAL, GROUPS
 from tokenmill.evaluation.tasks.items import Item, Problem
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.evaluation.tasks.suites import SUITES, PromptingConfig
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 Write = Callable[[str, Iterable[Mapping[str, Any]]], Piece]
 PIQA = {"goal": "g", "sol1": "a", "sol2": "b", "label": 0}

@@ -12,7 +12,7 @@ import pytest
 from tokenmill.evaluation.tasks.items import Item
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.evaluation.tasks.suites import PromptingConfig
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 Row = Mapping[str, Any]
 Write = Callable[[str, Iterable[Row]], Piece]

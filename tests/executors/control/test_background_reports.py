@@ -3,10 +3,10 @@
 import threading
 from dataclasses import dataclass
 
-from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.executors.control import background_reports
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.job import Job, Recipe, Sharding, Task
+from tokenmill.run_folder.jobs.job import Job, Recipe, Sharding, Task
 
 SHOWN = threading.Event()
 

@@ -4,11 +4,11 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 from tokenmill.api.estimates import _find_vocab_size
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.data.removal.derived import _descend
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.job import Job, Recipe, Sharding
-from tokenmill.executors.ledger import JobFolder
+from tokenmill.run_folder.jobs.job import Job, Recipe, Sharding
+from tokenmill.run_folder.ledger import JobFolder
 
 NAMES = [f"j{number}" for number in range(20)]
 PARENTS = {name: tuple(NAMES[:number][-2:]) for number, name in enumerate(NAMES)}

@@ -9,13 +9,13 @@ import pytest
 from entries import make_recipe
 
 from tokenmill import storage
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.errors import IdentityError
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control import driver_lock as module
 from tokenmill.executors.control.driver import Driver, run_recipe
 from tokenmill.executors.control.driver_lock import DriverLock, lock_run, newest_epoch
-from tokenmill.executors.graph import lay_out, write_run
-from tokenmill.executors.run_state import driver_of
+from tokenmill.run_folder.graph import lay_out, write_run
+from tokenmill.run_folder.reading import driver_of
 
 
 def test_claims_are_numbered_and_leave_no_driver_behind(tmp_path: Path) -> None:

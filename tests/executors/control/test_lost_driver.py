@@ -10,19 +10,20 @@ import pytest
 from entries import SUPPORT, make_recipe
 
 from tokenmill.api.placement import PlacementOptions, save_placement
+from tokenmill.backends.slurm import controller
+from tokenmill.backends.slurm.commands import client
+from tokenmill.backends.slurm.controller import controller_names
+from tokenmill.backends.slurm.executor import SlurmExecutor
+from tokenmill.backends.slurm.supervisor import driver_watch
+from tokenmill.backends.slurm.supervisor.driver_watch import LOST_SECONDS, DriverWatch
 from tokenmill.errors import IdentityError, SubmissionError
-from tokenmill.executors.backends.slurm import client, controller
-from tokenmill.executors.backends.slurm.controller import controller_names
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
-from tokenmill.executors.backends.slurm.supervisor import driver_watch
-from tokenmill.executors.backends.slurm.supervisor.driver_watch import LOST_SECONDS, DriverWatch
 from tokenmill.executors.control import driver_lock
 from tokenmill.executors.control.driver_lock import lock_run, mark_substitute
 from tokenmill.executors.control.outage import SCHEDULER_ALERT_SECONDS, SchedulerOutage
-from tokenmill.executors.events import read_events
-from tokenmill.executors.graph import lay_out, write_run
-from tokenmill.executors.run_state import folders_of
 from tokenmill.executors.sites.site import Site
+from tokenmill.run_folder.files.events import read_events
+from tokenmill.run_folder.graph import lay_out, write_run
+from tokenmill.run_folder.reading import folders_of
 
 
 class Clock:
@@ -73,7 +74,7 @@ def submitted(monkeypatch):
 
     stand_in = SimpleNamespace(Popen=start, DEVNULL=None, TimeoutExpired=TimeoutError)
     monkeypatch.setattr(driver_watch, "subprocess", stand_in)
-    monkeypatch.setattr("tokenmill.executors.backends.slurm.queue_view.run_client", lambda *_, **__: "")
+    monkeypatch.setattr("tokenmill.backends.slurm.commands.queue_view.run_client", lambda *_, **__: "")
     return commands
 
 
@@ -171,7 +172,7 @@ def test_a_supervisor_that_ends_does_not_wait(run, submitted):
 @pytest.mark.parametrize(("state", "expected"), [("RUNNING", 1), ("COMPLETING", 0)])
 def test_a_run_does_not_come_back_after_scancel_of_all_jobs(run, submitted, monkeypatch, state, expected):
     line = f"tokenmill-gang-0123abcd-c0|7|me|{state}|low|None"
-    monkeypatch.setattr("tokenmill.executors.backends.slurm.queue_view.run_client", lambda *_, **__: line)
+    monkeypatch.setattr("tokenmill.backends.slurm.commands.queue_view.run_client", lambda *_, **__: line)
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     leave_heartbeat(run)
     watch_for(0, run).finish()

@@ -11,23 +11,23 @@ from sharing_jobs import make_job, make_recipe
 from typer.testing import CliRunner
 
 from tokenmill import cli
+from tokenmill.backends.queues import recipe_status
+from tokenmill.backends.slurm.cluster import dependents
+from tokenmill.backends.slurm.commands import client, history, retry
+from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.errors import SubmissionError
-from tokenmill.executors.backends.slurm import client
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
-from tokenmill.executors.backends.slurm.obstacles import dependents, history, retry
 from tokenmill.executors.control.driver import Driver, run_recipe
 from tokenmill.executors.control.postmortem import classify_losses
 from tokenmill.executors.control.preparation import prepare_run
-from tokenmill.executors.events import read_events
-from tokenmill.executors.failures import bad_hosts
-from tokenmill.executors.graph import lay_out
-from tokenmill.executors.job import Job, Recipe, Sharding
 from tokenmill.executors.launch import PREEMPTIBLE_MARK, STOPPED_MARK, launches_of
-from tokenmill.executors.leases import Observer
-from tokenmill.executors.run_state import recipe_status
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.waiting import episodes, losses
-from tokenmill.executors.waiting.clock import AwakeClock
+from tokenmill.run_folder.evidence.failures import bad_hosts
+from tokenmill.run_folder.files.events import read_events
+from tokenmill.run_folder.graph import lay_out
+from tokenmill.run_folder.jobs.job import Job, Recipe, Sharding
+from tokenmill.run_folder.leases import Observer
+from tokenmill.run_folder.task.clock import AwakeClock
 
 DRAINED = "Batch job submission failed: Required partition not available (inactive or drain)"
 UNKNOWN = "Batch job submission failed: Unspecified error"

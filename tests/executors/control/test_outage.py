@@ -5,11 +5,11 @@ import errno
 import pytest
 from entries import make_recipe
 
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.errors import ConfigError
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import Driver, run_recipe
 from tokenmill.executors.control.outage import MAX_OUTAGE_SECONDS, Outage
-from tokenmill.executors.events import read_events
+from tokenmill.run_folder.files.events import read_events
 
 
 def test_the_driver_outlives_io_errors_and_reports_them_once(text_folder, tmp_path, monkeypatch):

@@ -7,12 +7,12 @@ import pytest
 from sharing_jobs import make_job, make_recipe, read_marks
 
 from tokenmill.api.estimates import admit_run
+from tokenmill.backends.local import LocalExecutor
+from tokenmill.backends.processes import ProcessesExecutor
 from tokenmill.errors import JobError, SubmissionError
-from tokenmill.executors.backends.local import LocalExecutor
-from tokenmill.executors.backends.processes import ProcessesExecutor
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.partners import MachineRoom
-from tokenmill.executors.graph import lay_out
+from tokenmill.run_folder.graph import lay_out
 
 GPU = {"gpus": 1, "max_attempts": 1}
 

@@ -3,8 +3,8 @@
 import pytest
 
 from tokenmill.executors.control.preparation import prepare_run
-from tokenmill.executors.graph import lay_out
-from tokenmill.executors.job import Job, Recipe, Sharding
+from tokenmill.run_folder.graph import lay_out
+from tokenmill.run_folder.jobs.job import Job, Recipe, Sharding
 
 
 def prepare(run, config):

@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 from entries import lab_site
 
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.control.preview import preview_recipe
-from tokenmill.executors.job import GangPart, Job, Recipe, Resources, Sharding
 from tokenmill.operations.tables import print_plan
+from tokenmill.run_folder.jobs.job import GangPart, Job, Recipe, Resources, Sharding
 
 PARTS = (GangPart(ranks=1, cpus=4), GangPart(ranks=3, cpus=2))
 

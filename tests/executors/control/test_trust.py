@@ -12,7 +12,7 @@ import tokenmill
 from tokenmill.cli import app
 from tokenmill.errors import IdentityError
 from tokenmill.executors.control import trust
-from tokenmill.executors.frozen.updates import restart_frozen
+from tokenmill.executors.control.code_updates import restart_frozen
 from tokenmill.object_store.sharing import user_name
 from tokenmill.operations import gc
 

@@ -16,20 +16,20 @@ from lib.program import TOOLS
 
 from tokenmill import storage
 from tokenmill.api.documents import read_documents
+from tokenmill.backends.local import LocalExecutor
+from tokenmill.backends.mpi.executor import MpiExecutor
+from tokenmill.backends.processes import ProcessesExecutor
+from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.data.dedup import signing
 from tokenmill.errors import ConfigError, JobError
-from tokenmill.executors.backends.local import LocalExecutor
-from tokenmill.executors.backends.mpi.executor import MpiExecutor
-from tokenmill.executors.backends.processes import ProcessesExecutor
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.events import read_events
-from tokenmill.executors.job import Job, Recipe, Resources, Sharding, Tolerance
-from tokenmill.executors.run_state import folders_of
 from tokenmill.native import compiling
 from tokenmill.operations.explain import explain
 from tokenmill.operations.report import collect
 from tokenmill.operations.results import print_results
+from tokenmill.run_folder.files.events import read_events
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding, Tolerance
+from tokenmill.run_folder.reading import folders_of
 from tokenmill.tokens.tokenizer import Tokenizer
 
 FILTER = {"kind": "lambda", "function": "faults.documents_blocks.judge"}

@@ -19,9 +19,9 @@ def judge(document):
 SCRIPT = """
 import multiprocessing, sys
 from rules import judge
-from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.job import Job, Recipe
+from tokenmill.run_folder.jobs.job import Job, Recipe
 
 assert __name__ == "__main__"
 multiprocessing.set_start_method("fork")

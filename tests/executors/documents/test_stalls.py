@@ -5,13 +5,13 @@ from dataclasses import replace
 
 import pytest
 
-from tokenmill.executors.documents.faults import DocumentFault, FaultSearch
 from tokenmill.executors.documents.stalls import StallTimer
-from tokenmill.executors.events import read_events
-from tokenmill.executors.graph import lay_out, write_run
-from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.launch import Launch, record_intent
 from tokenmill.executors.run_state import job_status
+from tokenmill.run_folder.files.events import read_events
+from tokenmill.run_folder.graph import lay_out, write_run
+from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.task.document_faults import DocumentFault, FaultSearch
 
 WORK = DocumentFault(block="pii", key="0:9:a", name="doc-9", first=9, last=9, is_alone=True)
 

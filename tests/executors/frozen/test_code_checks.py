@@ -6,10 +6,10 @@ import pytest
 
 import tokenmill
 from tokenmill.errors import VersionError
-from tokenmill.executors.frozen import versions
-from tokenmill.executors.job import Job
-from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.worker import check_version
+from tokenmill.run_folder.files import versions
+from tokenmill.run_folder.jobs.job import Job
+from tokenmill.run_folder.ledger import JobFolder
 
 
 @pytest.fixture

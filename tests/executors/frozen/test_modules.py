@@ -11,7 +11,7 @@ import pytest
 from tokenmill.executors.frozen import modules
 from tokenmill.executors.frozen.archives import MAX_DATA_BYTES
 from tokenmill.executors.frozen.modules import UserModules
-from tokenmill.executors.job import Job
+from tokenmill.run_folder.jobs.job import Job
 
 FILES = {
     "own/__init__.py": "",

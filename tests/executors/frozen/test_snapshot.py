@@ -13,13 +13,13 @@ from types import ModuleType
 import pytest
 
 from tokenmill.errors import VersionError
-from tokenmill.executors.events import read_events
 from tokenmill.executors.frozen import packages
 from tokenmill.executors.frozen.archives import MAX_DATA_BYTES
 from tokenmill.executors.frozen.loader import local_folder
 from tokenmill.executors.frozen.snapshot import Snapshot, code_lines, read_frozen, snapshot_path
-from tokenmill.executors.job import Job
 from tokenmill.executors.sites.site import Site
+from tokenmill.run_folder.files.events import read_events
+from tokenmill.run_folder.jobs.job import Job
 
 MODULE = """
 from pathlib import Path
@@ -76,7 +76,7 @@ def test_the_snapshot_precedes_the_working_directory_and_outlives_it(home: Path)
     assert output(snapshot, home, code).split() == ["customized", "old", "first", str(MAX_DATA_BYTES + 1)]
     shutil.rmtree(home)
     assert output(snapshot, home, "import thawed; print(thawed.VALUE, thawed.words())") == "old first"
-    code = "from tokenmill.executors.named_files import find; print(find('recipe', 'web', 'configs/recipes'))"
+    code = "from tokenmill.inputs.named_files import find; print(find('recipe', 'web', 'configs/recipes'))"
     assert output(snapshot, home, code).startswith(str(home.parent / "node"))
 
 

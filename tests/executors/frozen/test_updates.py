@@ -12,16 +12,17 @@ from pathlib import Path
 import pytest
 
 from tokenmill import recipes
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.backends.queues import recipe_status
+from tokenmill.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.control.code_updates import prepare_code, with_source_checks
 from tokenmill.executors.control.preview import preview_recipe
-from tokenmill.executors.events import read_events
 from tokenmill.executors.frozen.archives import PACKAGE
 from tokenmill.executors.frozen.snapshot import code_lines, read_frozen, snapshot_path
-from tokenmill.executors.frozen.updates import prepare_code, with_source_checks
-from tokenmill.executors.graph import lay_out
-from tokenmill.executors.run_state import read_run, recipe_status
 from tokenmill.executors.sites.container import Container
 from tokenmill.executors.sites.site import Site
+from tokenmill.run_folder.files.events import read_events
+from tokenmill.run_folder.graph import lay_out
+from tokenmill.run_folder.reading import read_run
 
 ENTRY = """
 import subprocess, sys

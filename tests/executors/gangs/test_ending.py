@@ -6,15 +6,16 @@ import types
 import pytest
 from ledgers import launch
 
+from tokenmill.backends.processes import ProcessesExecutor
 from tokenmill.errors import JobError
-from tokenmill.executors.backends.processes import ProcessesExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.evidence import last_failure
 from tokenmill.executors.gangs.ending import errors_recorded_by, record_error, report_exit
-from tokenmill.executors.graph import lay_out, write_run
-from tokenmill.executors.job import Job, Recipe, Resources, TaskStopped
-from tokenmill.executors.run_state import folders_of, job_status
+from tokenmill.executors.run_state import job_status
 from tokenmill.inference.ranks import model_ranks
+from tokenmill.run_folder.evidence import last_failure
+from tokenmill.run_folder.graph import lay_out, write_run
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, TaskStopped
+from tokenmill.run_folder.reading import folders_of
 
 
 def recipe_of(fault, **resources):

@@ -12,16 +12,16 @@ import pytest
 from entries import SUPPORT
 from run_folders import attempts, outputs
 
+from tokenmill.backends.local import LocalExecutor
+from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.errors import JobError
 from tokenmill.executors.attempt import TaskPosition, attempt_name
-from tokenmill.executors.backends.local import LocalExecutor
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.gangs.gang import close_predecessors
-from tokenmill.executors.job import Job, Recipe, Resources
+from tokenmill.executors.gang_rank import close_predecessors
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.sites.site import Site
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
+from tokenmill.run_folder.ledger import JobFolder
 
 
 def recipe_of(folder: Path, holds: Sequence[int], **resources: Any) -> Recipe:

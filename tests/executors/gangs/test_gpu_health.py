@@ -10,7 +10,7 @@ from lib.tasks import new_task
 
 from tokenmill.errors import NodeError
 from tokenmill.executors.gangs import gpu_health
-from tokenmill.executors.job import GangPart, Resources, Task
+from tokenmill.run_folder.jobs.job import GangPart, Resources, Task
 
 DRIVER = r"""
 #include <stdio.h>

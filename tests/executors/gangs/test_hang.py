@@ -15,8 +15,8 @@ import pytest
 from tokenmill.errors import HangError
 from tokenmill.executors.gangs import hang
 from tokenmill.executors.gangs.hang import RankLocation, culprits, describe, watch_for_hang
-from tokenmill.executors.gangs.pace import MIN_SAMPLES, Pace, TimedActivity
-from tokenmill.executors.job import Job, Resources, Shard, Task
+from tokenmill.run_folder.jobs.job import Job, Resources, Shard, Task
+from tokenmill.run_folder.task.pace import MIN_SAMPLES, Pace, TimedActivity
 
 STUCK, WAITS = (
     RankLocation(place="loader.py:7 in read", waits=False),

@@ -12,10 +12,10 @@ import pytest
 
 from tokenmill import __version__
 from tokenmill.errors import GangError, StartError, WorldError
-from tokenmill.executors.frozen.versions import installation_id
 from tokenmill.executors.gangs import roll_call
 from tokenmill.executors.gangs.roll_call import call_roll, check_size, stop_check
-from tokenmill.executors.job import Job, Resources, Shard, Task, TaskStopped
+from tokenmill.run_folder.files.versions import installation_id
+from tokenmill.run_folder.jobs.job import Job, Resources, Shard, Task, TaskStopped
 
 
 @pytest.fixture(autouse=True)

@@ -14,11 +14,11 @@ from entries import lab_site
 from run_folders import attempts, outputs
 
 from tokenmill import storage
-from tokenmill.executors.backends.processes import ProcessesExecutor
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.backends.processes import ProcessesExecutor
+from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
+from tokenmill.run_folder.jobs.job import Recipe
 
 
 def compared(run: Path) -> dict[str, str]:

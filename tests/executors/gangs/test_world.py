@@ -10,16 +10,16 @@ import pytest
 from entries import lab_site
 from run_folders import attempts, outputs
 
+from tokenmill.backends.local import LocalExecutor
+from tokenmill.backends.mpi.executor import MpiExecutor
+from tokenmill.backends.mpi.world import MpiWorld
+from tokenmill.backends.processes import ProcessesExecutor
+from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.errors import GangError, JobError
-from tokenmill.executors.backends.local import LocalExecutor
-from tokenmill.executors.backends.mpi.executor import MpiExecutor
-from tokenmill.executors.backends.mpi.world import MpiWorld
-from tokenmill.executors.backends.processes import ProcessesExecutor
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.gangs.world import FileWorld, TaskWorld
-from tokenmill.executors.job import Job, Recipe, Resources
 from tokenmill.executors.launch import Executor
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
+from tokenmill.run_folder.task.world import FileWorld, TaskWorld
 
 
 def recipe_of(folder: Path, entry: str, tasks: int = 3, **resources: Any) -> Recipe:

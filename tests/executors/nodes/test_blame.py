@@ -2,12 +2,12 @@
 
 import pytest
 
-from tokenmill.executors.events import read_events
-from tokenmill.executors.graph import lay_out, write_run
-from tokenmill.executors.job import Job, Recipe, Resources, Sharding
 from tokenmill.executors.nodes.blame import judge_attempt, lift_suspicion
 from tokenmill.executors.nodes.exclusions import affordable, excluded_nodes
 from tokenmill.executors.nodes.suspects import StepEnd, find_cause
+from tokenmill.run_folder.files.events import read_events
+from tokenmill.run_folder.graph import lay_out, write_run
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding
 
 PEER = {"outcome": "error", "class": "lost", "error": "GangError: a rank is gone"}
 KILLED = {"outcome": "running"}

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from sharing_jobs import make_job, make_recipe
 
 from tokenmill import recipes
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.control.preview import preview_recipe
 from tokenmill.executors.planning.groups import JobDemand, find_trainer, group_jobs
 from tokenmill.executors.sites.section import SiteSection

@@ -5,11 +5,11 @@ from unittest.mock import create_autospec
 import pytest
 
 from tokenmill import recipes
-from tokenmill.executors.backends.local import LocalExecutor
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
-from tokenmill.executors.job import Resources
+from tokenmill.backends.local import LocalExecutor
+from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.planning.forecast import JobSize
 from tokenmill.executors.planning.shortages import describe_memory_shortages
+from tokenmill.run_folder.jobs.job import Resources
 
 
 def warnings(num_bytes, executor):

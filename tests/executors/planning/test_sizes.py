@@ -7,14 +7,15 @@ import pytest
 import yaml
 
 from tokenmill import recipes
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.errors import ConfigError
-from tokenmill.executors.backends.local import LocalExecutor
-from tokenmill.executors.graph import lay_out, write_run
-from tokenmill.executors.job import Job, Recipe, Resources, Sharding
-from tokenmill.executors.plan import InputFile, make_plan, sample
 from tokenmill.executors.planning.forecast import JobSize, granted_resources
-from tokenmill.executors.planning.sizes import expected_shards, leave_open, sized_resources
-from tokenmill.executors.planning.workload import Workload
+from tokenmill.listing.input_files import InputFile
+from tokenmill.run_folder.graph import lay_out, write_run
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding
+from tokenmill.run_folder.jobs.plan import make_plan, sample
+from tokenmill.run_folder.jobs.sizes import expected_shards, leave_open, sized_resources
+from tokenmill.run_folder.jobs.workload import Workload
 
 EXTRACTION = Workload(seconds_per_gb=1600)
 

@@ -6,11 +6,11 @@ import pytest
 
 from tokenmill.executors.control.driver import Driver
 from tokenmill.executors.control.preview import preview_recipe
-from tokenmill.executors.graph import lay_out, write_run
-from tokenmill.executors.job import Job, Recipe, Sharding
 from tokenmill.executors.launch import BlockingExecutor, record_intent
-from tokenmill.executors.planning.sizes import leave_open
-from tokenmill.executors.planning.workload import Workload
+from tokenmill.run_folder.graph import lay_out, write_run
+from tokenmill.run_folder.jobs.job import Job, Recipe, Sharding
+from tokenmill.run_folder.jobs.sizes import leave_open
+from tokenmill.run_folder.jobs.workload import Workload
 
 
 class Queue(BlockingExecutor):

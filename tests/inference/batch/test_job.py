@@ -13,8 +13,6 @@ from trained import TrainedModel, pieces_of
 
 from tokenmill.data.readers import read_documents
 from tokenmill.errors import ConfigError, EndpointError, GangError, InputError, TokenmillError
-from tokenmill.executors.job import Task, TaskStopped, Tolerance
-from tokenmill.executors.ports import ports_of
 from tokenmill.inference.batch import job as batch
 from tokenmill.inference.batch.config import BatchConfig
 from tokenmill.inference.batch.server import ServerConfig
@@ -22,6 +20,8 @@ from tokenmill.inference.configs import EndpointConfig, EngineConfig
 from tokenmill.inference.generation.batching import Batcher, SequenceState, TextRequest
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.ranks.rank_processes import RankProcesses
+from tokenmill.run_folder.jobs.job import Task, TaskStopped, Tolerance
+from tokenmill.run_folder.jobs.ports import ports_of
 
 PROGRAM = Path(__file__).parents[2] / "support" / "batch_program.py"
 DRAWN = SamplingConfig(temperature=1.0, seed=4)

@@ -9,10 +9,10 @@ from trained import TrainedModel, pieces_of
 
 from tokenmill.checkpoint import open_pieces
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Piece, Task, TaskStopped
 from tokenmill.inference.quantization.gptq import GptqConfig, run
 from tokenmill.kernels.gptq import nearest
 from tokenmill.models.huggingface.convert import HfModel
+from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
 from tokenmill.training.checkpointing.pretrained import ModelExportConfig, run_export
 
 CONFIG = GptqConfig(bits=4, group_size=32, num_sequences=6, seq_len=12)

@@ -8,7 +8,6 @@ from trained import TrainedModel
 
 from tokenmill import checkpoint
 from tokenmill.errors import ConfigError
-from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
 from tokenmill.inference.generation.batching import Batcher, TextRequest
@@ -16,6 +15,7 @@ from tokenmill.inference.loading import LoadedModel
 from tokenmill.inference.speculative.drafts import check_vocabulary, load_draft
 from tokenmill.inference.speculative.medusa import PREFIX
 from tokenmill.inference.speculative.medusa_training import MedusaConfig, run
+from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer, train
 

@@ -15,19 +15,19 @@ from typer.testing import CliRunner
 
 from tokenmill import recipes, storage
 from tokenmill.api.placement import PlacementOptions, make_executor
+from tokenmill.backends.slurm.cluster.limits import ClusterFacts
 from tokenmill.cli import app
-from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.control.preview import preview_recipe
 from tokenmill.executors.frozen.snapshot import Snapshot, estimate_snapshot_bytes
-from tokenmill.executors.job import Job
-from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.executors.sites.site import Site
-from tokenmill.executors.training_status import TrainingStatus
 from tokenmill.operations.goodput import Attempt, AttemptHistory
 from tokenmill.operations.planning.summary import PlanSummary
 from tokenmill.operations.planning.summary_text import format_summary
 from tokenmill.recipes.role_checks import estimate_import
+from tokenmill.run_folder.files.training_status import TrainingStatus
+from tokenmill.run_folder.jobs.job import Job
+from tokenmill.run_folder.ledger import JobFolder
 
 OWN = ("own-model", "--run-dir=run", "--set=inputs.documents=texts.jsonl")
 DATA = ("data.yaml", "--run-dir=run")

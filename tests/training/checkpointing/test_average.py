@@ -9,9 +9,9 @@ from rounding import rounding_limit
 from training_programs import MODEL
 
 from tokenmill import checkpoint, recipes, storage
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.checkpoint import Box, State
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.training.checkpointing.average import AverageConfig, run
 from tokenmill.values import plain

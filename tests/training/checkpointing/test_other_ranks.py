@@ -14,8 +14,8 @@ from tokenmill import recipes
 from tokenmill.api.changes import changed_jobs
 from tokenmill.api.estimates import check_estimates, estimate_jobs, fit_recipe
 from tokenmill.errors import ConfigError, StorageError
-from tokenmill.executors.graph import lay_out, write_run
-from tokenmill.executors.job import Job, Recipe, Resources
+from tokenmill.run_folder.graph import lay_out, write_run
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
 from tokenmill.training.loader import Loader
 from tokenmill.values import plain
 

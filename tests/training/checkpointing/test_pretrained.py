@@ -12,7 +12,6 @@ import torch
 
 from tokenmill import checkpoint
 from tokenmill.errors import ConfigError, FormatError, InputError
-from tokenmill.executors.job import Job, Piece, Shard, Task
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.loading import load_model
 from tokenmill.models.huggingface.convert import HfModel, hf_files
@@ -20,6 +19,7 @@ from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Task
 from tokenmill.tokens.tokenizer import Tokenizer, train
 from tokenmill.training.checkpointing import pretrained
 from tokenmill.training.checkpointing.pretrained import (

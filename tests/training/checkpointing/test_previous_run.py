@@ -10,11 +10,11 @@ from training_programs import CONFIG, changed
 from training_runs import Inputs, metrics, one, steps, two
 
 from tokenmill import checkpoint
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.checkpoint_index import index_digest
 from tokenmill.errors import ConfigError
-from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.job import Job, Recipe, Resources
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
 from tokenmill.training.loader import Loader
 from tokenmill.values import plain
 

@@ -15,12 +15,12 @@ from training_programs import changed
 from training_runs import Inputs, files, metrics, one, steps, two
 
 from tokenmill import checkpoint, recipes, storage
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.errors import FormatError, StorageError
-from tokenmill.executors.backends.local import LocalExecutor
-from tokenmill.executors.checkpoint_requests import allow_skips, allowed_skips
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.events import read_events
 from tokenmill.operations.verify import repair, verify
+from tokenmill.run_folder.files.checkpoint_requests import allow_skips, allowed_skips
+from tokenmill.run_folder.files.events import read_events
 from tokenmill.tokens.shards import ShardWriter
 from tokenmill.training.checkpointing import recovery
 from tokenmill.training.checkpointing.checkpointer import read_metrics

@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError
 from tokenmill.executors.frozen.modules import UserModules
-from tokenmill.executors.job import Job
+from tokenmill.run_folder.jobs.job import Job
 from tokenmill.training.custom.losses import probe_loss
 from tokenmill.training.optimization.update import build_optimizer
 from tokenmill.training.parallel_config import ParallelConfig

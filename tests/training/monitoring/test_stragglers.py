@@ -9,7 +9,7 @@ from lib.ranks import pool, succeeded
 from recovery_programs import train_with_a_slow_rank
 from training_runs import Inputs, steps
 
-from tokenmill.executors.events import read_events
+from tokenmill.run_folder.files.events import read_events
 from tokenmill.training.monitoring.stragglers import RankRole, Straggler, StragglerDetector
 
 

@@ -16,11 +16,11 @@ from typer.testing import CliRunner
 from tokenmill import checkpoint, storage
 from tokenmill.cli import app
 from tokenmill.cli import checkpoint as checkpoint_command
-from tokenmill.executors.checkpoint_requests import allowed_skips, pending_saves, request_save
-from tokenmill.executors.events import read_events
-from tokenmill.executors.named_files import load_hardware
 from tokenmill.executors.planning.estimate import EstimateRequest
-from tokenmill.executors.training_status import read_training_statuses
+from tokenmill.inputs.named_files import load_hardware
+from tokenmill.run_folder.files.checkpoint_requests import allowed_skips, pending_saves, request_save
+from tokenmill.run_folder.files.events import read_events
+from tokenmill.run_folder.files.training_status import read_training_statuses
 from tokenmill.training.checkpointing import trigger
 from tokenmill.training.learner import Learner
 from tokenmill.training.monitoring.status import StatusWriter

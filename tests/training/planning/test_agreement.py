@@ -14,12 +14,12 @@ from training_runs import metrics, one
 from tokenmill import recipes, values
 from tokenmill.api.estimates import fit_recipe
 from tokenmill.executors.attempt import TaskPosition, run_attempt
-from tokenmill.executors.graph import lay_out, write_run
-from tokenmill.executors.job import Job, Recipe, Resources
-from tokenmill.executors.named_files import load_hardware
 from tokenmill.executors.planning.estimate import EstimateRequest
-from tokenmill.executors.run_state import read_run
+from tokenmill.inputs.named_files import load_hardware
 from tokenmill.models.presets import preset
+from tokenmill.run_folder.graph import lay_out, write_run
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
+from tokenmill.run_folder.reading import read_run
 from tokenmill.training import training_loop
 from tokenmill.training.checkpointing.checkpointer import RunIdentity
 from tokenmill.training.monitoring.metrics import peak_flops

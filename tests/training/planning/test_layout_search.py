@@ -9,7 +9,7 @@ from compare.plan_measure import Setting, compare
 from lib.parity_runs import MODELS, TWO_RANKS
 from lib.ranks import pool, succeeded
 
-from tokenmill.executors.named_files import load_hardware
+from tokenmill.inputs.named_files import load_hardware
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World

@@ -17,12 +17,12 @@ from tokenmill import recipes, values
 from tokenmill.alignment import session
 from tokenmill.alignment.configs import OfflineConfig
 from tokenmill.errors import ConfigError, GpuMemoryError, JobError
-from tokenmill.executors.failures import error_class, grow_resources, quarantine_reason
 from tokenmill.executors.gangs.ending import errors_recorded_by, record_error
-from tokenmill.executors.job import Resources
-from tokenmill.executors.named_files import load_hardware
 from tokenmill.executors.nodes.suspects import StepEnd, find_cause
+from tokenmill.inputs.named_files import load_hardware
 from tokenmill.models.presets import preset
+from tokenmill.run_folder.evidence.failures import error_class, grow_resources, quarantine_reason
+from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.training.checkpointing.checkpointer import RunIdentity
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.planning import auto_options, out_of_memory

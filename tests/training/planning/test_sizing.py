@@ -9,8 +9,8 @@ import pytest
 from training_programs import task_for, write_tokens
 
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.named_files import load_hardware
 from tokenmill.executors.planning.estimate import EstimateRequest
+from tokenmill.inputs.named_files import load_hardware
 from tokenmill.models.huggingface.families import family_of
 from tokenmill.training.planning import size_choice, sizing
 from tokenmill.training.planning.estimate import estimate_training

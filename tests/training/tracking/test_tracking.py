@@ -16,9 +16,9 @@ import tokenmill
 from tokenmill.api.tracking import with_tracking
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError, JobError, MissingExtraError
-from tokenmill.executors.events import read_events
 from tokenmill.executors.sites.site import Site
 from tokenmill.recipes import load_recipe
+from tokenmill.run_folder.files.events import read_events
 from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training.tracking import clients, sender, tracked_job
 

@@ -14,7 +14,7 @@ from tokenmill.data.formats.encodings import decode_html
 from tokenmill.data.formats.html import is_html
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
 from tokenmill.errors import FormatError
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 PAGE = f"""<!DOCTYPE html><html lang="en"><head><meta charset="latin-1"><title>Café</title>
 <meta name="robots" content="noai"><style>p {{}}</style><script>a < b</script></head><body>

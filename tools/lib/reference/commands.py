@@ -10,11 +10,11 @@ from lib.reference.markdown import format_code, format_table, format_text, join_
 from typer.main import get_command
 
 from tokenmill.api.placement import _EXECUTORS
+from tokenmill.backends.controllers import KINDS
 from tokenmill.cli import COMMANDS, app
 from tokenmill.data.pipeline import BlockConfig
 from tokenmill.editing.lookup import SECTIONS
 from tokenmill.evaluation.tasks.suites import SUITES
-from tokenmill.executors.control.controller import KINDS
 
 _COMMON_OPTIONS = ("--json", "--quiet", "--debug")
 _SOURCES: dict[str, str | list[str]] = {

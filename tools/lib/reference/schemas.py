@@ -12,14 +12,14 @@ from typing import Any
 import tokenmill
 from tokenmill import moved
 from tokenmill.editing.schema_builder import SchemaBuilder
-from tokenmill.executors.job import Job
-from tokenmill.executors.planning.tracking import TrackingConfig
 from tokenmill.executors.sites.site import Site
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
 from tokenmill.recipes.budget.config import BudgetConfig
 from tokenmill.recipes.keys.schema import Schema, build_case, refer_to, referred_name
 from tokenmill.recipes.new_tokens import NewTokensConfig
 from tokenmill.recipes.sweep.section import SweepOptions
+from tokenmill.run_folder.jobs.job import Job
+from tokenmill.run_folder.jobs.tracking import TrackingConfig
 from tokenmill.values import load_entry
 
 _DRAFT = "http://json-schema.org/draft-07/schema#"  # the newest that all YAML editors read

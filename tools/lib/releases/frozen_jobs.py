@@ -4,9 +4,14 @@ import hashlib
 import json
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from tokenmill.run_folder.jobs.job import Task
+else:  # the name that all releases know
+    from tokenmill.executors.job import Task
 
 import tokenmill
-from tokenmill.executors.job import Task
 
 
 @dataclass(frozen=True, kw_only=True)

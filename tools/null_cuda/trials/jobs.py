@@ -22,7 +22,6 @@ from null_cuda.trials.injection import Fault, Injector
 from tokenmill import checkpoint, values
 from tokenmill.alignment.examples import SPLITS, Answer, Example, open_output
 from tokenmill.checkpoint import Box, State
-from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import resolve_engine
 from tokenmill.inference.generation.batching import Batcher, TextRequest
@@ -32,6 +31,7 @@ from tokenmill.kernels.checking.verdicts import CheckVerdict
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.tokens.shards import ShardWriter
 from tokenmill.tokens.tokenizer import Tokenizer, train
 from tokenmill.training.gang import connect

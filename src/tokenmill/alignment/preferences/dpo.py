@@ -33,9 +33,9 @@ from tokenmill.alignment.preferences.losses import (
 from tokenmill.alignment.session import open_session
 from tokenmill.alignment.weights import Role
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import checker, estimator
-from tokenmill.executors.ports import ports, role
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import ports, role
 from tokenmill.values import changed, check_range
 
 __all__ = ["DpoConfig", "run"]

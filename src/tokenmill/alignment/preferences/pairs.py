@@ -25,9 +25,9 @@ from tokenmill.alignment.reinforcement.rewards import (
 from tokenmill.alignment.reinforcement.sampling import SampleRequest, check_sampling, sample, with_answers
 from tokenmill.alignment.session import open_session
 from tokenmill.alignment.weights import Role
-from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import checker, estimator
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
 
 __all__ = ["ScoredSampling", "run"]
 

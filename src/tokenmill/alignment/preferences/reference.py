@@ -19,10 +19,10 @@ from tokenmill.alignment.planning.work import PART_EXAMPLES
 from tokenmill.alignment.session import Session, open_session
 from tokenmill.alignment.weights import Role
 from tokenmill.errors import ConfigError, TrainingError
-from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import checker, estimator
-from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.parallel.parts import divide
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.training.parallel_model import evaluation_mode
 
 __all__ = ["run"]

@@ -19,9 +19,9 @@ from tokenmill.alignment.planning.work import HeldModel, Work
 from tokenmill.alignment.preferences.losses import agreement, bradley_terry
 from tokenmill.alignment.session import open_session
 from tokenmill.alignment.weights import Role
-from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import checker, estimator
-from tokenmill.executors.ports import ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import ports
 from tokenmill.tokens.special import SpecialTokens
 from tokenmill.values import check_range
 

@@ -16,8 +16,8 @@ from tokenmill.alignment.reinforcement.episodes import episodes_of, list_episode
 from tokenmill.alignment.reinforcement.mixture.members import NAME_COLUMN, CustomTools
 from tokenmill.alignment.reinforcement.reward_samples import RewardSample, Scores, samples_of
 from tokenmill.errors import StorageError, TrainingError
-from tokenmill.executors.gangs.episode_files import write_episodes
-from tokenmill.executors.job import Task
+from tokenmill.operations.curves.episode_files import write_episodes
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__: list[str] = []

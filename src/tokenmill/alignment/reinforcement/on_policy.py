@@ -52,10 +52,10 @@ from tokenmill.alignment.verdict.scores import Scores, finite_values, number_que
 from tokenmill.alignment.verdict.wording import Probes
 from tokenmill.alignment.weights import Role
 from tokenmill.errors import DivergenceError, TrainingError
-from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import checker, estimator
-from tokenmill.executors.ports import ports, role
 from tokenmill.kernels.cpu.memory import release_freed_memory
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import ports, role
 from tokenmill.training.parallel_model import evaluation_mode
 
 __all__ = ["run"]

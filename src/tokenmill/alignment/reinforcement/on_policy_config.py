@@ -20,8 +20,8 @@ from tokenmill.alignment.reinforcement.rewards import (
 )
 from tokenmill.alignment.reinforcement.sampling import can_sample, check_sampling
 from tokenmill.errors import ConfigError
-from tokenmill.executors.ports import Ports
 from tokenmill.inference.vllm_config import MIN_TEMPERATURE
+from tokenmill.run_folder.jobs.ports import Ports
 from tokenmill.values import added, changed, check_range
 
 __all__ = ["OnPolicyConfig", "RolloutOptions"]

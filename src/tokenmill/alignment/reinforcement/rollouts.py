@@ -34,7 +34,6 @@ from tokenmill.alignment.reinforcement.vllm_sampler import check_vllm, estimate_
 from tokenmill.alignment.session import Session
 from tokenmill.errors import ConfigError, GangError, InputError, JobError, TokenmillError
 from tokenmill.evaluation.grading.sandbox_warnings import report_isolations
-from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.executors.planning.estimate import (
     EstimateRequest,
     Findings,
@@ -43,8 +42,6 @@ from tokenmill.executors.planning.estimate import (
     estimator,
     problem_text,
 )
-from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.run_state import folders_of
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine, threads
 from tokenmill.inference.gpu.first_step import EngineCheck
@@ -54,6 +51,9 @@ from tokenmill.kernels.checking.fast_paths import job_scope, turn_off
 from tokenmill.parallel.devices import choose_dtype, dtype_name, log_device
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.parallel.parts import divide
+from tokenmill.run_folder.jobs.job import Task, TaskStopped
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.reading import folders_of
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 

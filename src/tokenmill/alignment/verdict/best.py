@@ -6,7 +6,7 @@ from dataclasses import replace
 from tokenmill import checkpoint, storage
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.weights import write_weights
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.checkpointing.checkpointer import load
 from tokenmill.training.checkpointing.masters import MASTER_PREFIX
 from tokenmill.training.checkpointing.saving import LocalTensor, boxes_of, tensors_to_write

@@ -12,8 +12,8 @@ from tokenmill.alignment.verdict.wording import (
     format_interval,
 )
 from tokenmill.checkpoint import State
-from tokenmill.executors.job import Task
 from tokenmill.operations.results import ANSWERS_TITLE, CHANGES_TITLE, VERDICT_TITLE
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.checkpointing.model_card import read_tuning
 from tokenmill.values import plain
 

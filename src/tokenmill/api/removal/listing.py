@@ -13,10 +13,10 @@ from tokenmill.data.removal.journal import list_deleted
 from tokenmill.data.removal.record import Removal
 from tokenmill.data.removal.request import Request
 from tokenmill.data.removal.scan import ScanResult
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.quota.marks import released_ports
 from tokenmill.html.units import counted
 from tokenmill.operations.tables import print_table
+from tokenmill.run_folder.files.marks import released_ports
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.training.samples.starts import read_starts
 
 __all__: list[str] = []

@@ -6,8 +6,8 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
 from tokenmill.data.removal.scan import ScanResult
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.record.removals import find_run
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.removals import find_run
 from tokenmill.training.samples.cuts import is_training, resolve_url
 
 __all__: list[str] = []

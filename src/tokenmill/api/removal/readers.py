@@ -5,11 +5,13 @@ import shlex
 from collections.abc import Callable, Iterator
 
 from tokenmill import storage
+from tokenmill.backends.queues import queue_of
 from tokenmill.errors import IdentityError, TokenmillError
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.record.files import has_manifest, is_job, is_run
-from tokenmill.executors.run_state import driver_of, folders_of, job_status, queue_of
+from tokenmill.executors.run_state import job_status
 from tokenmill.object_store.names import RUN_JSON
+from tokenmill.run_folder.files.paths import has_manifest, is_job, is_run
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import driver_of, folders_of
 from tokenmill.training.samples.cuts import accept_changed_data, has_changed_data, resolve_url
 
 __all__: list[str] = []

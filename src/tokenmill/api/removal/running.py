@@ -18,10 +18,10 @@ from tokenmill.errors import InputError, TokenmillError
 from tokenmill.executors.control.driver_lock import lock_run
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.run_state import folders_of
 from tokenmill.operations.idle import refuse_live
 from tokenmill.operations.report import write_report
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import TokenShard
 from tokenmill.tokens.tokenizer import Tokenizer

@@ -5,11 +5,11 @@ from collections.abc import Iterator
 
 from tokenmill import storage
 from tokenmill.differences import find_differences
-from tokenmill.executors.changes import describe_changes
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.record.files import is_job
-from tokenmill.executors.run_state import folders_of, skip_if_damaged
-from tokenmill.executors.secrets.declared import build_redactor
+from tokenmill.run_folder.changes import describe_changes
+from tokenmill.run_folder.files.paths import is_job
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of, skip_if_damaged
+from tokenmill.run_folder.secrets.declared import build_redactor
 from tokenmill.training.samples.starts import read_starts
 
 __all__: list[str] = []

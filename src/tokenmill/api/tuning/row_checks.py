@@ -7,13 +7,13 @@ from dataclasses import replace
 
 from tokenmill import config, storage
 from tokenmill.errors import FixScope, MissingExtraError, TokenmillError
-from tokenmill.executors.graph import Node, lay_out
-from tokenmill.executors.inputs.listing import needs_pin
-from tokenmill.executors.job import Job, Piece, Recipe, Shard, Task
-from tokenmill.executors.ledger import input_files
-from tokenmill.executors.plan import InputFile
-from tokenmill.executors.ports import role_of_entry
-from tokenmill.executors.record.files import has_manifest
+from tokenmill.listing.input_files import InputFile
+from tokenmill.listing.locations import needs_pin
+from tokenmill.run_folder.files.paths import has_manifest
+from tokenmill.run_folder.graph import Node, lay_out
+from tokenmill.run_folder.jobs.job import Job, Piece, Recipe, Shard, Task
+from tokenmill.run_folder.jobs.ports import role_of_entry
+from tokenmill.run_folder.ledger import input_files
 
 __all__: list[str] = []
 

@@ -12,10 +12,10 @@ from dataclasses import replace
 from tokenmill import recipes, storage, system
 from tokenmill.api.saved_command import SavedCommand
 from tokenmill.environment import variable
-from tokenmill.executors.changes import is_fresh
-from tokenmill.executors.graph import Node, lay_out
-from tokenmill.executors.job import Job, Recipe
-from tokenmill.executors.record.files import has_manifest, is_job
+from tokenmill.run_folder.changes import is_fresh
+from tokenmill.run_folder.files.paths import has_manifest, is_job
+from tokenmill.run_folder.graph import Node, lay_out
+from tokenmill.run_folder.jobs.job import Job, Recipe
 
 __all__: list[str] = []
 

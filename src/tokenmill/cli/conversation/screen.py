@@ -7,8 +7,8 @@ from typing import TextIO
 import typer
 from rich.cells import cell_len
 
-from tokenmill.executors.secrets.streams import unfiltered
 from tokenmill.html.units import printable
+from tokenmill.run_folder.secrets.streams import unfiltered
 from tokenmill.tokens.chat.messages import Message
 
 __all__ = ["AnswerPrinter", "WordWrapper", "for_stdout", "print_note"]

@@ -6,12 +6,12 @@ from dataclasses import replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.executors.graph import lay_out
-from tokenmill.executors.job import Job, Recipe
-from tokenmill.executors.record.files import is_job
-from tokenmill.executors.run_state import read_run
 from tokenmill.recipes import begun
 from tokenmill.recipes.robots import FOUND_INPUT, ROBOTS_ENTRIES, ROBOTS_INPUT
+from tokenmill.run_folder.files.paths import is_job
+from tokenmill.run_folder.graph import lay_out
+from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.reading import read_run
 
 __all__ = ["keep_begun_trainings", "keep_begun_without_robots"]
 

@@ -12,12 +12,12 @@ from dataclasses import dataclass
 from tokenmill.compat.unrecorded.choices import guess_shipped_inputs, keep_begun_trainings
 from tokenmill.config import Override
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.graph import lay_out
-from tokenmill.executors.record.fields import RunChoices
-from tokenmill.executors.record.files import is_job
 from tokenmill.recipes import begun
 from tokenmill.recipes.editions import EDITION, file_of_edition, has_new_defaults
 from tokenmill.recipes.loading import load_edition, select_understood
+from tokenmill.run_folder.files.paths import is_job
+from tokenmill.run_folder.graph import lay_out
+from tokenmill.run_folder.record.fields import RunChoices
 
 __all__: list[str] = []
 

@@ -4,9 +4,9 @@ import json
 from typing import Literal
 
 from tokenmill import storage
-from tokenmill.executors.record.fields import EarlierJob, RunRecord, RunSoftware
-from tokenmill.executors.record.files import is_job, locate_run_file
 from tokenmill.object_store.names import JOB_YAML
+from tokenmill.run_folder.files.paths import is_job, locate_run_file
+from tokenmill.run_folder.record.fields import EarlierJob, RunRecord, RunSoftware
 
 __all__: list[str] = []
 

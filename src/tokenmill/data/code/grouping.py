@@ -22,9 +22,9 @@ from tokenmill.data.filters.code_origin import path_of
 from tokenmill.data.readers import ReaderConfig, account_of, open_piece, read_documents, report_reading
 from tokenmill.data.writers import PortWriter, WriterConfig
 from tokenmill.errors import ConfigError, FormatError
-from tokenmill.executors.job import Piece, Task
-from tokenmill.executors.planning.workload import Workload, workload
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.values import check_range
 
 __all__: list[str] = []

@@ -20,7 +20,7 @@ from tokenmill.data.code.wheels import find_licence_files
 from tokenmill.data.document import Document
 from tokenmill.data.formats.reading import ReadContext
 from tokenmill.errors import InputError
-from tokenmill.executors.inputs.repositories import ARCHIVE, ROWS, commit_of, is_checkout
+from tokenmill.listing.repositories import ARCHIVE, ROWS, commit_of, is_checkout
 
 __all__: list[str] = []
 

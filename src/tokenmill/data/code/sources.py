@@ -20,7 +20,7 @@ from typing import Any, BinaryIO
 import zstandard
 
 from tokenmill.data.code.sizes import check_member_size, read_blob_size
-from tokenmill.executors.inputs.repositories import is_checkout, list_git_errors
+from tokenmill.listing.repositories import is_checkout, list_git_errors
 from tokenmill.native import optional
 
 __all__: list[str] = []

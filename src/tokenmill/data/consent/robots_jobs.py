@@ -19,10 +19,10 @@ from tokenmill.data.consent.robots_txt import MAX_BYTES, PATH, list_crawlers, pa
 from tokenmill.data.formats.reading import ReadContext, ReaderConfig
 from tokenmill.data.formats.warc import Response, read_responses
 from tokenmill.data.readers import account_of, open_piece
-from tokenmill.executors.job import Task
-from tokenmill.executors.planning.workload import Workload, workload
-from tokenmill.executors.ports import Ports, ports
 from tokenmill.native import optional
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.values import added
 
 __all__ = ["RobotsJobConfig", "run_index", "run_records"]

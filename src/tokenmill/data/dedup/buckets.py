@@ -19,10 +19,10 @@ from tokenmill.data.dedup.signatures import Band, Ids, Rows, SignatureFile, Sign
 from tokenmill.data.dedup.tables import write_blocks
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.errors import FormatError
-from tokenmill.executors.job import Piece, Task
-from tokenmill.executors.planning.workload import workload
-from tokenmill.executors.ports import Ports, ports
 from tokenmill.native import compiled
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.workload import workload
 
 __all__ = ["BucketsConfig", "run_buckets"]
 

@@ -18,9 +18,9 @@ from tokenmill.data.dedup.sweeps import Sweeps, range_documents
 from tokenmill.data.dedup.tables import TableFile, table_writer
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.errors import FormatError
-from tokenmill.executors.job import Piece, Task
-from tokenmill.executors.planning.workload import workload
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.workload import workload
 from tokenmill.values import check_range
 
 __all__ = ["ClustersConfig", "run_clusters"]

@@ -18,8 +18,8 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill.data.dedup.signatures import Ids
-from tokenmill.executors.gangs.world import TaskWorld
 from tokenmill.native import compiled, compiled_lean
+from tokenmill.run_folder.task.world import TaskWorld
 
 __all__ = ["Pairs", "Parents"]
 

@@ -13,9 +13,9 @@ from tokenmill.data.filters.base import Filter
 from tokenmill.data.pipeline import excerpt, pieces_of, run_blocks
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.writers import WriterConfig
-from tokenmill.executors.job import Task
-from tokenmill.executors.planning.workload import workload
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.workload import workload
 from tokenmill.telemetry import Report
 
 __all__ = ["DuplicateFilterConfig", "run_filter"]

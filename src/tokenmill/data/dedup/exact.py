@@ -24,9 +24,9 @@ from tokenmill.data.document import Document
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.words import bytes_of
-from tokenmill.executors.job import Task
-from tokenmill.executors.planning.workload import workload
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.workload import workload
 
 __all__ = ["ExactConfig", "UrlFormConfig", "run_hashes", "run_together"]
 

@@ -20,9 +20,9 @@ from tokenmill.data.dedup.signing import Hasher, sign_pieces
 from tokenmill.data.dedup.survivors import choose
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig
-from tokenmill.executors.gangs.world import TaskWorld
-from tokenmill.executors.job import Piece, Task
-from tokenmill.executors.plan import is_splittable
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.jobs.plan import is_splittable
+from tokenmill.run_folder.task.world import TaskWorld
 
 __all__: list[str] = []
 

@@ -30,9 +30,9 @@ from tokenmill.data.dedup.signatures import Band, SignatureFiles, Signatures, wr
 from tokenmill.data.dedup.tables import TableFile
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.errors import ConfigError
-from tokenmill.executors.job import Piece, Task
-from tokenmill.executors.planning.workload import workload
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.workload import workload
 
 __all__ = ["DedupIndexConfig", "run_index"]
 

@@ -40,9 +40,9 @@ from tokenmill.data.text.plain import join_lines, lines_of, plain_of
 from tokenmill.data.words import normalise
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError
-from tokenmill.executors.job import Task
-from tokenmill.executors.planning.workload import workload
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.workload import workload
 from tokenmill.values import check_range
 
 __all__ = [

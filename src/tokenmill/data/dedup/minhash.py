@@ -32,11 +32,11 @@ from tokenmill.data.document import Document
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.words.hashes import Hashes
-from tokenmill.executors.job import Task
-from tokenmill.executors.planning.workload import workload
-from tokenmill.executors.ports import Ports, ports
 from tokenmill.native import compiled, compiled_lean, optional
 from tokenmill.native.arrays import copy_into
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.workload import workload
 from tokenmill.values import check_range
 
 __all__ = [

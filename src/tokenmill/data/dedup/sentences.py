@@ -31,10 +31,10 @@ from tokenmill.data.text.plain import plain_of, source_pieces
 from tokenmill.data.words import Hashes
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, FormatError
-from tokenmill.executors.job import Task
-from tokenmill.executors.planning.workload import workload
-from tokenmill.executors.ports import Ports, ports
 from tokenmill.native import compiled
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.workload import workload
 
 __all__ = [
     "SentenceFilterConfig",

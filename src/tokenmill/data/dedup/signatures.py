@@ -28,7 +28,7 @@ import numpy.typing as npt
 from tokenmill import storage
 from tokenmill.data.document import ByteSink
 from tokenmill.errors import FormatError, VersionError
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 __all__ = ["Band", "Ids", "Rows", "SignatureFiles"]
 

@@ -11,7 +11,7 @@ from tokenmill.data.document import Document
 from tokenmill.data.guard import DocumentGuard
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.text.plain import plain_of
-from tokenmill.executors.job import Piece, Task
+from tokenmill.run_folder.jobs.job import Piece, Task
 
 __all__: list[str] = []
 

@@ -46,9 +46,9 @@ from tokenmill.data.readers import ReaderConfig, account_of, read_documents, rep
 from tokenmill.data.text.plain import plain_of, source_pieces
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Task
-from tokenmill.executors.planning.workload import workload
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.workload import workload
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 

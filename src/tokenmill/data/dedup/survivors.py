@@ -16,9 +16,9 @@ import numpy.typing as npt
 
 from tokenmill.data.dedup.components import Parents, answer, send
 from tokenmill.data.dedup.signatures import Ids, Rows
-from tokenmill.executors.gangs.world import TaskWorld
 from tokenmill.native import compiled, compiled_lean
 from tokenmill.native.arrays import copy_into
+from tokenmill.run_folder.task.world import TaskWorld
 
 __all__ = ["Clusters", "Marks", "SortKeyBlocks"]
 

@@ -16,7 +16,7 @@ import numpy.typing as npt
 from tokenmill import storage
 from tokenmill.data.document import ByteSink, first_key
 from tokenmill.errors import FormatError, VersionError
-from tokenmill.executors.job import Piece, Task
+from tokenmill.run_folder.jobs.job import Piece, Task
 
 __all__: list[str] = []
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Literal
 
 from tokenmill.data.writers import WriterConfig
-from tokenmill.executors.planning.workload import Workload
+from tokenmill.run_folder.jobs.workload import Workload
 
 __all__ = [
     "Method",

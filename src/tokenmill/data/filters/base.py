@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from tokenmill.data.document import Document
 from tokenmill.data.guard import DocumentGuard
 from tokenmill.errors import FixScope, TokenmillError
-from tokenmill.executors.documents.faults import DocumentFault
+from tokenmill.run_folder.task.document_faults import DocumentFault
 from tokenmill.telemetry import Counters
 
 __all__ = ["Block", "Filter", "OnDrop", "Tally"]

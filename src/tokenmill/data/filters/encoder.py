@@ -18,7 +18,7 @@ from tokenmill.data.trained.encoder_files import folder_of, load_encoder, urls_o
 from tokenmill.data.trained.model_languages import LanguageCheck, languages_of_card
 from tokenmill.data.words.languages import check_code
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Resources
+from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.values import check_range
 
 __all__ = ["EncoderClassifier", "EncoderConfig"]

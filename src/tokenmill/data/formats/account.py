@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from tokenmill.data.formats.encodings import guess_file_encoding
 from tokenmill.data.formats.progress import ReadProgress
 from tokenmill.errors import FormatError, TokenmillError
-from tokenmill.executors.job import Job, Piece
+from tokenmill.run_folder.jobs.job import Job, Piece
 
 __all__ = ["Account"]
 

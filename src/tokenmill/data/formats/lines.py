@@ -17,7 +17,7 @@ from tokenmill.data.formats.containers import BLOCK_BYTES, Blocks, decompress_bl
 from tokenmill.data.formats.reading import Account, ReadContext, ReaderConfig
 from tokenmill.data.formats.text_encoding import HEAD_BYTES, UTF8, TextForm, as_utf8, form_of, with_lf
 from tokenmill.errors import FormatError
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 __all__ = ["Line", "read_lines_of", "text_lines"]
 

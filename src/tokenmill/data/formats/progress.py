@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 from typing import BinaryIO, TypeVar
 
-from tokenmill.executors.job import Piece, Task
 from tokenmill.html.units import counted, size
+from tokenmill.run_folder.jobs.job import Piece, Task
 
 __all__ = ["ReadProgress"]
 

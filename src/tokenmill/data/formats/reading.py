@@ -14,7 +14,7 @@ from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.characters import repair_strings
 from tokenmill.data.formats.metadata import make_writable
 from tokenmill.errors import ConfigError
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.values import added, check_range
 
 if TYPE_CHECKING:  # extractors need the extra `data`, and readers of JSON lines do not

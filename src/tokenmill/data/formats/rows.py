@@ -11,7 +11,7 @@ from tokenmill.data.formats.csv import read_csv
 from tokenmill.data.formats.reading import Account, ReadContext, ReaderConfig
 from tokenmill.data.formats.xlsx import SHEET_FIX, read_xlsx
 from tokenmill.errors import InputError
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 __all__ = ["is_table", "table_rows"]
 

@@ -26,11 +26,11 @@ from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.stats.groups import domain_of
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Task
-from tokenmill.executors.ports import Ports, ports
 from tokenmill.html import page
 from tokenmill.html.markup import Html, tag
 from tokenmill.native import optional
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
 
 __all__ = ["AtlasConfig", "run", "sample"]
 

@@ -17,13 +17,13 @@ from tokenmill.data.inspect.atlas import add_to_sample
 from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.data.stats.groups import UNKNOWN, domain_of
 from tokenmill.errors import ConfigError
-from tokenmill.executors.job import Piece
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.quota.marks import released_ports
-from tokenmill.executors.run_state import folders_of
 from tokenmill.html import page, units
 from tokenmill.html.markup import Html, join, tag
 from tokenmill.operations.funnel import blocks_of
+from tokenmill.run_folder.files.marks import released_ports
+from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of
 
 __all__ = [
     "Domain",

@@ -24,9 +24,9 @@ from tokenmill.data.readers import ReaderConfig, account_of, read_documents, rep
 from tokenmill.data.removal.later_jobs import without_removed
 from tokenmill.data.stats.groups import domain_of
 from tokenmill.errors import ConfigError, FormatError
-from tokenmill.executors.job import Task
-from tokenmill.executors.ports import Ports, ports
 from tokenmill.native import optional
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
 
 __all__ = ["Hit", "SearchIndexConfig", "run", "search"]
 

@@ -7,11 +7,11 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import InputError
-from tokenmill.executors.ledger import JobFolder, input_files
-from tokenmill.executors.quota.marks import released_ports
-from tokenmill.executors.record.files import is_job
-from tokenmill.executors.sources import Source
 from tokenmill.html.markup import Html, join, tag
+from tokenmill.run_folder.files.marks import released_ports
+from tokenmill.run_folder.files.paths import is_job
+from tokenmill.run_folder.jobs.sources import Source
+from tokenmill.run_folder.ledger import JobFolder, input_files
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import TokenShard
 from tokenmill.tokens.tokenizer import Tokenizer

@@ -15,12 +15,12 @@ from tokenmill.data.decontaminate_jobs import run_index
 from tokenmill.data.publishing.columns import FIXED, describe_type, name_columns
 from tokenmill.data.publishing.history import History, PastJob, public_name
 from tokenmill.data.publishing.survey import Survey
-from tokenmill.executors.ports import entry_name
 from tokenmill.html import units
 from tokenmill.html.markdown import escape_markdown, write_table
 from tokenmill.object_store.hub import HubPath
 from tokenmill.operations.funnel import blocks_of
 from tokenmill.operations.report_sections.consent import SIGNALS, count_dropped
+from tokenmill.run_folder.jobs.ports import entry_name
 
 __all__ = ["CardFacts", "find_warnings", "write_card"]
 

@@ -7,8 +7,8 @@ from typing import BinaryIO
 
 from tokenmill import storage
 from tokenmill.errors import StorageError
-from tokenmill.executors.job import Piece, Task
 from tokenmill.object_store.hub_upload import HubUpload
+from tokenmill.run_folder.jobs.job import Piece, Task
 
 __all__ = ["CARD", "Destination", "copy_checked"]
 

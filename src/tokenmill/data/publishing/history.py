@@ -9,16 +9,16 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.executors.inputs.crawl import SCHEME
-from tokenmill.executors.inputs.listing import read_pin
-from tokenmill.executors.inputs.options import split_options
-from tokenmill.executors.job import Job
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.plan import load_header
-from tokenmill.executors.planning.sizes import measured_input
-from tokenmill.executors.record.files import is_job
-from tokenmill.executors.run_state import read_run
-from tokenmill.executors.sources import Source
+from tokenmill.listing.crawl import SCHEME
+from tokenmill.listing.locations import read_pin
+from tokenmill.listing.options import split_options
+from tokenmill.run_folder.files.paths import is_job
+from tokenmill.run_folder.jobs.job import Job
+from tokenmill.run_folder.jobs.plan import load_header
+from tokenmill.run_folder.jobs.sizes import measured_input
+from tokenmill.run_folder.jobs.sources import Source
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import read_run
 
 __all__ = ["History", "Origin", "PastJob", "public_name", "read_history"]
 

@@ -13,13 +13,13 @@ from tokenmill.data.publishing.history import read_history
 from tokenmill.data.publishing.survey import Survey
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Piece, Task
-from tokenmill.executors.ledger import JobFolder, input_files
-from tokenmill.executors.planning.workload import Workload, workload
-from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.run_state import folders_of
 from tokenmill.html import units
 from tokenmill.object_store.hub import HubPath
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.workload import Workload, workload
+from tokenmill.run_folder.ledger import JobFolder, input_files
+from tokenmill.run_folder.reading import folders_of
 from tokenmill.values import Place
 
 __all__ = ["DatasetPublishConfig", "SchemaConfig", "SurveyConfig", "run_publish", "run_schema", "run_survey"]

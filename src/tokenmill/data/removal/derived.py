@@ -6,9 +6,9 @@ from tokenmill import storage
 from tokenmill.data.removal.files import RunFiles
 from tokenmill.data.removal.scan import ScanResult
 from tokenmill.errors import IdentityError
-from tokenmill.executors.quota.marks import released_ports
-from tokenmill.executors.record.files import has_manifest
-from tokenmill.executors.record.removals import is_merge
+from tokenmill.run_folder.files.marks import released_ports
+from tokenmill.run_folder.files.paths import has_manifest
+from tokenmill.run_folder.removals import is_merge
 
 __all__: list[str] = []
 

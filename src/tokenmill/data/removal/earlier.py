@@ -19,7 +19,7 @@ from tokenmill.data.removal.files import RunFiles, path_in_run
 from tokenmill.data.removal.record import read_removals
 from tokenmill.data.removal.request import Request
 from tokenmill.data.text.plain import plain_of
-from tokenmill.executors.record.removals import find_run, refuse_unfinished
+from tokenmill.run_folder.removals import find_run, refuse_unfinished
 
 __all__: list[str] = []
 

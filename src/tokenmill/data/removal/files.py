@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from typing import Literal
 
 from tokenmill import storage
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.plan import load_header
-from tokenmill.executors.record.files import is_job
-from tokenmill.executors.record.removals import FOLDER
-from tokenmill.executors.run_state import folders_of
 from tokenmill.object_store.names import MANIFEST_JSON, RUN_JSON
+from tokenmill.run_folder.files.paths import is_job
+from tokenmill.run_folder.jobs.plan import load_header
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of
+from tokenmill.run_folder.removals import FOLDER
 
 __all__: list[str] = []
 

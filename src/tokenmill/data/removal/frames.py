@@ -28,8 +28,8 @@ from tokenmill.data.document import (
     read_lines,
 )
 from tokenmill.data.removal.later_jobs import read_run_rules
-from tokenmill.executors.job import Task
-from tokenmill.executors.record.removals import JOB_SUBFOLDER
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.removals import JOB_SUBFOLDER
 
 __all__: list[str] = []
 

@@ -23,11 +23,11 @@ from tokenmill.data.removal.scan import LoadTokenizer, ScanResult
 from tokenmill.data.removal.staging import Staged, stage_changes
 from tokenmill.data.removal.workers import Workers
 from tokenmill.errors import FormatError
-from tokenmill.executors.latest import show_latest
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.quota.marks import mark_url
-from tokenmill.executors.quota.removal import Remover
-from tokenmill.executors.record.removals import FOLDER, RELEASED_MARK, STALE, UNFINISHED
+from tokenmill.run_folder.files.latest import show_latest
+from tokenmill.run_folder.files.marks import mark_url
+from tokenmill.run_folder.files.removal import Remover
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.removals import FOLDER, RELEASED_MARK, STALE, UNFINISHED
 
 __all__: list[str] = []
 

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from tokenmill.data.document import Document
 from tokenmill.data.removal.record import read_removals
 from tokenmill.data.removal.rules import Rules
-from tokenmill.executors.job import Task
-from tokenmill.executors.record.removals import ENTRY_LISTS
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.removals import ENTRY_LISTS
 
 __all__: list[str] = []
 

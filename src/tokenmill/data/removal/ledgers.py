@@ -13,11 +13,11 @@ from tokenmill import storage
 from tokenmill.data.removal.excerpts import Traces
 from tokenmill.data.removal.files import RunFile, path_in_run
 from tokenmill.errors import InputError
-from tokenmill.executors.commits import merge_commits
-from tokenmill.executors.ledger import JobFolder, input_files
-from tokenmill.executors.plan import InputFile
-from tokenmill.executors.sources import digest_of
+from tokenmill.listing.input_files import InputFile
 from tokenmill.object_store.names import MANIFEST_JSON
+from tokenmill.run_folder.files.commits import merge_commits
+from tokenmill.run_folder.jobs.sources import digest_of
+from tokenmill.run_folder.ledger import JobFolder, input_files
 
 __all__: list[str] = []
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import FormatError, VersionError
-from tokenmill.executors.record.removals import FOLDER, RECORD_NAME
+from tokenmill.run_folder.removals import FOLDER, RECORD_NAME
 
 __all__: list[str] = []
 

@@ -32,7 +32,7 @@ from tokenmill.data.removal.shards import TokenJob, TokenSearch
 from tokenmill.data.removal.workers import Workers
 from tokenmill.data.selection.copies import original_id
 from tokenmill.errors import FormatError
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.tokens.shards import TokenShard
 from tokenmill.tokens.tokenizer import Tokenizer
 

@@ -13,7 +13,7 @@ from tokenmill import storage
 from tokenmill.data import text_index
 from tokenmill.data.document import ByteSink, Document
 from tokenmill.data.removal.hits import DocumentHit, Matcher
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.tokens import megatron
 from tokenmill.tokens.foreign import MEGATRON_HEADER, MEGATRON_TYPES
 from tokenmill.tokens.mixture import permutation

@@ -20,8 +20,8 @@ from tokenmill.data.removal.record import ShardCut
 from tokenmill.data.removal.rows import cut_rows, read_rows
 from tokenmill.data.removal.scan import LoadTokenizer, ScanResult, check_intact, describe_job
 from tokenmill.data.removal.workers import Workers
-from tokenmill.executors.job import Piece
-from tokenmill.executors.record.files import has_manifest
+from tokenmill.run_folder.files.paths import has_manifest
+from tokenmill.run_folder.jobs.job import Piece
 
 __all__: list[str] = []
 

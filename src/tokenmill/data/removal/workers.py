@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from tokenmill.data.removal.files import RunFile
-from tokenmill.executors.backends.main_module import open_pool
+from tokenmill.executors.main_module import open_pool
 from tokenmill.system import end_with_parent
 from tokenmill.telemetry import Throttle
 

@@ -33,9 +33,9 @@ from tokenmill.data.selection.upsample import number_of
 from tokenmill.data.tokenize import TokenizeConfig, encode_documents, load_tokenizer
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, FormatError, InputError, VersionError
-from tokenmill.executors.job import Piece, Task
-from tokenmill.executors.planning.workload import Workload, workload
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.tokens.usual_sizes import BYTES_PER_TOKEN
 
 __all__ = [

@@ -25,9 +25,9 @@ from tokenmill.data.selection.topic_jobs import topics_of
 from tokenmill.data.selection.topics import Topics
 from tokenmill.data.writers import PortWriter
 from tokenmill.errors import ConfigError
-from tokenmill.executors.job import Task
-from tokenmill.executors.planning.workload import Workload, workload
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.workload import Workload, workload
 
 __all__ = ["Audience", "PromptFormat", "PromptsConfig", "cut", "run_prompts"]
 

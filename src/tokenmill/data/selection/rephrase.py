@@ -19,9 +19,9 @@ from tokenmill.data.selection.buckets import BUCKET_KEY
 from tokenmill.data.selection.copies import copy_id, number_at
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError
-from tokenmill.executors.job import Task
-from tokenmill.executors.planning.workload import Workload, workload
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.workload import Workload, workload
 
 __all__ = ["CleanRewrite", "Rewrite", "RewritePromptsConfig", "run_prompts"]
 

@@ -20,9 +20,9 @@ from tokenmill.data.readers import ReaderConfig, account_of, read_documents, rep
 from tokenmill.data.selection.topics import Topics, TopicsShape, find_topics
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Task
-from tokenmill.executors.planning.workload import Workload, workload
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.workload import Workload, workload
 
 __all__ = ["TopicFilterConfig", "TopicsConfig", "run_filter", "run_topics"]
 

@@ -25,11 +25,11 @@ from tokenmill.data.stats.shard_tallies import ShardValues
 from tokenmill.data.stats.tally import MeasureTally, Tallies
 from tokenmill.data.tokenize import load_tokenizer
 from tokenmill.errors import ConfigError
-from tokenmill.executors.job import Task
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.planning.workload import Workload, workload
-from tokenmill.executors.ports import Ports, ports
 from tokenmill.native import optional
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.workload import Workload, workload
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.tokens.tokenizer import END_TOKEN
 from tokenmill.values import added, changed, check_range
 

@@ -3,7 +3,7 @@
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 
 __all__ = ["rank_correlation", "report_agreement"]
 

@@ -16,9 +16,9 @@ from tokenmill.data.readers import ReaderConfig, account_of, read_documents, rep
 from tokenmill.data.selection.prompts import cut
 from tokenmill.data.writers import PortWriter
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Task
-from tokenmill.executors.planning.workload import Workload, workload
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.values import check_range
 
 __all__ = ["RatingSampleConfig", "parse_rating", "run_sample"]

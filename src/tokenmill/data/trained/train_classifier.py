@@ -21,8 +21,8 @@ from tokenmill.data.readers import ReaderConfig, account_of, read_documents, rep
 from tokenmill.data.trained import fasttext_training as training
 from tokenmill.data.trained.fasttext_model import FastTextModel
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Task
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
 from tokenmill.values import check_range
 
 __all__ = ["TrainClassifierConfig", "run"]

@@ -41,9 +41,9 @@ from tokenmill.data.trained.model_languages import (
 from tokenmill.data.trained.ratings import parse_rating
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Task
-from tokenmill.executors.planning.workload import Workload, workload
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.values import check_range
 
 __all__ = ["ScorerConfig", "TrainScorerConfig", "fasttext_workload", "fit_ridge", "run", "run_score"]

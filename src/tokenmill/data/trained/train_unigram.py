@@ -7,8 +7,8 @@ from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.words import split_words
 from tokenmill.errors import InputError
-from tokenmill.executors.job import Task
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
 
 __all__ = ["TrainUnigramConfig", "run"]
 

@@ -4,9 +4,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from tokenmill.executors.job import Recipe
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.training.trainer_config import TrainerConfig
 
 __all__: list[str] = []

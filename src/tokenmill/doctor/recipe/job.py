@@ -1,8 +1,8 @@
 """The entry of a gang that checks one job of a recipe. Its results are the verdicts in its folder."""
 
 from tokenmill.doctor.recipe.config import JobCheckConfig
-from tokenmill.executors.job import Task
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
 
 __all__: list[str] = []
 

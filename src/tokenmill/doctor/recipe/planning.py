@@ -9,11 +9,11 @@ from tokenmill.alignment.planning.origins import max_tokens_at, sizes_at
 from tokenmill.doctor.recipe.config import AlignmentJob, CheckPlan, JobCheckConfig
 from tokenmill.doctor.recipe.job import run
 from tokenmill.errors import ConfigError, FixScope
-from tokenmill.executors.job import Job, Recipe, Resources, Sharding
 from tokenmill.executors.planning.estimate import EstimateRequest, InputOrigin
-from tokenmill.executors.ports import role_of_entry
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding
+from tokenmill.run_folder.jobs.ports import role_of_entry
 from tokenmill.training.planning.checks import as_trainer_config
 from tokenmill.training.planning.refusal import layout_refusal
 from tokenmill.training.planning.sizing import planned

@@ -19,7 +19,6 @@ from tokenmill.alignment.session import fit_job
 from tokenmill.alignment.weights import Role
 from tokenmill.doctor.recipe.config import AlignmentJob, JobCheckConfig
 from tokenmill.doctor.recipe.random_inputs import RandomStream, UntrainedCheckpoint, random_examples
-from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine, task_engine, threads
@@ -30,6 +29,7 @@ from tokenmill.parallel.collectives import World
 from tokenmill.parallel.devices import choose_dtype, dtype_name, log_device
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.checkpointing.checkpointer import RunIdentity
 from tokenmill.training.compute_settings import allow_varying_sizes, compute_settings
 from tokenmill.training.first_step.pretraining import check_learner

@@ -6,9 +6,9 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.doctor.findings import Finding
-from tokenmill.executors.job import Job
-from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.planning.estimate import EstimateTable
+from tokenmill.run_folder.jobs.job import Job
+from tokenmill.run_folder.ledger import JobFolder
 
 __all__: list[str] = []
 

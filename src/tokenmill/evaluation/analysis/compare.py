@@ -28,8 +28,8 @@ from tokenmill.evaluation.analysis.signal import (
     noise_of,
 )
 from tokenmill.evaluation.uncertainty import t_critical_value
-from tokenmill.executors.job import Task
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
 from tokenmill.telemetry import Report
 from tokenmill.values import unknown
 

@@ -19,8 +19,8 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.results import RESULTS_VERSION
 from tokenmill.evaluation.tasks.early_signal import EARLY_SIGNAL
-from tokenmill.executors.job import Task
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
 
 __all__ = ["HistoryConfig", "metric_name", "run"]
 

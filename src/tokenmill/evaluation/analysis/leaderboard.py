@@ -21,10 +21,10 @@ from tokenmill.evaluation.analysis.scorecard import benchmarks_of, percent, prim
 from tokenmill.evaluation.analysis.signal import check_comparable
 from tokenmill.evaluation.metrics import Estimate, mean_of
 from tokenmill.evaluation.uncertainty import extreme_interval, interval
-from tokenmill.executors.job import Task
-from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.html.markup import Html, join, tag
 from tokenmill.html.page import card, full_page
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.values import added
 
 __all__ = [

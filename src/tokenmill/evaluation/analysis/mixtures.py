@@ -15,8 +15,8 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import InputError
 from tokenmill.evaluation.uncertainty import t_critical_value
-from tokenmill.executors.job import Task
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
 from tokenmill.training.mixing.design import DEFAULT_UNIT
 from tokenmill.values import check_range
 

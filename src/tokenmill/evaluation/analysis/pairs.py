@@ -17,8 +17,8 @@ from tokenmill.evaluation import metrics
 from tokenmill.evaluation.metrics import Estimate, Record, choice_scores
 from tokenmill.evaluation.results import read_details
 from tokenmill.evaluation.uncertainty import difference, interval
-from tokenmill.executors.job import Task
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
 
 __all__ = ["Pairs", "PairsConfig", "changed_items", "compare_pairs", "pair", "run", "table_of"]
 

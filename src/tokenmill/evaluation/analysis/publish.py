@@ -19,9 +19,9 @@ from tokenmill.errors import ConfigError, InputError, NetworkError
 from tokenmill.evaluation.analysis.leaderboard import model_of
 from tokenmill.evaluation.analysis.signal import training_of
 from tokenmill.evaluation.analysis.tracking import scores_of
-from tokenmill.executors.job import Piece, Task
-from tokenmill.executors.planning.tracking import TrackerKind
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.tracking import TrackerKind
 from tokenmill.training.tracking.target import check_destination, check_package, find_target
 from tokenmill.training.tracking.tracked_job import send_steps
 

@@ -22,8 +22,8 @@ from tokenmill.errors import InputError
 from tokenmill.evaluation.metrics import Estimate
 from tokenmill.evaluation.tasks.items import read_lines
 from tokenmill.evaluation.uncertainty import interval
-from tokenmill.executors.job import Task
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
 from tokenmill.values import check_range
 
 __all__ = ["RatingsConfig", "run"]

@@ -15,8 +15,8 @@ from tokenmill.evaluation.tasks.items import Item, Problem
 from tokenmill.evaluation.tasks.manager import OTHERS, AnyBenchmark, TaskManager
 from tokenmill.evaluation.tasks.questions import Question, Row
 from tokenmill.evaluation.tasks.suites import PromptingConfig
-from tokenmill.executors.job import Task
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.mixing.answers import RightAnswers, write_answers

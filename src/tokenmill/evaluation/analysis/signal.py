@@ -22,8 +22,8 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import IdentityError, InputError
-from tokenmill.executors.job import Task
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
 from tokenmill.telemetry import Report
 
 __all__ = [

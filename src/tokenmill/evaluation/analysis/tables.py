@@ -17,9 +17,9 @@ from tokenmill.errors import InputError
 from tokenmill.evaluation.metrics import NORMALISATIONS, Record, choice_scores, correct, soft_score
 from tokenmill.evaluation.results import read_details
 from tokenmill.evaluation.scoring import encode_choices, encode_span
-from tokenmill.executors.job import Piece, Task
-from tokenmill.executors.ports import Ports, ports
 from tokenmill.native import optional
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 

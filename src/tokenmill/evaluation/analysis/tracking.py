@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from tokenmill.evaluation.analysis.scorecard import primary_score
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.tracking.tracked_job import track_job
 
 __all__ = ["record_of_results", "scores_of", "track_results"]

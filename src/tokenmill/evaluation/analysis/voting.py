@@ -19,11 +19,11 @@ from tokenmill.evaluation.analysis.pairs import pair
 from tokenmill.evaluation.journal import Journal
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import read_details
-from tokenmill.executors.job import Task
-from tokenmill.executors.ports import Ports, ports
 from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.endpoint import Endpoint, TextPrompt
 from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
 from tokenmill.tokens.chat.parsing import final_answer
 from tokenmill.values import plain
 

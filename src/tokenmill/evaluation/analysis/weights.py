@@ -17,8 +17,6 @@ from tokenmill.evaluation.metrics import NORMALISATIONS, Estimate, choice_scores
 from tokenmill.evaluation.scoring import score_items
 from tokenmill.evaluation.tasks.items import Item
 from tokenmill.evaluation.tasks.manager import TaskManager
-from tokenmill.executors.job import Piece, Task
-from tokenmill.executors.ports import Ports, ports
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine, task_engine, threads
 from tokenmill.inference.generation.batching import Batcher, TextRequest
@@ -26,6 +24,8 @@ from tokenmill.inference.loading import load_model
 from tokenmill.inference.quantization.quantised import kept_bytes
 from tokenmill.inference.requests import Ids, ScoreRequest
 from tokenmill.models.stored import find_model
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import open_shards
 from tokenmill.values import added

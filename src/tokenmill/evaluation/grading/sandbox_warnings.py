@@ -12,7 +12,7 @@ from tokenmill.evaluation.grading.sandbox import (
     describe_gaps,
     record_isolations,
 )
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 
 __all__: list[str] = []
 

@@ -34,12 +34,12 @@ from tokenmill.evaluation.headers import dump_journal_key
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.scoring import encode_choices, windows
 from tokenmill.evaluation.tasks.items import Problem
-from tokenmill.executors.job import Task
 from tokenmill.inference.api.prompts import unprompted_text
 from tokenmill.inference.engine import Engine, EngineConfig, Score, task_engine
 from tokenmill.inference.generation.decoding import Prompt
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.requests import Ids, ScoreRequest
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.chat.template import chat_encoder
 from tokenmill.tokens.prompts import prompt_ids, templated_ids, text_ids

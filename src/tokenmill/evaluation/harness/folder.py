@@ -19,7 +19,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import FormatError, InputError
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 __all__ = [
     "GENERATE",

@@ -24,12 +24,12 @@ from tokenmill.evaluation.harness.grading import GradedTask, grade, results_of
 from tokenmill.evaluation.headers import merge_headers
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import read_details, report
-from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.planning.estimate import checker
-from tokenmill.executors.ports import Ports, entry_name, ports
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.models.origins import check_model_inputs
 from tokenmill.native import optional
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.jobs.ports import Ports, entry_name, ports
 
 __all__ = ["HarnessAnswersConfig", "HarnessScoresConfig", "harness_jobs", "run_answers", "run_scores"]
 

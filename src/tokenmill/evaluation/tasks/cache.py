@@ -23,7 +23,7 @@ from tokenmill.environment import variable
 from tokenmill.errors import InputChangedError, InputError, NetworkError
 from tokenmill.evaluation.tasks.items import read_records, whole_file
 from tokenmill.evaluation.tasks.questions import Publication
-from tokenmill.executors.inputs.listing import list_input
+from tokenmill.listing.locations import list_input
 
 __all__ = ["cache_folder", "fetch", "source_of"]
 

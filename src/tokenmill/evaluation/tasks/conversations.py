@@ -19,7 +19,7 @@ from tokenmill.data.formats.xlsx import SHEET_FIX
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.evaluation.grading.answers import PYTHON, read_accepted
 from tokenmill.evaluation.tasks.items import REPLY, REWARD, Problem, check_item
-from tokenmill.executors.job import Piece, Tolerance
+from tokenmill.run_folder.jobs.job import Piece, Tolerance
 from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.chat.parsing import final_answer
 from tokenmill.tokens.chat.row_formats import Content, PublishedRow, Row, RowError, renamed, row_errors

@@ -15,7 +15,7 @@ from tokenmill.evaluation.tasks.fewshot import SEPARATOR
 from tokenmill.evaluation.tasks.items import Item, check_item, place_of, read_records
 from tokenmill.evaluation.tasks.questions import NOT_A_ROW, Question, Row
 from tokenmill.evaluation.tasks.suites import PromptingConfig
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 
 __all__ = ["check_core_model", "check_core_options", "prompt_version", "read_core"]
 

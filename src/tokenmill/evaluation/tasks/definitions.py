@@ -26,8 +26,8 @@ from tokenmill.evaluation.tasks.questions import (
     Row,
 )
 from tokenmill.evaluation.tasks.suites import Suite
-from tokenmill.executors.job import Piece
 from tokenmill.native import optional
+from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.values import Place, unknown
 
 __all__: list[str] = []

@@ -24,7 +24,7 @@ from tokenmill.data.formats.rows import is_table, table_rows
 from tokenmill.errors import InputError
 from tokenmill.evaluation.tasks.core import Span
 from tokenmill.evaluation.tasks.questions import NOT_A_ROW, GenerativeQuestion, Question, Row
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.tokens.chat.messages import Chat
 
 __all__ = ["PREPARED", "Item", "Problem", "read_lines", "whole_file"]

@@ -47,7 +47,7 @@ from tokenmill.evaluation.tasks.items import (
 )
 from tokenmill.evaluation.tasks.questions import NOT_A_ROW, Benchmark, GenerativeQuestion, Question, Row
 from tokenmill.evaluation.tasks.suites import DEFAULT, SUITES, PromptingConfig, Suite
-from tokenmill.executors.job import Piece
+from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.values import unknown
 
 __all__ = ["OTHERS", "AnyBenchmark", "TaskManager"]

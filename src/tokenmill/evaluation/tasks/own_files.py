@@ -25,8 +25,8 @@ from tokenmill.evaluation.tasks.definitions import read_definition
 from tokenmill.evaluation.tasks.items import PREPARED, REWARD, Item, Problem, whole_file
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.evaluation.tasks.suites import Suite
-from tokenmill.executors.inputs.listing import list_input
-from tokenmill.executors.job import Piece
+from tokenmill.listing.locations import list_input
+from tokenmill.run_folder.jobs.job import Piece
 
 __all__: list[str] = []
 

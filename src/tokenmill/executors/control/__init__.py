@@ -2,9 +2,8 @@
 
 driver       polls the jobs and launches those that can run; driver_lock allows one per run
 preparation  its changes to the run folder before the first poll; changed_requests: to the queue
-controller   a driver as a job of the cluster
+code_updates the choice between a run's frozen code and today's
 postmortem   why a launch ended, and the resources of the next
-forecast     expected sizes of jobs; widths turns them into tasks, time and memory
 preview      the dry run
 trust        the notice and the question before another account's records are used
 """

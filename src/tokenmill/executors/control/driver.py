@@ -20,9 +20,9 @@ from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, JobError, SubmissionError
-from tokenmill.executors.backends.capabilities import HasLimitPolicy, KeepsQueueView, SpansClusters
-from tokenmill.executors.changes import renew_plan
+from tokenmill.executors.capabilities import HasLimitPolicy, KeepsQueueView, SpansClusters
 from tokenmill.executors.control.changed_requests import withdraw_changed_requests
+from tokenmill.executors.control.code_updates import prepare_code
 from tokenmill.executors.control.driver_lock import DriverLock, lock_run
 from tokenmill.executors.control.job_progress import JobProgress, relaunch_pause_seconds
 from tokenmill.executors.control.obstacles import ObstacleWatch
@@ -44,10 +44,6 @@ from tokenmill.executors.control.postmortem import (
 from tokenmill.executors.control.preparation import prepare_run
 from tokenmill.executors.control.sharing import FitsLaunches, OpenJob, SharedLaunches, is_occupied
 from tokenmill.executors.control.trust import confirm_run
-from tokenmill.executors.frozen.updates import prepare_code
-from tokenmill.executors.graph import Node, lay_out, refuse_foreign
-from tokenmill.executors.job import Recipe, Resources
-from tokenmill.executors.latest import refresh_latest, show_latest
 from tokenmill.executors.launch import (
     STOPPED_MARK,
     ChoosesNodes,
@@ -58,13 +54,18 @@ from tokenmill.executors.launch import (
     launches_of,
     new_token,
 )
-from tokenmill.executors.leases import LaunchMonitor
 from tokenmill.executors.planning.forecast import Forecast, JobSize, bound_resources
 from tokenmill.executors.planning.widths import LaunchSizer
-from tokenmill.executors.record.removals import list_input_urls, refuse_unfinished
-from tokenmill.executors.run_state import JobStatus, excused_jobs, job_status
-from tokenmill.executors.waiting.clock import AwakeClock
+from tokenmill.executors.run_state import JobStatus, job_status
 from tokenmill.executors.waiting.losses import report_loss
+from tokenmill.run_folder.changes import renew_plan
+from tokenmill.run_folder.files.latest import refresh_latest, show_latest
+from tokenmill.run_folder.graph import Node, lay_out, refuse_foreign
+from tokenmill.run_folder.jobs.job import Recipe, Resources
+from tokenmill.run_folder.leases import LaunchMonitor
+from tokenmill.run_folder.reading import excused_jobs
+from tokenmill.run_folder.removals import list_input_urls, refuse_unfinished
+from tokenmill.run_folder.task.clock import AwakeClock
 
 __all__ = ["Driver", "run_recipe"]
 

@@ -22,9 +22,9 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.environment import variable
 from tokenmill.errors import IdentityError, InputError, TokenmillError
-from tokenmill.executors.leases import machine_id, start_time
-from tokenmill.executors.quota.layout import parse_numbers
-from tokenmill.executors.run_state import DRIVER_SILENCE_SECONDS, driver_of
+from tokenmill.run_folder.files.layout import parse_numbers
+from tokenmill.run_folder.leases import machine_id, start_time
+from tokenmill.run_folder.reading import DRIVER_SILENCE_SECONDS, driver_of
 
 __all__ = ["DriverLock", "TakenOverError", "abandoned_lock", "mark_substitute", "newest_claim"]
 

@@ -9,12 +9,12 @@ from collections import Counter
 from collections.abc import Callable
 
 from tokenmill.errors import QueueFullError, SubmissionError
-from tokenmill.executors.backends.capabilities import HasLimitPolicy, HasSite, KeepsQueueView
+from tokenmill.executors.capabilities import HasLimitPolicy, HasSite, KeepsQueueView
 from tokenmill.executors.control.job_progress import JobProgress
 from tokenmill.executors.launch import Executor, Launch, Obstacle, Scheduler
-from tokenmill.executors.submissions import QueuedJob
 from tokenmill.executors.waiting.episodes import WaitEpisode, refusal_pause_seconds
 from tokenmill.executors.waiting.reasons import SUSPENDED_STATES, find_wait_cause, find_wait_reason
+from tokenmill.executors.waiting.submissions import QueuedJob
 
 __all__: list[str] = []
 

@@ -4,8 +4,8 @@ import logging
 import time
 from collections.abc import Callable
 
-from tokenmill.executors.events import Event, EventKind, record_event
-from tokenmill.executors.failures import error_class, is_outage
+from tokenmill.run_folder.evidence.failures import error_class, is_outage
+from tokenmill.run_folder.files.events import Event, EventKind, record_event
 
 __all__ = ["Outage", "SchedulerOutage", "outage_event"]
 

@@ -8,12 +8,12 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
 from tokenmill.errors import SubmissionError
-from tokenmill.executors.backends.gpus import SharesGpus, visible_gpus
 from tokenmill.executors.control.job_progress import JobProgress
-from tokenmill.executors.graph import Node
-from tokenmill.executors.job import Job, Resources
 from tokenmill.executors.launch import BlockingExecutor, Executor
+from tokenmill.executors.machine_gpus import SharesGpus, visible_gpus
 from tokenmill.executors.planning.groups import JobPair, list_pairs
+from tokenmill.run_folder.graph import Node
+from tokenmill.run_folder.jobs.job import Job, Resources
 
 __all__: list[str] = []
 

@@ -9,8 +9,8 @@ from typing import Protocol
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.control.background_reports import with_reports
+from tokenmill.executors.control.code_updates import with_source_checks
 from tokenmill.executors.control.outage import Outage
-from tokenmill.executors.frozen.updates import with_source_checks
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.run_state import JobStatus
 

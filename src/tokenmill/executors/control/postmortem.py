@@ -5,22 +5,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.executors.evidence.records import (
-    AttemptRecord,
-    as_lost,
-    read_records,
-)
-from tokenmill.executors.failures import (
-    bad_hosts,
-    death_class,
-    final_failure,
-    grow_resources,
-    uses_pools,
-)
-from tokenmill.executors.frozen.updates import resume_command
-from tokenmill.executors.job import Resources
+from tokenmill.executors.control.code_updates import resume_command
 from tokenmill.executors.launch import START_NOTE, Launch, is_queued
-from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.nodes.blame import exclude_faulty, judge_attempt, read_verdicts, report_stop
 from tokenmill.executors.nodes.exclusions import (
     clear_node,
@@ -30,6 +16,20 @@ from tokenmill.executors.nodes.exclusions import (
 from tokenmill.executors.nodes.suspects import StepEnd
 from tokenmill.executors.run_state import job_status, missing_log_hint
 from tokenmill.executors.waiting.losses import report_loss
+from tokenmill.run_folder.evidence.failures import (
+    bad_hosts,
+    death_class,
+    final_failure,
+    grow_resources,
+    uses_pools,
+)
+from tokenmill.run_folder.evidence.records import (
+    AttemptRecord,
+    as_lost,
+    read_records,
+)
+from tokenmill.run_folder.jobs.job import Resources
+from tokenmill.run_folder.ledger import JobFolder
 
 __all__ = ["is_classified"]
 

@@ -3,16 +3,16 @@
 from collections.abc import Mapping
 
 from tokenmill import storage
-from tokenmill.executors.changes import is_outdated, warn_of_changes
-from tokenmill.executors.graph import DIAGNOSTIC_OPTIONS, Node, write_run
-from tokenmill.executors.inputs.pins import pin_inputs
-from tokenmill.executors.job import Recipe
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.quota.restore import restore_released
-from tokenmill.executors.record.files import is_job
-from tokenmill.executors.record.removals import inherit_removals, list_earlier_runs
-from tokenmill.executors.record.stored import record_choices
 from tokenmill.executors.waiting.episodes import forget_refusals
+from tokenmill.run_folder.changes import is_outdated, warn_of_changes
+from tokenmill.run_folder.files.paths import is_job
+from tokenmill.run_folder.graph import DIAGNOSTIC_OPTIONS, Node, write_run
+from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.pins import pin_inputs
+from tokenmill.run_folder.record.stored import record_choices
+from tokenmill.run_folder.removals import inherit_removals, list_earlier_runs
+from tokenmill.run_folder.restore import restore_released
 
 __all__ = ["prepare_run"]
 

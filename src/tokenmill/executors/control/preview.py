@@ -4,16 +4,16 @@ import re
 from dataclasses import dataclass, field, replace
 
 from tokenmill import storage
-from tokenmill.executors.backends.capabilities import QuotesScripts
+from tokenmill.executors.capabilities import QuotesScripts
 from tokenmill.executors.control.sharing import OpenJob, SharesAllocations
-from tokenmill.executors.graph import Node, lay_out
-from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor, Launch
-from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.planning.forecast import Forecast, JobSize, granted_resources, num_tasks_of
 from tokenmill.executors.planning.groups import JobGroup
-from tokenmill.executors.quota.restore import jobs_to_do
 from tokenmill.executors.sites.billing import BilledHours, Quote
+from tokenmill.run_folder.graph import Node, lay_out
+from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.restore import jobs_to_do
 
 __all__ = ["JobPreview", "preview_recipe"]
 

@@ -8,10 +8,10 @@ from typing import NamedTuple, Protocol, runtime_checkable
 
 from tokenmill.executors.control.job_progress import JobProgress
 from tokenmill.executors.control.postmortem import is_classified
-from tokenmill.executors.graph import Node
 from tokenmill.executors.launch import Executor, Launch, launches_of
 from tokenmill.executors.planning.forecast import JobSize
 from tokenmill.executors.planning.groups import JobGroup, find_gpu_partners, find_trainer
+from tokenmill.run_folder.graph import Node
 
 __all__: list[str] = []
 

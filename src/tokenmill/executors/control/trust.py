@@ -22,9 +22,9 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.environment import variable
 from tokenmill.errors import IdentityError, TokenmillError
-from tokenmill.executors.secrets.streams import unfiltered
 from tokenmill.object_store.names import JOB_YAML, RECORD_JSON, RUN_JSON
 from tokenmill.object_store.sharing import user_name
+from tokenmill.run_folder.secrets.streams import unfiltered
 
 __all__: list[str] = []
 

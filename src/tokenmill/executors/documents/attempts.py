@@ -7,17 +7,17 @@ from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from typing import Any
 
-from tokenmill.executors.documents.faults import RECORD_KEY, FaultSearch
 from tokenmill.executors.documents.stalls import StallThread, StallTimer
-from tokenmill.executors.documents.watch import SearchStep
-from tokenmill.executors.evidence.records import (
+from tokenmill.native.compiling import around_compiling
+from tokenmill.run_folder.evidence.records import (
     AttemptFailure,
     as_lost,
 )
-from tokenmill.executors.job import Task
-from tokenmill.executors.leases import Heartbeat
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.native.compiling import around_compiling
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.leases import Heartbeat
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.task.document_faults import RECORD_KEY, FaultSearch
+from tokenmill.run_folder.task.document_watch import SearchStep
 
 __all__: list[str] = []
 

@@ -8,10 +8,10 @@ from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
-from tokenmill.executors.documents.faults import DocumentFault, FaultSearch
-from tokenmill.executors.documents.watch import DocumentWatch, SearchStep, describe_work
-from tokenmill.executors.events import Event, record_event
-from tokenmill.executors.ledger import JobFolder
+from tokenmill.run_folder.files.events import Event, record_event
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.task.document_faults import DocumentFault, FaultSearch
+from tokenmill.run_folder.task.document_watch import DocumentWatch, SearchStep, describe_work
 
 __all__: list[str] = []
 

@@ -6,8 +6,7 @@
                                             <run>/code/current.json names the snapshot of new launches
 
 ``modules`` finds the user's files, ``archives`` packs files, ``snapshot`` stores them in the run,
-``launches`` names it in scripts, and ``loader`` imports from it. ``packages`` compares installed versions,
-and ``updates`` decides when a run takes today's code.
+and ``loader`` imports from it. ``packages`` compares installed versions, and ``software`` records them.
 """
 
 __all__: list[str] = []

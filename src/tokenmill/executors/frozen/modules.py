@@ -23,8 +23,8 @@ from typing import Any
 from tokenmill.allowed_code import is_among
 from tokenmill.code_digests import MAIN, main_digest
 from tokenmill.executors.frozen.archives import MAX_DATA_BYTES, SourceFile, is_private, read_source
-from tokenmill.executors.inputs.downloads import MODEL_INPUTS
-from tokenmill.executors.job import Job
+from tokenmill.run_folder.jobs.job import Job
+from tokenmill.run_folder.jobs.ports import MODEL_INPUTS
 
 __all__ = ["MAX_PACKAGE_BYTES", "MAX_PACKAGE_FILES", "UserModules"]
 

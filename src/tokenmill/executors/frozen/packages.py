@@ -11,8 +11,8 @@ from typing import Literal
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
-from tokenmill.executors.events import Event, record_event
 from tokenmill.executors.frozen.loader import is_snapshot
+from tokenmill.run_folder.files.events import Event, record_event
 
 __all__ = ["PACKAGES", "Role", "check_packages", "installed_versions"]
 

@@ -32,10 +32,10 @@ from tokenmill.executors.frozen.archives import (
 )
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.packages import PACKAGES, installed_versions
-from tokenmill.executors.job import Job
 from tokenmill.executors.sites.site import Site
 from tokenmill.installer import upgrade_hint
 from tokenmill.object_store.sharing import make_folders
+from tokenmill.run_folder.jobs.job import Job
 
 __all__ = [
     "FrozenCode",

@@ -17,8 +17,8 @@ from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 
 from tokenmill.environment import variable
-from tokenmill.executors.evidence.last_failure import describe_last_failure
-from tokenmill.executors.job import TaskStopped
+from tokenmill.run_folder.evidence.last_failure import describe_last_failure
+from tokenmill.run_folder.jobs.job import TaskStopped
 
 __all__: list[str] = []
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tokenmill.errors import GangError
 from tokenmill.executors.gangs.nccl_log import NcclLog, capture_nccl_log, read_nccl_settings
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 
 __all__: list[str] = []
 

@@ -16,8 +16,8 @@ from pathlib import Path
 
 from tokenmill import storage
 from tokenmill.environment import set_defaults, user_variable, variable
-from tokenmill.executors.job import Task
 from tokenmill.native.folders import node_folder
+from tokenmill.run_folder.jobs.job import Task
 
 __all__ = ["request_flight_record", "start_flight_recorder"]
 

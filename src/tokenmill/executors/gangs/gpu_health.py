@@ -12,7 +12,7 @@ from typing import NamedTuple
 from tokenmill.child_python import python_command
 from tokenmill.errors import NodeError
 from tokenmill.executors.gangs.roll_call import START_SECONDS
-from tokenmill.executors.job import Resources, Task
+from tokenmill.run_folder.jobs.job import Resources, Task
 
 __all__ = ["check_gpu_health", "count_own_gpus", "read_driver_version"]
 

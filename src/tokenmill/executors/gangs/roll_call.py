@@ -15,9 +15,9 @@ from typing import Any
 import tokenmill
 from tokenmill import storage
 from tokenmill.errors import GangError, StartError, WorldError
-from tokenmill.executors.frozen.versions import installation_id, read_code_digest
-from tokenmill.executors.job import Task, TaskStopped
-from tokenmill.executors.waiting.clock import AwakeClock
+from tokenmill.run_folder.files.versions import installation_id, read_code_digest
+from tokenmill.run_folder.jobs.job import Task, TaskStopped
+from tokenmill.run_folder.task.clock import AwakeClock
 
 __all__ = ["START_SECONDS", "call_roll", "check_size", "stop_check"]
 

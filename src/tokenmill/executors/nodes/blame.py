@@ -11,15 +11,15 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.executors.events import Event, EventKind, record_event
-from tokenmill.executors.evidence.earlier import PEER_LOSS_PREFIX
-from tokenmill.executors.evidence.last_failure import note_failure
-from tokenmill.executors.evidence.records import AttemptRecord, as_lost
-from tokenmill.executors.failures import OWN
-from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.nodes.exclusions import Exclusion, clear_node, exclude_node
 from tokenmill.executors.nodes.judge import MAX_PROOFS, Verdict, reach_verdict
 from tokenmill.executors.nodes.suspects import StepEnd
+from tokenmill.run_folder.evidence.earlier import PEER_LOSS_PREFIX
+from tokenmill.run_folder.evidence.failures import OWN
+from tokenmill.run_folder.evidence.last_failure import note_failure
+from tokenmill.run_folder.evidence.records import AttemptRecord, as_lost
+from tokenmill.run_folder.files.events import Event, EventKind, record_event
+from tokenmill.run_folder.ledger import JobFolder
 
 __all__ = [
     "blame_own_node",

@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass, field
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.events import Event, record_event
+from tokenmill.run_folder.files.events import Event, record_event
 
 __all__ = [
     "Exclusion",

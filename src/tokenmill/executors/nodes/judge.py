@@ -12,8 +12,8 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from tokenmill.executors.evidence.records import AttemptRecord, since_progress
 from tokenmill.executors.nodes.suspects import Cause, StepEnd, weigh_evidence
+from tokenmill.run_folder.evidence.records import AttemptRecord, since_progress
 
 __all__ = ["Verdict"]
 

@@ -14,10 +14,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from tokenmill.executors.evidence.records import (
+from tokenmill.run_folder.evidence.failures import NOT_THE_NODE, find_culprits, find_own_errors
+from tokenmill.run_folder.evidence.records import (
     AttemptRecord,
 )
-from tokenmill.executors.failures import NOT_THE_NODE, find_culprits, find_own_errors
 
 __all__ = ["Cause", "StepEnd", "find_cause", "is_minority"]
 

@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, TypeVar
 
 from tokenmill.errors import TokenmillError
-from tokenmill.executors.job import Job
-from tokenmill.executors.planning.hardware import Hardware
-from tokenmill.executors.ports import EntryRole, role_of_entry
-from tokenmill.executors.sources import Source
+from tokenmill.run_folder.jobs.hardware import Hardware
+from tokenmill.run_folder.jobs.job import Job
+from tokenmill.run_folder.jobs.ports import EntryRole, role_of_entry
+from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.values import build, load_entry
 
 __all__ = [

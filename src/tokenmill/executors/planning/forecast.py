@@ -3,14 +3,14 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from tokenmill.executors.backends.capabilities import DividesCores, HasLimitPolicy
-from tokenmill.executors.graph import Node
-from tokenmill.executors.job import Job, Resources
+from tokenmill.executors.capabilities import DividesCores, HasLimitPolicy
 from tokenmill.executors.launch import Executor, PacksWorkers, Scheduler
-from tokenmill.executors.ledger import JobFolder, input_files
-from tokenmill.executors.plan import count_shards, load_header
-from tokenmill.executors.planning.sizes import expected_shards, measured_input, sized_resources
-from tokenmill.executors.sources import Source
+from tokenmill.run_folder.graph import Node
+from tokenmill.run_folder.jobs.job import Job, Resources
+from tokenmill.run_folder.jobs.plan import count_shards, load_header
+from tokenmill.run_folder.jobs.sizes import expected_shards, measured_input, sized_resources
+from tokenmill.run_folder.jobs.sources import Source
+from tokenmill.run_folder.ledger import JobFolder, input_files
 
 __all__ = ["Forecast", "JobSize", "granted_resources", "num_tasks_of"]
 

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from tokenmill.executors.job import Job
+from tokenmill.run_folder.jobs.job import Job
 
 __all__: list[str] = []
 

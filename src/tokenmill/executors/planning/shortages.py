@@ -5,11 +5,11 @@ import os
 from collections.abc import Mapping
 from dataclasses import replace
 
-from tokenmill.executors.backends.capabilities import HasLimitPolicy
-from tokenmill.executors.job import Job, Recipe
+from tokenmill.executors.capabilities import HasLimitPolicy
 from tokenmill.executors.launch import Executor, Scheduler
 from tokenmill.executors.planning.forecast import JobSize
 from tokenmill.html import units
+from tokenmill.run_folder.jobs.job import Job, Recipe
 
 __all__ = ["describe_memory_shortages"]
 

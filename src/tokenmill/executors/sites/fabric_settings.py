@@ -12,11 +12,11 @@ from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.environment import user_variable, variable, variables
-from tokenmill.executors import secrets
 from tokenmill.executors.gangs.nccl_log import NcclTransport
-from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.sites.site import Site
-from tokenmill.executors.submissions import warn_once
+from tokenmill.run_folder import secrets
+from tokenmill.run_folder.files.events import warn_once
+from tokenmill.run_folder.jobs.job import Job, Recipe
 
 __all__: list[str] = []
 

@@ -6,8 +6,6 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from tokenmill.errors import ConfigError
-from tokenmill.executors.job import Resources
-from tokenmill.executors.planning.tracking import TrackingConfig
 from tokenmill.executors.sites.billing import check_weights
 from tokenmill.executors.sites.container import Container, other_form
 from tokenmill.executors.sites.flags import (
@@ -18,7 +16,9 @@ from tokenmill.executors.sites.flags import (
     without_gpus,
 )
 from tokenmill.executors.sites.section import NUMBERS, SiteSection, TimeTier, check_max_time
-from tokenmill.executors.submissions import warn_once
+from tokenmill.run_folder.files.events import warn_once
+from tokenmill.run_folder.jobs.job import Resources
+from tokenmill.run_folder.jobs.tracking import TrackingConfig
 from tokenmill.values import added, added_mapping, build, check_range, nearest, plain
 
 __all__ = ["Mail", "Site"]

@@ -11,9 +11,9 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from tokenmill.environment import set_defaults, user_variable
-from tokenmill.executors import secrets
 from tokenmill.executors.sites.fabric_settings import list_passed_settings
 from tokenmill.executors.sites.site import Site
+from tokenmill.run_folder import secrets
 
 __all__ = ["with_user_secrets", "with_user_settings"]
 

@@ -15,9 +15,9 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import InputError, SubmissionError
-from tokenmill.executors.events import Event, record_event
 from tokenmill.executors.waiting.reasons import FULL_QUEUE, SUSPENSION, find_wait_cause
 from tokenmill.object_store.retries import Backoff
+from tokenmill.run_folder.files.events import Event, record_event
 
 __all__: list[str] = []
 

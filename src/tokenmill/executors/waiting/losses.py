@@ -10,8 +10,8 @@ import time
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
-from tokenmill.executors.events import Event, record_event
-from tokenmill.executors.ledger import JobFolder
+from tokenmill.run_folder.files.events import Event, record_event
+from tokenmill.run_folder.ledger import JobFolder
 
 __all__: list[str] = []
 

@@ -4,7 +4,7 @@ import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from tokenmill.executors.submissions import QueuedJob
+from tokenmill.executors.waiting.submissions import QueuedJob
 
 __all__: list[str] = []
 

@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from typing import Any, BinaryIO, Self
 
 from tokenmill import storage
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 
 __all__: list[str] = []
 

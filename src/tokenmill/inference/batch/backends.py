@@ -16,7 +16,6 @@ from typing import Any, Protocol
 from tokenmill.checkpoint import open_pieces
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, FormatError, InputError, TokenmillError
-from tokenmill.executors.job import Piece, Task, TaskStopped
 from tokenmill.inference.api.completions import Completions
 from tokenmill.inference.api.grammars import ConstraintMatcher, Grammars
 from tokenmill.inference.api.scores import check_scores, score_between_steps
@@ -32,6 +31,7 @@ from tokenmill.inference.loading import LoadedModel, checkpoint_engine
 from tokenmill.inference.ranks.lockstep import LeadingBatcher
 from tokenmill.inference.ranks.model_ranks import ModelRanks, open_ranks
 from tokenmill.parallel.collectives import World
+from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
 from tokenmill.telemetry import Counters
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer

@@ -6,12 +6,12 @@
 Every answer is saved as it arrives (``answers``), so a killed attempt loses only the rows in flight.
 """
 
-from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import checker
-from tokenmill.executors.planning.workload import Workload, workload
-from tokenmill.executors.ports import Ports, ports
 from tokenmill.inference.batch.config import BatchConfig
 from tokenmill.models.origins import check_model_inputs
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.workload import Workload, workload
 
 __all__ = ["run"]
 

@@ -18,11 +18,11 @@ from tokenmill.data.formats.reading import find_text
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import read_documents
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Task
 from tokenmill.inference.api.reading import read_body
 from tokenmill.inference.api.responses import ResponsesRequest, build_response
 from tokenmill.inference.batch.config import BatchConfig
 from tokenmill.inference.endpoint import MAX_STOPS, sampling_fields
+from tokenmill.run_folder.jobs.job import Task
 
 __all__ = ["Answer", "BatchRequest", "answer_text"]
 

@@ -17,8 +17,8 @@ from typing import BinaryIO
 from tokenmill import system
 from tokenmill.environment import variables
 from tokenmill.errors import EndpointError
-from tokenmill.executors.secrets import Redactor
 from tokenmill.object_store.network.transport import probe_status
+from tokenmill.run_folder.secrets import Redactor
 
 __all__ = ["ServerConfig"]
 

@@ -11,7 +11,6 @@ from tokenmill.data.pipeline import Samples, pieces_of
 from tokenmill.data.readers import Account, account_of, report_reading
 from tokenmill.data.writers import PortWriter
 from tokenmill.errors import InputError
-from tokenmill.executors.job import Task
 from tokenmill.inference.batch.answers import Answers
 from tokenmill.inference.batch.backends import open_backend
 from tokenmill.inference.batch.config import BatchConfig
@@ -24,6 +23,7 @@ from tokenmill.inference.batch.rows import (
     result_line,
     with_answer,
 )
+from tokenmill.run_folder.jobs.job import Task
 
 __all__: list[str] = []
 

@@ -14,7 +14,6 @@ import torch
 from torch import Tensor
 
 from tokenmill.errors import TokenmillError
-from tokenmill.executors.job import Task
 from tokenmill.inference.gpu.probe import MIN_LENGTH, ScoringEngine, adding_noise, probe_length, run_probe
 from tokenmill.kernels.checking.failed_passes import (
     describe_error,
@@ -43,6 +42,7 @@ from tokenmill.kernels.checking.verdicts import (
 )
 from tokenmill.kernels.jit import reporting_compilations
 from tokenmill.parallel.collectives import Group, gather_objects
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.values import plain
 
 __all__: list[str] = []

@@ -20,9 +20,7 @@ from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Box, Checkpoint
 from tokenmill.checkpoint_index import ORIGIN_KEY
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, checker
-from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import task_engine, threads
 from tokenmill.inference.loading import lone_world
@@ -37,6 +35,8 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear
+from tokenmill.run_folder.jobs.job import Task, TaskStopped
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.shards import TokenShard, open_shards
 
 __all__ = ["GptqConfig", "run"]

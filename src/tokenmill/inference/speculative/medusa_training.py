@@ -14,15 +14,15 @@ from torch import Tensor
 from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Box, State
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.executors.planning.estimate import checker
-from tokenmill.executors.ports import Ports, ports
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine, task_engine, threads
 from tokenmill.inference.loading import checkpoint_engine
 from tokenmill.inference.speculative.medusa import PREFIX, MedusaHeads
 from tokenmill.kernels.adamw import AdamWConstants, Tensors, update_together
 from tokenmill.models.origins import check_model_inputs
+from tokenmill.run_folder.jobs.job import Task, TaskStopped
+from tokenmill.run_folder.jobs.ports import Ports, ports
 from tokenmill.tokens.shards import TokenShard, open_shards
 from tokenmill.values import check_range
 

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from tokenmill import storage
 from tokenmill.errors import FormatError, InputError
-from tokenmill.executors.inputs.model_names import download_hub_file
+from tokenmill.inputs.model_names import download_hub_file
 from tokenmill.object_store.git_lfs import refuse_pointer_file
 from tokenmill.object_store.model_files import LAYOUTS, read_weight_map
 

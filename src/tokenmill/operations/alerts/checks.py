@@ -15,14 +15,14 @@ from collections.abc import Callable, Sequence
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
-from tokenmill.executors.events import Event
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.record.files import has_manifest
-from tokenmill.executors.run_state import folders_of
-from tokenmill.executors.training_status import training_status_url
 from tokenmill.executors.waiting.episodes import WaitEpisode
 from tokenmill.html.units import duration, size
 from tokenmill.operations.goodput import Attempt, AttemptHistory
+from tokenmill.run_folder.files.events import Event
+from tokenmill.run_folder.files.paths import has_manifest
+from tokenmill.run_folder.files.training_status import training_status_url
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of
 
 __all__ = ["RunChecks"]
 

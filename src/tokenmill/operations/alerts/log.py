@@ -2,8 +2,8 @@
 
 from collections.abc import Callable
 
-from tokenmill.executors.events import Event, read_events
 from tokenmill.html.units import printable
+from tokenmill.run_folder.files.events import Event, read_events
 
 __all__ = ["EventLog", "Identity", "event_line", "identity_of"]
 

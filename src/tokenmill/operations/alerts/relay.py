@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
-from tokenmill.executors.events import Event, record_event
 from tokenmill.operations.alerts.checks import RunChecks
 from tokenmill.operations.alerts.log import EventLog, Identity, identity_of
+from tokenmill.run_folder.files.events import Event, record_event
 
 if TYPE_CHECKING:
     from tokenmill.operations.alerts.outbox import Outbox

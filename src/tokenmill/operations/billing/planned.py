@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from tokenmill.executors.backends.capabilities import HasLimitPolicy
+from tokenmill.executors.capabilities import HasLimitPolicy
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.sites.billing import BilledHours
 from tokenmill.operations.planning.critical_path import longest_chain_seconds

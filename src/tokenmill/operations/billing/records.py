@@ -10,12 +10,12 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field, replace
 
 from tokenmill import storage
+from tokenmill.backends.queues import accounting_access
 from tokenmill.errors import SubmissionError, TokenmillError
-from tokenmill.executors.backends.queues import accounting_access
-from tokenmill.executors.run_state import find_replaced_folders, folders_of
 from tokenmill.executors.sites.billing import QUOTE_JSON, AccountedJobs, Quote
-from tokenmill.executors.submissions import STATUS_SECONDS, Submission, controllers_of, submissions_of
+from tokenmill.executors.waiting.submissions import STATUS_SECONDS, Submission, controllers_of, submissions_of
 from tokenmill.object_store.names import MANIFEST_JSON
+from tokenmill.run_folder.reading import find_replaced_folders, folders_of
 from tokenmill.values import build
 
 __all__: list[str] = []

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from tokenmill.executors.gangs.curve_files import HELDOUT_SAMPLE, CurveRows, RowKind
+from tokenmill.operations.curves.curve_files import HELDOUT_SAMPLE, CurveRows, RowKind
 
 __all__ = ["CurveMark", "Curves"]
 

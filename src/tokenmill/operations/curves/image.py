@@ -8,12 +8,12 @@ from typing import Any
 import numpy as np
 
 from tokenmill.errors import InputError
-from tokenmill.executors.gangs.curve_files import AXES
-from tokenmill.executors.ledger import JobFolder
 from tokenmill.html.svg import plot_file
+from tokenmill.operations.curves.curve_files import AXES
 from tokenmill.operations.curves.figures import find_unit, line_points
 from tokenmill.operations.curves.history import Curves
 from tokenmill.operations.curves.reading import CurveReader
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.values import unknown
 
 __all__: list[str] = []

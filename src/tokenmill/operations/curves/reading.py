@@ -14,15 +14,15 @@ from concurrent.futures import ThreadPoolExecutor
 
 from tokenmill import storage
 from tokenmill.errors import FormatError
-from tokenmill.executors.gangs.curve_files import (
+from tokenmill.operations.curves.curve_files import (
     CurveRows,
     list_curve_files,
     read_curve_file,
     rows_of_records,
 )
-from tokenmill.executors.gangs.logged_steps import list_step_files
-from tokenmill.executors.ledger import JobFolder
 from tokenmill.operations.curves.history import Curves
+from tokenmill.operations.curves.logged_steps import list_step_files
+from tokenmill.run_folder.ledger import JobFolder
 
 __all__ = ["CurveReader"]
 

@@ -1,6 +1,6 @@
 """Shows a run's time budget: the planned time of each stage, beside the time that it took.
 
-Budgets are the plain values of ``executors.planning.budget.BudgetSplit``.
+Budgets are the plain values of ``run_folder.jobs.budget.BudgetSplit``.
 """
 
 from collections.abc import Iterable, Mapping, Sequence

@@ -6,16 +6,16 @@ from dataclasses import dataclass, replace
 
 from tokenmill import storage, system
 from tokenmill.errors import InputError
-from tokenmill.executors.backends.gpus import visible_gpus
 from tokenmill.executors.control.preview import JobPreview
-from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.machine_gpus import visible_gpus
 from tokenmill.executors.planning.estimate import Duration, JobEstimate
-from tokenmill.executors.ports import role_of_entry
-from tokenmill.executors.record.files import is_job
 from tokenmill.operations.goodput import AttemptHistory
 from tokenmill.operations.planning.critical_path import longest_chain_seconds
+from tokenmill.run_folder.files.paths import is_job
+from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.jobs.ports import role_of_entry
+from tokenmill.run_folder.ledger import JobFolder
 
 __all__ = ["JobNeeds", "Machine", "estimate_needs", "find_machine", "wall_seconds"]
 

@@ -9,12 +9,12 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.graph import Node, lay_out
-from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.planning.forecast import Forecast
-from tokenmill.executors.planning.sizes import measured_input
-from tokenmill.executors.quota.layout import is_reference
 from tokenmill.operations.funnel import blocks_of
+from tokenmill.run_folder.files.layout import is_reference
+from tokenmill.run_folder.graph import Node, lay_out
+from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.jobs.sizes import measured_input
 
 __all__ = ["Measurement", "measure", "pilot_recipe"]
 

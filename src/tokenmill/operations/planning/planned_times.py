@@ -8,7 +8,7 @@ from collections.abc import Mapping
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
-from tokenmill.executors.run_state import read_run
+from tokenmill.run_folder.reading import read_run
 
 __all__: list[str] = []
 

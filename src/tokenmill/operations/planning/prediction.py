@@ -8,16 +8,16 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tokenmill import storage
-from tokenmill.executors.graph import Node
-from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.forecast import Forecast, JobSize, num_tasks_of
-from tokenmill.executors.planning.sizes import expected_shards, measured_input
-from tokenmill.executors.planning.workload import Workload
-from tokenmill.executors.quota.intermediates import releases, with_release
 from tokenmill.html import units
 from tokenmill.operations.planning.critical_path import longest_chain_seconds
 from tokenmill.operations.planning.pilot import Measurement
+from tokenmill.run_folder.graph import Node
+from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.jobs.sizes import expected_shards, measured_input
+from tokenmill.run_folder.jobs.workload import Workload
+from tokenmill.run_folder.quota.intermediates import releases, with_release
 
 __all__ = [
     "JobPrediction",

@@ -6,12 +6,11 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tokenmill.errors import FixScope, SubmissionError
-from tokenmill.executors.backends.capabilities import FreezesCode, HasSite
-from tokenmill.executors.backends.gpus import GpuPool
+from tokenmill.executors.capabilities import FreezesCode, HasSite
 from tokenmill.executors.control.preview import JobPreview
 from tokenmill.executors.frozen.snapshot import estimate_snapshot_bytes
-from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
+from tokenmill.executors.machine_gpus import GpuPool
 from tokenmill.executors.planning.estimate import JobEstimate, problem_text
 from tokenmill.executors.planning.groups import JobGroup, count_waits
 from tokenmill.executors.sites.billing import GPU, BilledHours
@@ -26,6 +25,7 @@ from tokenmill.operations.billing.planned import (
 )
 from tokenmill.operations.planning.needs import JobNeeds, Machine, estimate_needs, find_machine, wall_seconds
 from tokenmill.operations.planning.prediction import stat_file_system
+from tokenmill.run_folder.jobs.job import Recipe
 
 __all__ = ["PlanSummary", "summarize_plan"]
 

@@ -4,11 +4,11 @@ import math
 from typing import Any
 
 from tokenmill.errors import TokenmillError
-from tokenmill.executors.gangs.curve_files import list_curve_files
-from tokenmill.executors.ledger import JobFolder
+from tokenmill.operations.curves.curve_files import list_curve_files
 from tokenmill.operations.curves.figures import figures_so_far
 from tokenmill.operations.curves.history import Curves
 from tokenmill.operations.curves.reading import CurveReader
+from tokenmill.run_folder.ledger import JobFolder
 
 __all__ = ["collect_curves"]
 

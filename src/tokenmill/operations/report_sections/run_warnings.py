@@ -3,13 +3,13 @@
 from collections.abc import Mapping
 from typing import Any
 
-from tokenmill.executors.documents.watch import SKIPPED_COUNTER, SKIPPED_TITLE
 from tokenmill.html.markup import Html, join, tag
 from tokenmill.html.page import collapsed
 from tokenmill.html.units import counted
 from tokenmill.operations.funnel import language_warnings
 from tokenmill.operations.report_sections.consent import consent_figures
 from tokenmill.operations.report_sections.protection import UNCHECKED_TITLE
+from tokenmill.run_folder.task.document_watch import SKIPPED_COUNTER, SKIPPED_TITLE
 
 __all__: list[str] = []
 

@@ -17,17 +17,17 @@ from dataclasses import dataclass, replace
 from tokenmill import storage
 from tokenmill.environment import variable
 from tokenmill.errors import TokenmillError
-from tokenmill.executors.changes import changed_inputs
-from tokenmill.executors.inputs.listing import list_input, needs_pin
-from tokenmill.executors.job import Job
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.ports import role_of_entry
-from tokenmill.executors.quota.release import references_of
-from tokenmill.executors.quota.removal import ANY_JOB_FILE, Remover
-from tokenmill.executors.record.files import has_manifest, is_job
-from tokenmill.executors.run_state import folders_of, read_run, skip_if_damaged
 from tokenmill.html import units
+from tokenmill.listing.locations import list_input, needs_pin
 from tokenmill.object_store.names import MANIFEST_JSON, RUN_JSON
+from tokenmill.run_folder.changes import changed_inputs
+from tokenmill.run_folder.files.paths import has_manifest, is_job
+from tokenmill.run_folder.files.removal import ANY_JOB_FILE, Remover
+from tokenmill.run_folder.jobs.job import Job
+from tokenmill.run_folder.jobs.ports import role_of_entry
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.quota.release import references_of
+from tokenmill.run_folder.reading import folders_of, read_run, skip_if_damaged
 
 __all__: list[str] = []
 

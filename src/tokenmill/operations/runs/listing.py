@@ -16,17 +16,17 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from tokenmill import storage
+from tokenmill.backends.queues import queue_access, queue_of
 from tokenmill.errors import MissingExtraError, TokenmillError
-from tokenmill.executors.backends.queues import queue_access
-from tokenmill.executors.record.files import locate_run_file
-from tokenmill.executors.run_state import driver_of, queue_of, read_run
-from tokenmill.executors.submissions import QueueAnswer
+from tokenmill.executors.waiting.submissions import QueueAnswer
 from tokenmill.object_store.confinement import is_inside
 from tokenmill.object_store.names import MANIFEST_JSON, RUN_JSON
 from tokenmill.operations.cost import prices_of, total
 from tokenmill.operations.job_labels import shards_done, state_label, state_of_run
 from tokenmill.operations.runs.remaining import RunEta, done_share, estimate_run
 from tokenmill.operations.watch import JobView, Watcher
+from tokenmill.run_folder.files.paths import locate_run_file
+from tokenmill.run_folder.reading import driver_of, read_run
 
 __all__ = ["MAX_DEPTH", "RunSummary", "RunWatch", "find_runs", "poll_all"]
 

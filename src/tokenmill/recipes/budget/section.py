@@ -15,19 +15,20 @@ from tokenmill import config
 from tokenmill.config import Place
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.tasks.suites import SUITES
-from tokenmill.executors.graph import source_of
-from tokenmill.executors.inputs.finder import InputFinder
-from tokenmill.executors.job import Recipe
-from tokenmill.executors.ledger import input_files
-from tokenmill.executors.plan import InputFile, reads_wiki_dumps
-from tokenmill.executors.planning.budget import BudgetSplit, BudgetStage
-from tokenmill.executors.planning.workload import workload_of
-from tokenmill.executors.ports import role_of, role_of_entry
 from tokenmill.html import units
+from tokenmill.inputs.finder import InputFinder
+from tokenmill.listing.input_files import InputFile
 from tokenmill.recipes.budget.config import BudgetConfig
 from tokenmill.recipes.budget.split import StageSizes, split_budget
 from tokenmill.recipes.budget.text import Reading, TextAmount, amount_of, reading_of, rounded
 from tokenmill.recipes.draft import JobValues, RecipeDraft, paths_of
+from tokenmill.run_folder.graph import source_of
+from tokenmill.run_folder.jobs.budget import BudgetSplit, BudgetStage
+from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.jobs.plan import reads_wiki_dumps
+from tokenmill.run_folder.jobs.ports import role_of, role_of_entry
+from tokenmill.run_folder.jobs.workload import workload_of
+from tokenmill.run_folder.ledger import input_files
 from tokenmill.tokens.usual_sizes import COMPRESSED_BYTES_PER_TOKEN
 
 __all__ = ["apply_budget"]

@@ -8,9 +8,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from tokenmill import paths
-from tokenmill.executors.inputs.listing import list_input
-from tokenmill.executors.inputs.options import split_options
-from tokenmill.executors.plan import InputFile, is_splittable
+from tokenmill.listing.input_files import InputFile
+from tokenmill.listing.locations import list_input
+from tokenmill.listing.options import split_options
+from tokenmill.run_folder.jobs.plan import is_splittable
 
 __all__ = ["Reading", "TextAmount", "amount_of", "reading_of", "rounded"]
 

@@ -4,8 +4,8 @@ import os
 from collections.abc import Mapping
 
 from tokenmill import storage
-from tokenmill.executors.inputs.crawl import is_paths_file
-from tokenmill.executors.inputs.options import split_options
+from tokenmill.listing.crawl import is_paths_file
+from tokenmill.listing.options import split_options
 from tokenmill.recipes.draft import RecipeDraft, paths_of
 
 __all__: list[str] = []

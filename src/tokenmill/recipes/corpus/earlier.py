@@ -20,18 +20,18 @@ from typing import Any
 
 from tokenmill import moved, storage
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.inputs.finder import InputFinder, input_url
-from tokenmill.executors.inputs.listing import list_input
-from tokenmill.executors.inputs.options import split_options
-from tokenmill.executors.job import Job, Recipe
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.record.files import is_run
-from tokenmill.executors.run_state import folders_of, read_run
-from tokenmill.executors.sources import short_names
+from tokenmill.inputs.finder import InputFinder, input_url
+from tokenmill.listing.input_files import short_names
+from tokenmill.listing.locations import list_input
+from tokenmill.listing.options import split_options
 from tokenmill.recipes.code.inputs import list_by_repository
 from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.recipes.given_tokenizer import IMPORTER, TRAINER, replacing_inputs
 from tokenmill.recipes.run_documents import resolve_run_folder
+from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of, read_run
 
 __all__: list[str] = []
 

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from tokenmill import config
-from tokenmill.executors.job import Job
 from tokenmill.recipes.keys.schema import TypeSchemaBuilder
 from tokenmill.recipes.keys.walking import ABSENT, walk_keys
+from tokenmill.run_folder.jobs.job import Job
 
 __all__ = ["OptionKey", "find_job_keys", "find_keys"]
 

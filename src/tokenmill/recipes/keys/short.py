@@ -18,13 +18,13 @@ from typing import Any
 from tokenmill import config
 from tokenmill.config import Override, parse_overrides
 from tokenmill.errors import ConfigError
-from tokenmill.executors.job import Job
-from tokenmill.executors.ports import role_of_entry
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
 from tokenmill.recipes.budget.config import BudgetConfig
 from tokenmill.recipes.keys.options import OptionKey, find_job_keys, find_keys
 from tokenmill.recipes.overrides import LANGUAGE_KEY, RECIPE_KEYS
 from tokenmill.recipes.sweep.section import SweepOptions
+from tokenmill.run_folder.jobs.job import Job
+from tokenmill.run_folder.jobs.ports import role_of_entry
 
 __all__ = ["expand_overrides", "find_model_input", "preview_overrides"]
 

@@ -12,10 +12,10 @@ from typing import Any
 from tokenmill import config
 from tokenmill.config import Place
 from tokenmill.errors import ConfigError
-from tokenmill.executors.job import Recipe
 from tokenmill.recipes.building import with_added_jobs
 from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.recipes.references import resolve_input_references
+from tokenmill.run_folder.jobs.job import Recipe
 
 __all__ = ["add_gathering_jobs", "find_gathering_jobs", "without_stars"]
 

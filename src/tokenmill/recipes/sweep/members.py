@@ -10,13 +10,13 @@ from dataclasses import replace
 from tokenmill import config
 from tokenmill.config import Override
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Recipe
 from tokenmill.recipes.building import build_job, with_added_jobs
 from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.recipes.sweep.gathering import add_gathering_jobs, find_gathering_jobs
 from tokenmill.recipes.sweep.merging import Member, MergedMembers
 from tokenmill.recipes.sweep.metric import check_metric
 from tokenmill.recipes.sweep.section import SweepSection, split_by_job
+from tokenmill.run_folder.jobs.job import Recipe
 
 __all__ = ["load_sweep"]
 

@@ -10,10 +10,10 @@ from dataclasses import replace
 
 from tokenmill import moved
 from tokenmill.errors import ConfigError
-from tokenmill.executors.job import Job, Recipe
-from tokenmill.executors.planning.budget import BudgetSplit
-from tokenmill.executors.planning.sweep import Sweep, SweptJob
 from tokenmill.recipes.sweep.section import SweepSection, short_hash
+from tokenmill.run_folder.jobs.budget import BudgetSplit
+from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.jobs.sweep import Sweep, SweptJob
 
 __all__ = ["Member", "MergedMembers"]
 

@@ -10,9 +10,9 @@ from collections.abc import Collection, Mapping
 
 from tokenmill import config
 from tokenmill.errors import ConfigError
-from tokenmill.executors.job import Recipe
-from tokenmill.executors.ports import role_of_entry
 from tokenmill.recipes.sweep.section import SweepSection
+from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.jobs.ports import role_of_entry
 
 __all__ = ["USUAL_METRICS", "check_metric"]
 

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 
 from tokenmill.checkpoint_index import INDEX_NAME, LAYER_CODE_KEY
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Piece, Task
-from tokenmill.executors.ports import Ports, ports
 from tokenmill.models.continued import without_origin
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
 from tokenmill.training.checkpointing.masters import exact_name
 from tokenmill.values import build, check_range, plain
 

@@ -30,12 +30,12 @@ from tokenmill.checkpoint_index import (
 )
 from tokenmill.differences import find_differences
 from tokenmill.errors import FormatError, IdentityError, StorageError
-from tokenmill.executors.job import Task
-from tokenmill.executors.quota.removal import Remover
 from tokenmill.models.continued import without_origin
 from tokenmill.models.layers.named import layer_code
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import Group, barrier, broadcast
+from tokenmill.run_folder.files.removal import Remover
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.checkpointing.masters import exact_name
 from tokenmill.training.checkpointing.recovery import Recovery, set_aside
 from tokenmill.training.checkpointing.saving import (

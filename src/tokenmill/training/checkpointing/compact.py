@@ -10,12 +10,12 @@ import torch
 
 from tokenmill import checkpoint
 from tokenmill.checkpoint import Box, Checkpoint
-from tokenmill.executors.job import Task
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.quota.sharing import share_file
-from tokenmill.executors.record.files import is_run
-from tokenmill.executors.record.stored import read_record
-from tokenmill.executors.run_state import folders_of
+from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.quota.sharing import share_file
+from tokenmill.run_folder.reading import folders_of
+from tokenmill.run_folder.record.stored import read_record
 
 __all__: list[str] = []
 

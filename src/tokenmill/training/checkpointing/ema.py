@@ -5,8 +5,8 @@ from dataclasses import replace
 
 from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import State
-from tokenmill.executors.job import Task
 from tokenmill.parallel.collectives import Group, barrier, gather_objects
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.checkpointing.saving import LocalTensor, boxes_of, tensors_to_write
 from tokenmill.training.learner import Learner
 from tokenmill.training.optimization.weights import EMA_KIND

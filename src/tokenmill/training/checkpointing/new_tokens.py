@@ -18,7 +18,6 @@ from tokenmill import checkpoint
 from tokenmill.checkpoint import Checkpoint, State
 from tokenmill.checkpoint_index import CONTEXT_KEY, LAYER_CODE_KEY, NEW_TOKENS_KEY, ORIGIN_KEY
 from tokenmill.errors import ConfigError, IdentityError
-from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import (
     EstimateRequest,
     EstimateTable,
@@ -27,11 +26,12 @@ from tokenmill.executors.planning.estimate import (
     checker,
     estimator,
 )
-from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.models.huggingface.convert import MULTIMODAL_KEY, shapes_of
 from tokenmill.models.origins import check_model_inputs, config_at, model_at
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.new_tokens import GrownTokenizer, NewTokens, add_tokens, show_tokens
 from tokenmill.tokens.origins import grown_tokenizer_at

@@ -23,10 +23,8 @@ from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Box, Checkpoint, State
 from tokenmill.checkpoint_index import ORIGIN_KEY, TUNING_KEY
 from tokenmill.errors import IdentityError, InputError
-from tokenmill.executors.inputs.model_names import name_in_transformers
-from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.planning.estimate import checker
-from tokenmill.executors.ports import Ports, ports, role
+from tokenmill.inputs.model_names import name_in_transformers
 from tokenmill.models.gguf.k_quants import K_QUANTS, find_quantizer
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.huggingface.convert import (
@@ -43,6 +41,8 @@ from tokenmill.models.huggingface.families import tensor_table
 from tokenmill.models.huggingface.quantise import Gptq, Nf4, QuantisedFormat
 from tokenmill.models.stored import find_model, load_own_tokenizer
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.telemetry import ProgressMeter
 from tokenmill.tokens.chat.modelfile import MODELFILE_NAME
 from tokenmill.tokens.files import load_gguf_tokenizer, load_tokenizer

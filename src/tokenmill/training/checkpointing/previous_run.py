@@ -29,12 +29,12 @@ from tokenmill.checkpoint_index import (
     step_folder,
 )
 from tokenmill.errors import FormatError, StorageError
-from tokenmill.executors.job import Job, Task
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.plan import load_header
-from tokenmill.executors.record.files import is_job
-from tokenmill.executors.record.removals import differ_by_removals
-from tokenmill.executors.sources import Source
+from tokenmill.run_folder.files.paths import is_job
+from tokenmill.run_folder.jobs.job import Job, Task
+from tokenmill.run_folder.jobs.plan import load_header
+from tokenmill.run_folder.jobs.sources import Source
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.removals import differ_by_removals
 from tokenmill.training.samples.cuts import refuse_changed_data
 from tokenmill.training.samples.job_files import find_job
 from tokenmill.training.samples.skipping import SKIP_OPTIONS, SkippedData

@@ -23,10 +23,10 @@ from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Checkpoint
 from tokenmill.checkpoint_index import INDEX_NAME, known_steps, record_newest, storage_errors
 from tokenmill.errors import FormatError, GangError, NodeError, StorageError
-from tokenmill.executors.checkpoint_requests import allowed_skips, remove_requests
-from tokenmill.executors.job import Task
 from tokenmill.object_store import lookup
 from tokenmill.parallel.collectives import Group, gather_objects
+from tokenmill.run_folder.files.checkpoint_requests import allowed_skips, remove_requests
+from tokenmill.run_folder.jobs.job import Task
 
 __all__ = ["Recovery", "set_aside"]
 

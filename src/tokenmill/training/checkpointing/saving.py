@@ -16,10 +16,10 @@ from torch import Tensor, nn
 from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Box
 from tokenmill.errors import StorageError
-from tokenmill.executors.quota.removal import CHECKPOINT_FILE, Remover
 from tokenmill.parallel.collectives import Group
 from tokenmill.parallel.data_parallel import GradientBuckets
 from tokenmill.parallel.layout import Layout, Placement
+from tokenmill.run_folder.files.removal import CHECKPOINT_FILE, Remover
 from tokenmill.training.optimization.optimizer import TRAINING_KIND, AdamW
 
 __all__ = ["LocalTensor", "local_buffers", "local_tensors"]

@@ -7,7 +7,6 @@ from tokenmill import checkpoint
 from tokenmill.checkpoint import Checkpoint, State
 from tokenmill.checkpoint_index import NEW_TOKENS_KEY
 from tokenmill.errors import ConfigError, FormatError, InputError, StorageError
-from tokenmill.executors.job import Task
 from tokenmill.models.continued import (
     check_tensors,
     continued_model,
@@ -16,6 +15,7 @@ from tokenmill.models.continued import (
 )
 from tokenmill.models.huggingface.convert import shapes_of
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.values import plain
 

@@ -5,8 +5,8 @@ import time
 from collections.abc import Callable
 
 from tokenmill.errors import TokenmillError
-from tokenmill.executors.checkpoint_requests import pending_saves, remove_requests
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.files.checkpoint_requests import pending_saves, remove_requests
+from tokenmill.run_folder.jobs.job import Task
 
 __all__ = ["SaveTrigger"]
 

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.custom.callbacks import Callbacks, FinishedStep, PendingStep
 from tokenmill.training.custom.steps import Edit
 from tokenmill.training.learner import Learner, StepResult

@@ -9,7 +9,6 @@ from typing import Any
 import torch
 
 from tokenmill.errors import TokenmillError
-from tokenmill.executors.job import Task
 from tokenmill.kernels.checking.failed_passes import (
     find_memory_error,
     raise_if_only_the_check_ran_out,
@@ -25,6 +24,7 @@ from tokenmill.kernels.checking.verdicts import (
 )
 from tokenmill.kernels.jit import reporting_compilations
 from tokenmill.parallel.collectives import Group, gather_objects
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.first_step.check import check_workload
 from tokenmill.training.first_step.passes import CheckWorkload
 from tokenmill.training.parallel_model import ParallelModel

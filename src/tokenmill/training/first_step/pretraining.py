@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import torch
 
-from tokenmill.executors.job import Task
 from tokenmill.kernels.checking.verdicts import is_check_due
 from tokenmill.parallel.collectives import World
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.first_step.job import FitsPlain, JobCheck
 from tokenmill.training.first_step.passes import CheckWorkload, batch_workload
 from tokenmill.training.learner import Learner

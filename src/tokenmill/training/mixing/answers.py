@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from tokenmill import storage
 from tokenmill.errors import VersionError
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 
 __all__ = ["AnswerWindows", "RightAnswers", "read_answers", "write_answers"]
 

@@ -14,8 +14,8 @@ import numpy as np
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Task
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import check_tokenizer, open_shards
 from tokenmill.training.mixing.answers import read_answers

@@ -14,8 +14,8 @@ import numpy as np
 
 from tokenmill import storage
 from tokenmill.errors import InputError
-from tokenmill.executors.job import Task
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
 from tokenmill.training.mixing.design import DEFAULT_UNIT, min_runs, named_weights
 from tokenmill.training.mixing.regression import (
     Floats,

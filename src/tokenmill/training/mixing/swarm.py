@@ -8,8 +8,8 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from tokenmill import storage
-from tokenmill.executors.job import Task
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
 from tokenmill.training.mixing.answers import AnswerWindows, read_answers
 from tokenmill.training.mixing.design import DEFAULT_UNIT
 from tokenmill.training.mixing.sources import folders_as_inputs

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.shards import open_shards
 from tokenmill.training.mixing.sources import by_folder, folders_as_inputs
 from tokenmill.training.trainer_config import TrainerConfig

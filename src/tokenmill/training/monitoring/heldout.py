@@ -3,9 +3,9 @@
 from collections.abc import Mapping
 from typing import Any
 
-from tokenmill.executors.job import Job, Task
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.record.files import is_job
+from tokenmill.run_folder.files.paths import is_job
+from tokenmill.run_folder.jobs.job import Job, Task
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.training.learner import Learner
 from tokenmill.training.monitoring.metrics import finite
 from tokenmill.training.trainer_config import TrainerConfig

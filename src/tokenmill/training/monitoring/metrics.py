@@ -10,9 +10,9 @@ from typing import Any
 import torch
 
 from tokenmill import system
-from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.models.dtypes import dtype_name
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.jobs.hardware import Hardware
 from tokenmill.training.planning.calibration import describe_gpu
 
 __all__ = [

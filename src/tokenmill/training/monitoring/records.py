@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.learner import Learner, StepResult
 from tokenmill.training.monitoring.causality import check_causality
 from tokenmill.training.monitoring.metrics import finite

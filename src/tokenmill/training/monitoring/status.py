@@ -11,9 +11,13 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.checkpoint_index import INDEX_NAME, step_folder
 from tokenmill.errors import TokenmillError
-from tokenmill.executors.gangs.curve_files import CurveWriter, RowKind, copy_curve_files
-from tokenmill.executors.job import Task
-from tokenmill.executors.training_status import TrainingStatus, read_training_statuses, write_training_status
+from tokenmill.operations.curves.curve_files import CurveWriter, RowKind, copy_curve_files
+from tokenmill.run_folder.files.training_status import (
+    TrainingStatus,
+    read_training_statuses,
+    write_training_status,
+)
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.telemetry import STATUS_SECONDS, Throttle
 from tokenmill.training.monitoring.metrics import finite
 

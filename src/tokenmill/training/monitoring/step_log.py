@@ -4,10 +4,10 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from tokenmill.executors.job import Task
 from tokenmill.models.huggingface.router_losses import describe_unbalanced
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.devices import DTYPES
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.monitoring.heldout import announce_heldout
 from tokenmill.training.monitoring.metrics import (
     format_log_line,

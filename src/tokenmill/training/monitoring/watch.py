@@ -4,9 +4,9 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 
-from tokenmill.executors.job import Task
 from tokenmill.parallel.collectives import gather_objects
 from tokenmill.parallel.layout import Layout
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.checkpointing.checkpointer import Checkpointer
 from tokenmill.training.checkpointing.trigger import SaveTrigger
 from tokenmill.training.monitoring.status import StatusWriter

@@ -7,11 +7,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from tokenmill.executors.job import Task
-from tokenmill.executors.ports import role_of_entry
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import Group, gather_objects
 from tokenmill.parallel.data_parallel import GradientBuckets
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import role_of_entry
 from tokenmill.training.optimization.clipping import all_names, clip_scale, gradient_norm
 from tokenmill.training.optimization.guard import Guard, GuardConfig, Verdict
 from tokenmill.training.optimization.optimizer import DEFAULT_PEAK_RATE, AdamW, rule_for

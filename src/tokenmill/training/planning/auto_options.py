@@ -5,11 +5,11 @@ from dataclasses import replace
 
 from tokenmill import checkpoint
 from tokenmill.errors import FormatError, InputError, StorageError
-from tokenmill.executors.job import Task
-from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.devices import DTYPES, choose_dtype, dtype_name, log_device
+from tokenmill.run_folder.jobs.hardware import Hardware
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.checkpointing.checkpointer import RunIdentity
 from tokenmill.training.checkpointing.previous_run import dtype_of, find_previous_run
 from tokenmill.training.planning.fitting import MAX_SHARE, fitted

@@ -7,8 +7,8 @@ from dataclasses import replace
 import torch
 
 from tokenmill.errors import ConfigError
-from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.parallel.devices import threads
+from tokenmill.run_folder.jobs.hardware import Hardware
 
 __all__ = ["describe_gpu", "measure_hardware"]
 

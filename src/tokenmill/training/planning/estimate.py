@@ -15,8 +15,8 @@ from tokenmill.executors.planning.estimate import (
     JobEstimate,
     problem_text,
 )
-from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.installer import extra_hint
+from tokenmill.run_folder.jobs.hardware import Hardware
 from tokenmill.training.optimization.table import entry_of
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.planning import sizing

@@ -10,9 +10,9 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from tokenmill import checkpoint, storage
-from tokenmill.executors.job import Task
 from tokenmill.kernels.jit import triton_obstacle
 from tokenmill.parallel.collectives import World, gather_objects
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.planning.calibration import describe_gpu
 from tokenmill.training.planning.fitting import usable_bytes
 

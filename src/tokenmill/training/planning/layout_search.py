@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from tokenmill.errors import ConfigError
-from tokenmill.executors.planning.hardware import Hardware
+from tokenmill.run_folder.jobs.hardware import Hardware
 from tokenmill.training.parallel_config import ParallelConfig, Recompute, ShardingKind, check
 from tokenmill.training.planning.memory import StageMemory, TrainingLayout, memory_of, worst
 from tokenmill.training.planning.speed import Speed, speed_of

@@ -6,10 +6,10 @@ from typing import Any
 
 from tokenmill import storage, system
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.backends.gpus import visible_gpus
-from tokenmill.executors.job import Task
-from tokenmill.executors.planning.hardware import Hardware
+from tokenmill.executors.machine_gpus import visible_gpus
 from tokenmill.models.presets import preset
+from tokenmill.run_folder.jobs.hardware import Hardware
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.shards import open_shards
 from tokenmill.training.planning.fitting import MAX_SHARE, usable_bytes
 from tokenmill.training.planning.layout_search import propose
@@ -191,7 +191,7 @@ def typical_flops(hardware: Hardware, dtype: str, num_threads: int, *, is_gpu: b
 
 
 def _hardware(config: SizingConfig) -> Hardware:
-    from tokenmill.executors.named_files import load_hardware  # a rank need not have a parser for YAML
+    from tokenmill.inputs.named_files import load_hardware  # a rank need not have a parser for YAML
 
     return load_hardware(config.hardware)
 

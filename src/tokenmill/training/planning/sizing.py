@@ -15,10 +15,10 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.checkpoint_index import INDEX_NAME, list_steps, read_index, state_of, step_folder
 from tokenmill.errors import FormatError
-from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import InputOrigin
-from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.models.continued import is_model_pin
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.origins import shards_at
 from tokenmill.training.planning.size_choice import (
     ExpectedTraining,

@@ -16,11 +16,11 @@ from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.models.dtypes import dtype_name
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.schedule import ideal_bubble, simulate
+from tokenmill.run_folder.jobs.hardware import Hardware
 from tokenmill.training.parallel_config import Recompute
 from tokenmill.training.planning.memory import TrainingLayout
 from tokenmill.training.planning.model_states import chunk_states, sharded_states

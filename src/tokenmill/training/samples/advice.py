@@ -5,7 +5,7 @@ import shlex
 from collections.abc import Iterator, Sequence
 
 from tokenmill.errors import DivergenceError
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.optimization.guard import INSPECT_DATA
 from tokenmill.training.samples.skipping import SkippedData, format_ranges
 

@@ -9,8 +9,8 @@ from typing import Any, Protocol, runtime_checkable
 from numpy.typing import NDArray
 
 from tokenmill import storage
-from tokenmill.executors.job import Piece
-from tokenmill.executors.ledger import JobFolder
+from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.tokens.mixture import StagedMixture
 from tokenmill.tokens.provenance import DocumentOrigin, OriginFinder
 from tokenmill.tokens.ranges import map_reads

@@ -18,9 +18,9 @@ from datetime import datetime
 from tokenmill import storage
 from tokenmill.data.removal.record import ShardCut, read_removals
 from tokenmill.errors import IdentityError
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.record.files import is_job
-from tokenmill.executors.record.removals import JOB_SUBFOLDER, find_run
+from tokenmill.run_folder.files.paths import is_job
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.removals import JOB_SUBFOLDER, find_run
 from tokenmill.training.samples.job_files import list_checkpoints, read_inputs
 from tokenmill.training.samples.starts import TrainingStart, read_starts
 

@@ -4,8 +4,8 @@ import contextlib
 from collections.abc import Iterator, Sequence
 
 from tokenmill.errors import ConfigError, FormatError, InputError, MissingExtraError
-from tokenmill.executors.job import Piece
-from tokenmill.executors.ledger import JobFolder
+from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.tokens.files import load_tokenizer, plain_name
 from tokenmill.tokens.special import END_TOKEN, PIECES_NAME, TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer

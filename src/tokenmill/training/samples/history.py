@@ -16,10 +16,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from tokenmill import storage
-from tokenmill.executors.events import read_events
-from tokenmill.executors.ledger import JobFolder
 from tokenmill.operations.curves.history import Curves
 from tokenmill.operations.curves.reading import CurveReader
+from tokenmill.run_folder.files.events import read_events
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.training.checkpointing.previous_run import ANCESTORS
 from tokenmill.training.samples.job_files import (
     KeptCheckpoint,

@@ -7,9 +7,9 @@ from dataclasses import dataclass, replace
 
 from tokenmill import storage
 from tokenmill.checkpoint_index import INDEX_NAME, State, list_steps, read_index, state_of, step_folder
-from tokenmill.executors.job import Piece
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.record.files import is_job
+from tokenmill.run_folder.files.paths import is_job
+from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.ledger import JobFolder
 
 __all__: list[str] = []
 

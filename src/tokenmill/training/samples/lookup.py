@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.run_state import folders_of
+from tokenmill.run_folder.reading import folders_of
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.samples.corpus import REMOVED, TrainedCorpus, TrainedSample
 from tokenmill.training.samples.cuts import find_data_time

@@ -10,8 +10,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from tokenmill.errors import TokenmillError
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.record.files import has_manifest
+from tokenmill.run_folder.files.paths import has_manifest
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.tokens.mixture import epoch_key, invert_permutation
 from tokenmill.tokens.shards import TokenSource
 from tokenmill.training.samples.corpus import TrainedCorpus, list_pieces

@@ -11,7 +11,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError, VersionError
-from tokenmill.executors.job import Task
+from tokenmill.run_folder.jobs.job import Task
 
 __all__ = ["TrainingStart", "read_starts", "record_start"]
 

@@ -12,8 +12,8 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import InputError
-from tokenmill.executors.job import Task
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
 from tokenmill.training.planning.size_choice import write_size
 from tokenmill.training.scaling.ladder import MIN_BUDGETS, sizes_of
 from tokenmill.training.scaling.laws import Law, fit_loss, fit_power, lowest_point

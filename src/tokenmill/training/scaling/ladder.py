@@ -10,8 +10,8 @@ from typing import Any, Literal
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Task
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
 from tokenmill.tokens.shards import open_shards
 from tokenmill.training.scaling.rules import Factors, TrainingBudget, flops_of, training_for
 from tokenmill.training.trainer_config import TrainerConfig

@@ -14,9 +14,9 @@ from typing import Any, Literal, Protocol
 
 from tokenmill import storage
 from tokenmill.differences import flatten, join_keys
-from tokenmill.executors.gangs.logged_steps import on_usual_sample
-from tokenmill.executors.quota.removal import Remover
 from tokenmill.internals import missing_internal
+from tokenmill.operations.curves.logged_steps import on_usual_sample
+from tokenmill.run_folder.files.removal import Remover
 from tokenmill.telemetry import Number
 from tokenmill.training.tracking.target import TrackerTarget
 

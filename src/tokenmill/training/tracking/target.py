@@ -10,10 +10,10 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, MissingExtraError
-from tokenmill.executors.job import Job
-from tokenmill.executors.planning.tracking import TrackerKind, TrackingConfig
-from tokenmill.executors.record.files import locate_run_file
 from tokenmill.installer import install_hint
+from tokenmill.run_folder.files.paths import locate_run_file
+from tokenmill.run_folder.jobs.job import Job
+from tokenmill.run_folder.jobs.tracking import TrackerKind, TrackingConfig
 from tokenmill.values import build
 
 __all__ = ["TrackerTarget", "check_destination", "check_package", "find_target", "own_trackers"]

@@ -9,8 +9,8 @@ from dataclasses import replace
 from typing import Any, Self
 
 from tokenmill.errors import TokenmillError
-from tokenmill.executors.job import Task, TaskStopped
-from tokenmill.executors.planning.tracking import TrackerKind
+from tokenmill.run_folder.jobs.job import Task, TaskStopped
+from tokenmill.run_folder.jobs.tracking import TrackerKind
 from tokenmill.training.tracking.clients import CLIENTS, NO_STEP, Ending, TrackedStep
 from tokenmill.training.tracking.sender import Sender
 from tokenmill.training.tracking.target import TrackerTarget, find_target

@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 from typing import Any
 
-from tokenmill.executors.gangs.episode_files import list_episode_steps, read_episodes
 from tokenmill.html.markup import Html, join, link, note, section, tag
+from tokenmill.operations.curves.episode_files import list_episode_steps, read_episodes
 from tokenmill.ui.query import Query
 from tokenmill.ui.trainings import ShownTraining
 

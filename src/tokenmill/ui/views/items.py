@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 from tokenmill import storage
 from tokenmill.api.evaluation_results import port_files
 from tokenmill.evaluation.metrics import choice_scores, correct
-from tokenmill.executors.quota.marks import released_ports
 from tokenmill.html.markup import Html, choices, join, link, note, pill, section, table, tag
+from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.ui.open_run import OpenRun
 from tokenmill.ui.pagination import paginate
 from tokenmill.ui.query import Query

@@ -5,11 +5,11 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from tokenmill.executors.backends.local import LocalExecutor
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.backends.local import LocalExecutor
+from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.launch import is_queued
 from tokenmill.executors.sites.site import Site
-from tokenmill.executors.submissions import submission_of
+from tokenmill.executors.waiting.submissions import submission_of
 from tokenmill.html import units
 from tokenmill.html.markup import Html, choices, join, link, note, pill, section, table, tag
 from tokenmill.html.page import meter

@@ -10,9 +10,9 @@ from tokenmill.api.evaluation_results import port_files, read_result
 from tokenmill.errors import FormatError, StorageError
 from tokenmill.evaluation.analysis.leaderboard import model_of
 from tokenmill.evaluation.analysis.scorecard import benchmarks_of, find_row, primary_score
-from tokenmill.executors.quota.marks import released_ports
 from tokenmill.html.markup import Html, join, link, note, section, table, tag
 from tokenmill.html.units import counted
+from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.ui.catalog import RunCatalog
 from tokenmill.ui.open_run import OpenRun
 from tokenmill.ui.query import Query

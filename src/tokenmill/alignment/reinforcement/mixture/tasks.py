@@ -22,9 +22,9 @@ from tokenmill.alignment.reinforcement.mixture.members import (
 from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.readers import ReaderConfig, account_of, report_reading
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, checker
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
 
 __all__: list[str] = []
 

@@ -56,9 +56,9 @@ from tokenmill.data.words.chunks import Offsets, letters_of, ngram_hashes
 from tokenmill.data.words.hashes import Hashes
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, FormatError
-from tokenmill.executors.job import Task
-from tokenmill.executors.planning.workload import Workload, workload
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.values import check_range
 
 __all__ = ["BloomConfig", "BloomFilterConfig", "FillConfig", "run_fill", "run_filter"]

@@ -1,0 +1,95 @@
+"""Controllers: drivers that run as jobs of the cluster, so that the user need not stay logged in.
+
+    process   the driver runs where it was started (default)
+    job       the driver is a job; shortly before its time limit it submits its successor and ends
+    gate      no driver runs: a short job waits until all queued jobs have ended, reads the records, and
+              submits the remaining work and the next gate, unless the run is complete or has failed
+
+A controller that starts first queues a standby, which starts only if the controller fails or is killed.
+
+Either kind applies the same rule to the same records as a driver in a terminal, which may be started at any
+time as well: the driver lock admits only one. Submitting them is the capability ``RunsControllers``.
+"""
+
+import contextlib
+import shlex
+
+from tokenmill.backends.slurm.commands.unattended import report_obstacles
+from tokenmill.config import unknown
+from tokenmill.errors import ConfigError
+from tokenmill.executors.capabilities import HasSite, RunsControllers
+from tokenmill.executors.launch import Executor
+
+__all__ = ["check_kind", "hand_over", "leave_gate", "with_standby"]
+
+KINDS = ("process", "job", "gate")
+
+
+def check_kind(kind: str, executor: Executor) -> None:
+    """Validate ``--controller``.
+
+    Raises:
+        ConfigError: the kind is unknown, or the executor does not support it.
+    """
+    if kind not in KINDS:
+        raise unknown("controller", kind, KINDS, "--controller")
+    if kind != "process" and not isinstance(executor, RunsControllers):
+        raise ConfigError(
+            "this executor cannot run a driver as a job",
+            where=f"--controller {kind}",
+            expected="--executor slurm, or an executor with the methods of RunsControllers",
+            got=f"--executor {executor.name}",
+        )
+    if kind != "process" and not nodes_can_submit(executor):
+        raise ConfigError(
+            "a controller submits jobs from a compute node, but the site has nodes_can_submit: false",
+            where=f"--controller {kind}",
+            fix="leave out --controller and --detach, and let the command run on a login node, as in tmux",
+        )
+
+
+def nodes_can_submit(executor: Executor) -> bool:
+    """Return False if the executor's site says that its compute nodes cannot submit jobs."""
+    return not isinstance(executor, HasSite) or executor.site.nodes_can_submit
+
+
+def hand_over(run_url: str, kind: str, executor: Executor) -> str:
+    """Submit the next controller of a run; returns its job id, or nothing if the run needs none.
+
+    Raises:
+        SubmissionError: the scheduler refused, or does not answer.
+    """
+    assert isinstance(executor, RunsControllers), "check_kind has refused others"
+    job_id = executor.hand_over(run_url, kind)
+    report_obstacles(run_url)
+    return job_id
+
+
+def leave_gate(run_url: str, executor: Executor) -> str:
+    """Queue a gate behind a detached run, unless it has one; return what the user can expect."""
+    if not nodes_can_submit(executor):
+        run = shlex.quote(run_url)
+        report_obstacles(run_url)
+        return (
+            "warning: the queued jobs run, but this run will NOT continue after a failure or its last time "
+            "limit, and sends no alerts, since the site has nodes_can_submit: false. When it has stopped, "
+            f"type: tokenmill resume {run} --detach\n"
+            f"Or keep a driver on a login node, as in tmux: tokenmill drive {run}"
+        )
+    if isinstance(executor, RunsControllers):
+        outlook = executor.leave_gate(run_url)
+        report_obstacles(run_url)
+        return outlook
+    return (
+        f"warning: this run will NOT continue after a failure, since the executor {executor.name} cannot "
+        f"queue a driver. Then type: tokenmill resume {shlex.quote(run_url)} --detach"
+    )
+
+
+def with_standby(
+    run_url: str, kind: str, executor: Executor, job_id: str
+) -> contextlib.AbstractContextManager[None]:
+    """Keep a standby queued while the controller with this job id runs the block."""
+    if kind == "process" or not job_id or not isinstance(executor, RunsControllers):
+        return contextlib.nullcontext()
+    return executor.standby(run_url, kind, job_id)

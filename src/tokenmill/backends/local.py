@@ -1,0 +1,59 @@
+"""Tasks inside the driver's own process, one after the other: for debugging and for small runs."""
+
+import signal
+import time
+
+from tokenmill.backends.processes import end_failed_gang, has_failed, start_tasks, stop_tasks
+from tokenmill.backends.stopping import record_killed, saving_on_signals
+from tokenmill.executors.attempt import TaskPosition
+from tokenmill.executors.launch import BlockingExecutor, Launch, record_intent
+from tokenmill.executors.machine_gpus import GpuPool
+from tokenmill.executors.stop import Stop
+from tokenmill.executors.worker import install_secrets, work
+from tokenmill.run_folder.jobs.job import Job
+
+__all__ = ["LocalExecutor"]
+
+
+class LocalExecutor(BlockingExecutor):
+    """One task in this process; only gangs of several ranks get their own processes."""
+
+    name = "local"
+
+    def room(self, job: Job, num_tasks: int) -> int:
+        """As ``SharesGpus.room``; one job runs at a time, so all GPUs are free."""
+        return GpuPool().room(job, num_tasks)
+
+    def launch(self, launch: Launch) -> None:
+        """Work on the job until no shard is left."""
+        record_intent(launch, self.name)
+        if launch.folder.job.layout == "gang" and launch.num_tasks > 1:
+            _run_ranks(launch)
+        else:
+            _run_here(launch)
+
+
+def _run_here(launch: Launch) -> None:
+    """Work in this process; after Ctrl-C a training saves first."""
+    install_secrets(launch.folder, streams=False)
+    stop = Stop()
+    try:
+        with saving_on_signals(launch.folder, launch.token, stop, (signal.SIGINT, signal.SIGTERM)):
+            work(launch.folder, TaskPosition(launch=launch.token, in_driver=True), stop)
+    except KeyboardInterrupt:
+        record_killed(launch)
+        raise
+    if stop.requested():
+        raise KeyboardInterrupt
+
+
+def _run_ranks(launch: Launch) -> None:
+    """Start the ranks of a gang and wait; one that fails ends the others."""
+    processes = start_tasks(launch)
+    try:
+        while any(process.is_alive() for process in processes):
+            if has_failed(processes):
+                end_failed_gang(launch, processes)
+            time.sleep(LocalExecutor.poll_seconds)
+    finally:
+        stop_tasks([(launch, processes)])

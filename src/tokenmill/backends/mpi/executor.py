@@ -1,0 +1,201 @@
+"""Tasks as ranks of one MPI world: of this machine, or of the SLURM allocation that the driver runs in.
+
+    driver ──> mpiexec -n N, or srun --mpi=... ──> rank 0  works, and hands out shards from a thread
+                                                   rank r  asks rank 0, works, asks again
+
+A launch is one world. Rank 0 decides by messages who takes which shard, so that ranks never compete for a
+lease; attempts and commits are those of every other executor. Rank 0 works as well: with one rank per core a
+rank that only hands out would waste a core, and one that answers between its own shards would let the others
+wait for as long as a shard takes. Blocking MPI calls spin on a core, so all waits probe and sleep.
+
+A rank that dies ends its world, since mpiexec and srun end the others; the driver launches what is left.
+"""
+
+import contextlib
+import signal
+import subprocess
+import threading
+import time
+from collections.abc import Sequence
+from functools import cached_property, partial
+
+from tokenmill import storage, system
+from tokenmill.backends.mpi.start import (
+    REFUSED,
+    START_SECONDS,
+    STARTED,
+    MpiLauncher,
+    find_launcher,
+    rank_command,
+    start_command,
+    start_fix,
+)
+from tokenmill.backends.stopping import record_killed, wait_for_stop
+from tokenmill.errors import GangError, SubmissionError
+from tokenmill.executors.launch import Launch, record_intent
+from tokenmill.executors.machine_gpus import GpuPool
+from tokenmill.executors.planning.groups import find_trainer
+from tokenmill.executors.worker import VISIBLE_GPUS, allocated_tasks, variables
+from tokenmill.object_store.beneath import open_unless_link
+from tokenmill.run_folder.jobs.job import Job
+
+__all__ = ["MpiExecutor"]
+
+_GRACE_SECONDS = 10.0
+_KILL_SECONDS = 5.0
+
+
+class MpiExecutor:
+    """Tasks as ranks of one MPI world per launch.
+
+    Args:
+        workers: maximum concurrent ranks, gangs aside; 0: the tasks of the allocation, or one per core.
+    """
+
+    name = "mpi"
+    queues = False
+    poll_seconds = 0.1
+    settle_seconds = 0.0
+    start_seconds = START_SECONDS
+
+    def __init__(self, workers: int = 0) -> None:
+        self.workers = workers or allocated_tasks() or system.count_cores()
+        self._running: dict[str, tuple[Launch, subprocess.Popen[bytes], float]] = {}
+        self._gpus = GpuPool()
+
+    @cached_property
+    def starter(self) -> MpiLauncher:
+        """The MPI launcher of this machine or allocation."""
+        return find_launcher(allocated=allocated_tasks() > 0)
+
+    def check(self) -> None:
+        """Check that MPI is usable; raises as ``find_launcher``."""
+        _ = self.starter
+
+    def num_tasks(self, wanted: int) -> int:
+        """At most the number of workers."""
+        return min(wanted, self.workers)
+
+    def free_slots(self) -> int:
+        """Workers that are not in use."""
+        return self.workers - sum(launch.num_tasks for launch, _, _ in self._running.values())
+
+    def room(self, job: Job, num_tasks: int) -> int:
+        """As ``SharesGpus.room``. In an allocation srun places the ranks, so jobs with GPUs take turns."""
+        if not self.starter.pmi:
+            return self._gpus.room(job, num_tasks)
+        if job.resources.gpus and find_trainer(job):
+            raise SubmissionError(
+                "a sampler must run beside its trainer, and under srun this executor cannot divide the GPUs",
+                where=f"job {job.name}",
+                fix="--executor allocation",
+            )
+        is_taken = any(launch.asked.mean_gpus for launch, _, _ in self._running.values())
+        return 0 if is_taken and job.resources.mean_gpus else num_tasks
+
+    def launch(self, launch: Launch) -> None:
+        """Start a world."""
+        command = self._command(launch)
+        gpus = () if self.starter.pmi else self._gpus.choose(launch)
+        record_intent(launch, self.name)
+        with contextlib.ExitStack() as stack:
+            output = None
+            if storage.is_local(launch.url):
+                path = storage.local_path(storage.join(launch.url, "mpiexec.out"))
+                output = stack.enter_context(open(path, "ab", opener=open_unless_link))
+            process = subprocess.Popen(
+                command,
+                stdin=subprocess.DEVNULL if self.starter.library == "Open MPI" else subprocess.PIPE,
+                stdout=output,
+                stderr=output and subprocess.STDOUT,
+                env=variables() | {VISIBLE_GPUS: ",".join(gpus)} if gpus else None,
+                start_new_session=True,  # Ctrl-C is for the driver, which decides
+            )
+        self._gpus.reserve(gpus, launch, lambda: process.poll() is None)
+        self._running[launch.token] = (launch, process, time.monotonic())
+        # the driver stops polling once all shards are done, but the world may exit later
+        threading.Thread(target=_reap, args=(process,), name="reap", daemon=True).start()
+
+    def live(self, launches: Sequence[Launch]) -> set[str]:
+        """Launches whose world has not ended.
+
+        Raises:
+            GangError: a world refused to work, or never began to.
+        """
+        for token, (launch, process, started) in list(self._running.items()):
+            late = time.monotonic() > started + self.start_seconds
+            if process.poll() is None and late and not storage.exists(storage.join(launch.url, STARTED)):
+                self._end_all()
+                raise _never_started(launch, self.starter, self.start_seconds)
+            if process.poll() is None:
+                continue
+            del self._running[token]
+            if storage.exists(url := storage.join(launch.url, REFUSED)):
+                self._end_all()
+                raise GangError(**storage.read_json(url))
+        return set(self._running) & {launch.token for launch in launches}
+
+    def tasks_left(self, launch: Launch) -> None:
+        """Unknown: a world ends as a whole."""
+
+    def ends(self, launch: Launch) -> dict[str, str]:
+        """Nothing: which rank ended a world is not known."""
+        return {}
+
+    def nudge(self, launches: Sequence[Launch]) -> None:
+        """Do nothing: ranks poll by themselves."""
+
+    def cancel(self, launches: Sequence[Launch]) -> None:
+        """End the worlds that this driver started."""
+        worlds = [self._running.pop(each.token)[:2] for each in launches if each.token in self._running]
+        deadline = time.monotonic() + _GRACE_SECONDS
+        try:
+            # mpiexec and srun hand USR1 to every rank; TERM would end ranks in the middle of a shard
+            for _, process in worlds:
+                process.send_signal(signal.SIGUSR1)
+            for launch, process in worlds:
+                wait_for_stop(launch, partial(_is_running, process), deadline)
+        finally:  # also after a second Ctrl-C
+            for launch, process in worlds:
+                _end(process)
+                record_killed(launch)
+
+    def _end_all(self) -> None:
+        self.cancel([launch for launch, _, _ in list(self._running.values())])
+
+    def preview(self, launch: Launch) -> list[str]:
+        """The command."""
+        return [subprocess.list2cmdline(self._command(launch))]
+
+    def _command(self, launch: Launch) -> list[str]:
+        rank = rank_command(launch, self.starter)
+        return start_command(self.starter, launch.folder.job, launch.num_tasks, rank)
+
+
+def _is_running(process: subprocess.Popen[bytes]) -> bool:
+    return process.poll() is None
+
+
+def _end(process: subprocess.Popen[bytes]) -> None:
+    """End a world that has not stopped on request."""
+    for signum in (signal.SIGTERM, signal.SIGKILL):
+        if process.poll() is None:
+            process.send_signal(signum)
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(_KILL_SECONDS)
+
+
+def _reap(process: subprocess.Popen[bytes]) -> None:
+    process.wait()
+    if process.stdin is not None:
+        process.stdin.close()
+
+
+def _never_started(launch: Launch, starter: MpiLauncher, seconds: float) -> GangError:
+    return GangError(
+        "the ranks did not find each other",
+        where=f"job {launch.folder.job.name}, {launch.url}",
+        expected=f"{launch.num_tasks} ranks at work within {seconds:.0f} s",
+        got="none",
+        fix=start_fix(starter.library),
+    )

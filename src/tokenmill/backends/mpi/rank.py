@@ -1,0 +1,327 @@
+"""One rank of an MPI world: it connects, checks the world, and works.
+
+    rank 0   works, and hands out shards from a thread
+    rank r   asks rank 0, works, asks again
+
+A gang has only one shard, so nothing is handed out; its ranks use the world for collectives.
+"""
+
+import argparse
+import contextlib
+import faulthandler
+import functools
+import os
+import signal
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from typing import Any, NoReturn
+
+import numpy as np
+
+from tokenmill import storage
+from tokenmill.backends.mpi.start import REFUSED, START_SECONDS, STARTED
+from tokenmill.backends.mpi.world import MpiWorld, check_world
+from tokenmill.environment import variable
+from tokenmill.errors import GangError, MissingExtraError, TokenmillError
+from tokenmill.executors.attempt import TaskPosition
+from tokenmill.executors.gangs.roll_call import stop_check
+from tokenmill.executors.launch import Launch
+from tokenmill.executors.machine_gpus import share, visible_gpus
+from tokenmill.executors.stop import Stop
+from tokenmill.executors.worker import (
+    EXIT_DONE,
+    EXIT_FAILED,
+    collect_less_often,
+    install_secrets,
+    log_to_stdout,
+    redirect_output,
+    show_gpus,
+    work,
+)
+from tokenmill.run_folder.jobs.job import Shard
+from tokenmill.run_folder.jobs.plan import remaining
+from tokenmill.run_folder.ledger import JobFolder
+
+__all__: list[str] = []
+
+_ANSWER_SECONDS = 600.0
+_PEER_SECONDS = 600.0
+_POLL_SECONDS = 0.002
+_ABORT_SECONDS = 10.0
+_ASK, _ANSWER = 1, 2
+_LOCAL_RANKS = ("MPI_LOCALRANKID", "OMPI_COMM_WORLD_LOCAL_RANK", "SLURM_LOCALID")
+"""Variables with the rank within the node: of MPICH's mpiexec, of Open MPI's, and of srun."""
+
+
+def _die() -> NoReturn:
+    """Exit without MPI_Finalize, which waits for the other ranks; the launcher then kills them."""
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(EXIT_FAILED)
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Entry of a rank: ``mpiexec -n N python -m tokenmill.backends.mpi.rank``."""
+    parser = argparse.ArgumentParser(prog="tokenmill.backends.mpi.rank", description="Work as one rank.")
+    parser.add_argument("--job-folder", required=True)
+    parser.add_argument("--launch", required=True)
+    parser.add_argument("--ranks", type=int, required=True)
+    parser.add_argument("--end-with-stdin", action="store_true", help="rank 0 ends when its input ends")
+    options = parser.parse_args(arguments)
+    folder = JobFolder(options.job_folder)
+    try:
+        launch = Launch(token=options.launch, folder=folder, num_tasks=options.ranks)
+        return run_rank(launch, end_with_stdin=options.end_with_stdin)
+    except TokenmillError as error:
+        print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)
+    except BaseException:
+        traceback.print_exc()
+    _die()
+
+
+def run_rank(launch: Launch, *, end_with_stdin: bool) -> int:
+    """Connect, check the world, work; returns an exit code.
+
+    Args:
+        launch: what to work on.
+        end_with_stdin: rank 0 ends when its standard input does: the driver is gone.
+
+    Raises:
+        GangError: it is not the world that was asked for; also recorded in the launch's folder.
+    """
+    stop = Stop()
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C may reach the whole group; the driver decides
+    faulthandler.dump_traceback_later(START_SECONDS, exit=True)  # connecting has no deadline of its own
+    has_gpus = _take_gpus(launch)
+    world = Connection(stop.requested)
+    stop.install_handlers()  # after connecting, since MPI may install its own
+    _print_to(launch, world.rank)
+    install_secrets(launch.folder)
+    log_to_stdout()
+    collect_less_often()
+    where = f"job {launch.folder.job.name}, launch {launch.token}"
+    try:
+        world.check(launch.num_tasks, where)
+    except GangError as error:
+        fields = {key: getattr(error, key) for key in ("what", "where", "expected", "got", "fix")}
+        storage.write_atomic(storage.join(launch.url, REFUSED), storage.dump_json(fields))
+        raise
+    faulthandler.cancel_dump_traceback_later()
+    if end_with_stdin and world.rank == 0:  # only now: in a broken world all are rank 0, most without input
+        threading.Thread(target=_end_with_stdin, args=(world,), name="end-with-stdin", daemon=True).start()
+    if world.rank == 0:
+        started = {"world_size": world.world_size, "library": world.library}
+        storage.write_atomic(storage.join(launch.url, STARTED), storage.dump_json(started))
+    if not has_gpus:
+        print(f"rank {world.rank} takes no shards: the GPUs of its node are taken by the ranks before it")
+        world.wait_for_all()
+        return EXIT_DONE
+    return work_as_rank(launch.folder, _position(launch, world), stop, world)
+
+
+def _take_gpus(launch: Launch) -> bool:
+    """Give the rank of an array its share of the node's GPUs; False if none is left for it.
+
+    This precedes MPI_Init, in which a CUDA-aware library initialises CUDA.
+    """
+    if launch.folder.job.layout == "gang" or variable("SLURM_GPUS_PER_TASK"):  # then srun has bound them
+        return True
+    local_rank = int(next(filter(None, map(variable, _LOCAL_RANKS)), "0"))
+    ids = visible_gpus()
+    own = share(ids, gpus=launch.asked.gpus, index=local_rank)
+    show_gpus(own)
+    return bool(own or not ids or not local_rank)
+
+
+def _print_to(launch: Launch, rank: int) -> None:
+    """Redirect this rank's output to its own file, separate from mpiexec's."""
+    if not storage.is_local(launch.url):
+        return
+    path = storage.local_path(storage.join(launch.url, f"task-{rank}.out"))
+    path.parent.mkdir(parents=True, exist_ok=True)
+    redirect_output(str(path))
+
+
+class Connection:
+    """This process as a rank of an MPI world; connects when it is made.
+
+    Raises:
+        MissingExtraError: mpi4py is not installed.
+    """
+
+    def __init__(self, stop_requested: Callable[[], bool] = lambda: False) -> None:
+        try:
+            from mpi4py import MPI
+        except ModuleNotFoundError as error:
+            raise MissingExtraError.of("mpi4py", "mpi", "--executor mpi") from error
+        self._mpi = MPI
+        self._comm: Any = MPI.COMM_WORLD.Dup()  # entries may use COMM_WORLD for messages of their own
+        self.rank: int = self._comm.rank
+        self.world_size: int = self._comm.size
+        self.local_rank: int = self._comm.Split_type(MPI.COMM_TYPE_SHARED).rank
+        self.library = MPI.Get_library_version().strip().partition("\n")[0]
+        self.world = MpiWorld(
+            rank=self.rank,
+            world_size=self.world_size,
+            comm=self._comm.Dup(),
+            check=stop_check(stop_requested),
+        )
+
+    def check(self, wanted: int, where: str) -> None:
+        """Refuse a world that is not the one that was asked for.
+
+        Raises:
+            GangError: not all ranks are there, or rank 0 could not hand out from a thread.
+        """
+        threads = self._mpi.Query_thread() >= self._mpi.THREAD_MULTIPLE
+        ranks = [int(rank) for rank in self.world.all_gather(str(self.rank).encode())]
+        total = int(self.world.all_reduce(np.ones(1, np.int64))[0])
+        check_world(wanted, ranks, total, threads=threads, library=self.library, where=where)
+
+    def ask(self) -> int | None:
+        """The next shard, from rank 0; None if none is left.
+
+        Raises:
+            GangError: rank 0 does not answer.
+        """
+        self._send(None, rank=0, tag=_ASK)
+        deadline = time.monotonic() + _ANSWER_SECONDS
+        while not self._comm.iprobe(source=0, tag=_ANSWER):
+            if time.monotonic() > deadline:
+                raise GangError(
+                    "rank 0 does not hand out shards",
+                    where=f"rank {self.rank} of {self.world_size}",
+                    expected=f"an answer within {_ANSWER_SECONDS:.0f} s",
+                    fix="read task-0.out beside this file",
+                )
+            time.sleep(_POLL_SECONDS)
+        return self._receive(rank=0, tag=_ANSWER)
+
+    def _send(self, shard: int | None, *, rank: int, tag: int) -> None:
+        """Send a shard's index in a buffer, since the lowercase methods of mpi4py use pickles."""
+        self._comm.Send(np.array([-1 if shard is None else shard], np.int64), dest=rank, tag=tag)
+
+    def _receive(self, *, rank: int, tag: int) -> int | None:
+        buffer = np.empty(1, np.int64)
+        self._comm.Recv(buffer, source=rank, tag=tag)
+        return None if buffer[0] < 0 else int(buffer[0])
+
+    @contextlib.contextmanager
+    def handing_out(self, deal: Callable[[], int | None]) -> Iterator[None]:
+        """Answer the other ranks from a thread while this one works."""
+        over = threading.Event()
+
+        def serve() -> None:
+            status = self._mpi.Status()
+            while not over.wait(_POLL_SECONDS):
+                while self._comm.iprobe(source=self._mpi.ANY_SOURCE, tag=_ASK, status=status):
+                    self._receive(rank=status.source, tag=_ASK)
+                    self._send(deal(), rank=status.source, tag=_ANSWER)
+
+        thread = threading.Thread(target=_or_die, args=(serve,), name="hand-out", daemon=True)
+        thread.start()
+        yield
+        over.set()
+        thread.join()
+
+    def wait_for_all(self, seconds: float = float("inf")) -> None:
+        """Barrier over all ranks; MPI_Finalize would wait too, but spin on a core.
+
+        Args:
+            seconds: timeout; by default none, since array ranks work for as long as their shards take, and a
+                rank that dies ends its world.
+
+        Raises:
+            GangError: timeout.
+        """
+        replace(self.world, timeout_seconds=seconds, check=lambda: None).barrier()
+
+    def abort(self) -> None:
+        """End all ranks, this one too."""
+        self._mpi.COMM_WORLD.Abort(EXIT_FAILED)
+
+
+def _position(launch: Launch, connection: Connection) -> TaskPosition:
+    if launch.folder.job.layout != "gang":
+        return TaskPosition(launch=launch.token, index=connection.rank, num_tasks=connection.world_size)
+    return TaskPosition(
+        launch=launch.token,
+        rank=connection.rank,
+        world_size=connection.world_size,
+        local_rank=connection.local_rank,
+        world=connection.world,
+    )
+
+
+def work_as_rank(folder: JobFolder, place: TaskPosition, stop: Stop, world: Connection) -> int:
+    """Work until no shard is left, or as a rank of a gang; returns an exit code."""
+    if folder.job.layout == "gang":
+        code = work(folder, place, stop)
+        if code == EXIT_FAILED:  # skip MPI_Finalize, so that the other ranks are killed
+            _die()
+        world.wait_for_all(_PEER_SECONDS)
+        return code
+    shards = {shard.index: shard for shard in folder.ensure_plan()}
+
+    def take(ask: Callable[[], int | None]) -> Shard | None:
+        index = ask()
+        if index is None:
+            return None
+        # the lease is uncontested; it marks the shard as running
+        folder.lease(place.launch, index, {"task": place.index, "pid": os.getpid()})
+        return shards[index]
+
+    if world.rank:
+        code = work(folder, place, stop, functools.partial(take, world.ask))
+        world.wait_for_all()
+        return code
+    left = remaining(list(shards.values()), done=folder.done(), quarantined=set(folder.quarantined()))
+    deal = ShardQueue([shard.index for shard in left])
+    with world.handing_out(deal):
+        code = work(folder, place, stop, functools.partial(take, deal))
+        world.wait_for_all()
+    return code
+
+
+class ShardQueue:
+    """Thread-safe queue that gives each shard to one rank, in order.
+
+    >>> deal = ShardQueue([4, 7])
+    >>> [deal(), deal(), deal(), deal()]
+    [4, 7, None, None]
+    """
+
+    def __init__(self, shards: Sequence[int]) -> None:
+        self._shards = iter(shards)
+        self._lock = threading.Lock()
+
+    def __call__(self) -> int | None:
+        """The next shard; None if none is left."""
+        with self._lock:
+            return next(self._shards, None)
+
+
+def _or_die(action: Callable[[], object]) -> None:
+    try:
+        action()
+    except BaseException:
+        traceback.print_exc()
+        _die()
+
+
+def _end_with_stdin(world: Connection) -> None:
+    while os.read(0, 1):
+        pass
+    sys.stdout.flush()
+    sys.stderr.flush()
+    faulthandler.dump_traceback_later(_ABORT_SECONDS, exit=True)
+    # abort explicitly: mpiexec can miss the exit of this rank (pmodels/mpich#4862)
+    world.abort()
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,159 @@
+"""Discovery of the MPI launcher, and the commands that start ranks.
+
+mpi4py ──> library (MPICH, Open MPI) ──> mpiexec of that library, or srun with the library's PMI
+"""
+
+import importlib.util
+import shutil
+import subprocess
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from tokenmill.child_python import python_command, same_path_command
+from tokenmill.environment import variable
+from tokenmill.errors import MissingExtraError, SubmissionError
+from tokenmill.executors.launch import Launch
+from tokenmill.executors.machine_gpus import CORES_PER_GPU
+from tokenmill.executors.worker import allocated_tasks
+from tokenmill.installer import extra_hint
+from tokenmill.run_folder.jobs.job import Job
+
+__all__ = ["MpiLauncher"]
+
+PMI = {"MPICH": "pmi2", "Open MPI": "pmix"}
+"""MPI library -> process management interface that srun must provide."""
+START_SECONDS = 120.0
+"""A world that has not begun to work by then never will."""
+REFUSED, STARTED = "refused.json", "started.json"
+"""Files of a launch: why its world refused to work, or that it began."""
+_PROGRAM_SECONDS = 60.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class MpiLauncher:
+    """The program that starts MPI ranks."""
+
+    program: str
+    """mpiexec with its path, or srun."""
+    library: str
+    """The MPI library that mpi4py loads: a key of ``PMI``."""
+    pmi: str = ""
+    """Value of ``srun --mpi``; empty for mpiexec."""
+
+
+def start_command(starter: MpiLauncher, job: Job, num_ranks: int, words: Sequence[str]) -> list[str]:
+    """Command that starts a world in which every rank runs the command ``words``."""
+    if starter.pmi:
+        cores = _choose_cores(job, num_ranks)
+        # steps overlap as processes of one machine do: a job must not wait for the steps of another
+        flags = [f"--mpi={starter.pmi}", f"--ntasks={num_ranks}", f"--cpus-per-task={cores}"]
+        flags += ["--overlap", "--kill-on-bad-exit=1", "--export=ALL", "--input=0"]
+    else:
+        flags = ["-n", str(num_ranks)]
+        if starter.library == "Open MPI":  # it would refuse more ranks than cores, and pin each to one core
+            flags = ["--oversubscribe", "--bind-to", "none", *flags]
+    return [starter.program, *flags, *words]
+
+
+def _choose_cores(job: Job, num_ranks: int) -> int:
+    """Return the cores to which srun binds a rank; it refuses a step with more than the allocation has."""
+    if "cpus" not in job.sized or num_ranks > allocated_tasks():
+        return job.resources.cpus
+    return min(CORES_PER_GPU * job.resources.gpus, int(variable("SLURM_CPUS_PER_TASK") or 1))
+
+
+def rank_command(launch: Launch, starter: MpiLauncher) -> list[str]:
+    """The command of one rank."""
+    words = same_path_command("tokenmill.backends.mpi.rank", flags=["-u"])
+    words += ["--job-folder", launch.folder.url]
+    words += ["--launch", launch.token, "--ranks", str(launch.num_tasks)]
+    # standard input ends with the driver; Open MPI's mpiexec does not pass that on faithfully
+    return words if starter.library == "Open MPI" else [*words, "--end-with-stdin"]
+
+
+def library_of(version: str) -> str:
+    """Name of an MPI library, from its version string.
+
+    Raises:
+        SubmissionError: the library is not supported.
+    """
+    for name in PMI:
+        if version.startswith(name):
+            return name
+    raise SubmissionError(
+        "an MPI library that tokenmill cannot start",
+        where="mpi4py",
+        expected=" or ".join(PMI),
+        got=version.strip().partition("\n")[0] or "nothing",
+        fix=f"{extra_hint('mpi')} brings MPICH",
+    )
+
+
+def pmi_of(library: str, offered: str) -> str:
+    """PMI for an MPI library, given the output of ``srun --mpi=list``.
+
+    Raises:
+        SubmissionError: srun does not offer it.
+    """
+    words = offered.replace(",", " ").split()
+    if PMI[library] in words:
+        return PMI[library]
+    fixes = [f"install an MPI library for {pmi}: {name}" for name, pmi in PMI.items() if pmi in words]
+    raise SubmissionError(
+        f"srun cannot start ranks of {library}",
+        where="srun --mpi=list",
+        expected=PMI[library],
+        got=" ".join(words) or "nothing",
+        fix="; ".join(fixes) or "ask for SLURM's plugin, or use --executor slurm",
+    )
+
+
+def _output_of(command: Sequence[str], purpose: str) -> str:
+    try:
+        done = subprocess.run(command, capture_output=True, text=True, timeout=_PROGRAM_SECONDS, check=False)
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise SubmissionError(f"{command[0]} does not answer", where=purpose, got=str(error)) from error
+    if done.returncode:
+        raise SubmissionError(
+            f"cannot {purpose}",
+            got=" ".join(done.stderr.split()[-40:]) or f"exit code {done.returncode}",
+            fix=f"{extra_hint('mpi')}, or load an MPI library that mpi4py finds",
+        )
+    return done.stdout + done.stderr  # srun lists on stderr
+
+
+def find_launcher(*, allocated: bool) -> MpiLauncher:
+    """Find the launcher: srun inside a SLURM allocation (``allocated``), else mpiexec.
+
+    Raises:
+        MissingExtraError: mpi4py is not installed.
+        SubmissionError: there is no MPI library, or nothing that starts its ranks.
+    """
+    if importlib.util.find_spec("mpi4py") is None:
+        raise MissingExtraError.of("mpi4py", "mpi", "--executor mpi")
+    # in a subprocess: the driver is not a rank, and loading MPI has side effects
+    code = "import mpi4py; mpi4py.rc.initialize = False; from mpi4py import MPI"
+    asked = python_command("-c", f"{code}; print(MPI.Get_library_version())")
+    library = library_of(_output_of(asked, "load an MPI library"))
+    if allocated:
+        offered = _output_of(["srun", "--mpi=list"], "list the MPI plugins of srun")
+        return MpiLauncher(program="srun", library=library, pmi=pmi_of(library, offered))
+    # beside Python first: pip puts mpiexec there together with the library that mpi4py prefers
+    program = shutil.which("mpiexec", path=str(Path(sys.executable).parent)) or shutil.which("mpiexec")
+    if program is None:
+        raise SubmissionError(
+            "mpiexec is not on PATH",
+            expected=f"mpiexec of {library}",
+            fix=f"{extra_hint('mpi')}, or load the cluster's MPI",
+        )
+    return MpiLauncher(program=program, library=library)
+
+
+def start_fix(library: str) -> str:
+    """Fix for ranks that do not connect; ``library`` is a key of ``PMI`` or a version string."""
+    return (
+        f"start ranks with the mpiexec of {library}, the library that mpi4py loads, "
+        f"or with srun --mpi={PMI.get(library, 'pmi2 or pmix')}"
+    )

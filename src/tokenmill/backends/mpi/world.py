@@ -1,0 +1,130 @@
+"""Collectives over MPI, and the check that the ranks are the world that was asked for.
+
+All calls are nonblocking and polled with pauses, so that a waiting rank frees its core and can time out.
+"""
+
+import contextlib
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from tokenmill.backends.mpi.start import PMI, start_fix
+from tokenmill.errors import GangError, WorldError
+from tokenmill.installer import extra_hint
+from tokenmill.run_folder.task.world import Bytes, TaskWorld, timeout_error
+
+__all__: list[str] = []
+
+_MAX_PAUSE_SECONDS = 0.002
+_BYTES_PER_SECOND = 1e7
+"""Of a slow network."""
+
+
+@dataclass(kw_only=True)
+class MpiWorld(TaskWorld):
+    """Ranks that are an MPI world."""
+
+    comm: Any
+    """An mpi4py communicator used by this object alone."""
+
+    def gather_bytes(self, value: Bytes) -> list[Bytes]:
+        """Values of all ranks, in order of rank, on every rank."""
+        sizes = np.empty(self.world_size, np.int64)
+        sent = np.frombuffer(value, np.uint8)
+        with self._translate_errors("a gather"):
+            self.finish(self.comm.Iallgather(np.array([len(value)], np.int64), sizes), "lengths of a gather")
+            received = np.empty(int(sizes.sum()), np.uint8)
+            self.finish(self.comm.Iallgatherv(sent, [received, sizes]), "a gather", received.size)
+        return _split(received, sizes)
+
+    def exchange_bytes(self, parts: Sequence[Bytes]) -> list[Bytes]:
+        """Part r goes to rank r; returns what each rank had for this one, in order of rank."""
+        send_sizes = np.array([len(part) for part in parts], np.int64)
+        sizes = np.empty(self.world_size, np.int64)
+        sent = np.frombuffer(b"".join(parts), np.uint8)
+        with self._translate_errors("an exchange"):
+            self.finish(self.comm.Ialltoall(send_sizes, sizes), "lengths of an exchange")
+            received = np.empty(int(sizes.sum()), np.uint8)
+            call = self.comm.Ialltoallv([sent, send_sizes], [received, sizes])
+            self.finish(call, "an exchange", sent.size + received.size)
+        return _split(received, sizes)
+
+    @contextlib.contextmanager
+    def _translate_errors(self, what: str) -> Iterator[None]:
+        try:
+            yield
+        except RuntimeError as error:  # mpi4py's errors are RuntimeErrors
+            raise GangError(
+                "lost contact with the other ranks",
+                where=f"rank {self.rank} of {self.world_size}, {what}",
+                got=str(error).partition("\n")[0],
+                fix="look at the other ranks' logs: the first error there is the cause",
+            ) from error
+
+    def finish(self, request: Any, what: str, num_bytes: int = 0) -> None:
+        """Wait for a nonblocking call.
+
+        Args:
+            request: mpi4py's handle.
+            what: name of the operation, for messages.
+            num_bytes: bytes that it transfers at this rank. Polling drives the transfer, so there are no
+                pauses for as long as that may take.
+
+        Raises:
+            GangError: timeout.
+        """
+        began, pause = time.monotonic(), 0.00002
+        busy = num_bytes / _BYTES_PER_SECOND
+        while not request.Test():
+            seconds = time.monotonic() - began
+            if seconds > self.timeout_seconds:
+                raise timeout_error(self, what)
+            self.check()
+            time.sleep(0.0 if seconds < busy else pause)
+            pause = pause if seconds < busy else min(_MAX_PAUSE_SECONDS, pause * 1.5)
+
+
+def _split(data: NDArray[np.uint8], sizes: NDArray[np.int64]) -> list[Bytes]:
+    ends = np.cumsum(sizes)
+    return [data[end - size : end].data for end, size in zip(ends, sizes, strict=True)]
+
+
+def check_world(
+    wanted: int, ranks: Sequence[int], total: int, *, threads: bool, library: str, where: str
+) -> None:
+    """Refuse a world that is not the one that was asked for.
+
+    Args:
+        wanted: ranks that were asked for.
+        ranks: rank of every member, as gathered from all.
+        total: sum of 1 over all members, as reduced by all.
+        threads: several threads may call MPI.
+        library: the MPI library.
+        where: job and launch.
+
+    Raises:
+        GangError: some are missing, two have the same rank, or rank 0 could not hand out from a thread.
+    """
+    if not threads:
+        raise GangError(
+            "this MPI library cannot be called from threads",
+            where=where,
+            expected="MPI_THREAD_MULTIPLE",
+            got=library,
+            fix=f"use an MPI library built with threads; {extra_hint('mpi')} brings one",
+        )
+    if sorted(ranks) == list(range(wanted)) and total == wanted:
+        return
+    alone = len(ranks) == 1 and wanted > 1
+    name = next((name for name in PMI if library.startswith(name)), library)
+    raise WorldError(
+        "every process is an MPI world of its own" if alone else "not the MPI world that was asked for",
+        where=where,
+        expected=f"ranks 0 to {wanted - 1}, and {wanted} as the sum of 1 over them",
+        got=f"rank 0 of 1, {wanted} times" if alone else f"ranks {sorted(ranks)}, and {total} as the sum",
+        fix=start_fix(name),
+    )

@@ -1,0 +1,254 @@
+"""Tasks as processes of this machine (multiprocessing, spawn).
+
+The processes end with the driver: a driver that is killed leaves no worker behind. Two drivers would still be
+safe, since only the first commit of a shard counts.
+"""
+
+import contextlib
+import functools
+import multiprocessing
+import os
+import signal
+import sys
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+from multiprocessing.process import BaseProcess
+
+from tokenmill import storage
+from tokenmill.backends.stopping import record_killed, wait_for_stop
+from tokenmill.environment import set_defaults, variable
+from tokenmill.errors import TokenmillError
+from tokenmill.executors.attempt import TaskPosition
+from tokenmill.executors.launch import Launch, record_intent
+from tokenmill.executors.machine_gpus import GpuIds, GpuPool
+from tokenmill.executors.main_module import start_process
+from tokenmill.executors.stop import Stop
+from tokenmill.executors.worker import (
+    EXIT_DONE,
+    EXIT_FAILED,
+    EXIT_STOPPED,
+    collect_less_often,
+    install_secrets,
+    log_to_stdout,
+    redirect_output,
+    show_gpus,
+    watch_parent,
+    work,
+)
+from tokenmill.run_folder.jobs.job import Job
+from tokenmill.run_folder.ledger import JobFolder
+
+__all__ = ["ProcessesExecutor", "end_processes", "has_failed", "process_main", "start_tasks"]
+
+_SPIN_COUNT = 10_000
+"""GNU OpenMP's default is 300,000."""
+_GRACE_SECONDS = 10.0
+_LOST_SECONDS = 1.0
+"""Grace period for the peers of a rank that failed: they can only wait for it."""
+
+
+class ProcessesExecutor:
+    """Tasks as processes of this machine.
+
+    Args:
+        workers: maximum concurrent processes; a gang may have more, since its ranks start together.
+    """
+
+    name = "processes"
+    queues = False
+    poll_seconds = 0.1
+    settle_seconds = 0.0
+
+    def __init__(self, workers: int) -> None:
+        self.workers = workers
+        self._started: dict[str, list[BaseProcess]] = {}
+        self._gangs: dict[str, Launch] = {}
+        self._gpus = GpuPool()
+        self._ends: dict[str, dict[str, str]] = {}
+
+    def num_tasks(self, wanted: int) -> int:
+        """At most the number of workers."""
+        return min(wanted, self.workers)
+
+    def free_slots(self) -> int:
+        """Workers without a process."""
+        alive = sum(process.is_alive() for processes in self._started.values() for process in processes)
+        return self.workers - alive
+
+    def room(self, job: Job, num_tasks: int) -> int:
+        """As ``SharesGpus.room``."""
+        return self._gpus.room(job, num_tasks)
+
+    def launch(self, launch: Launch) -> None:
+        """Start the processes."""
+        record_intent(launch, self.name)
+        if launch.folder.job.layout == "gang":
+            self._gangs[launch.token] = launch
+        self._started[launch.token] = start_tasks(launch, self._gpus)
+
+    def live(self, launches: Sequence[Launch]) -> set[str]:
+        """Launches with a process that runs; a gang that lost a rank is ended first."""
+        alive: set[str] = set()
+        for token, processes in list(self._started.items()):
+            if token in self._gangs and has_failed(processes):
+                end_failed_gang(self._gangs[token], processes)
+            if any(process.is_alive() for process in processes):
+                alive.add(token)
+            else:
+                ended = self._started.pop(token)
+                for process in ended:
+                    process.join()
+                killed = [process for process in ended if (process.exitcode or 0) < 0]
+                self._ends[token] = {str(process.pid): "killed" for process in killed}
+        return alive & {launch.token for launch in launches}
+
+    def tasks_left(self, launch: Launch) -> set[int] | None:
+        """Tasks whose processes run; unknown for a gang."""
+        if launch.token in self._gangs:
+            return None
+        return {
+            index for index, process in enumerate(self._started.get(launch.token, [])) if process.is_alive()
+        }
+
+    def ends(self, launch: Launch) -> dict[str, str]:
+        """Processes that a signal ended."""
+        return self._ends.get(launch.token, {})
+
+    def nudge(self, launches: Sequence[Launch]) -> None:
+        """Interrupt attempts whose shards others have done; a gang has none."""
+        for launch in launches:
+            if launch.token not in self._gangs:
+                _interrupt(self._started.get(launch.token, []))
+
+    def cancel(self, launches: Sequence[Launch]) -> None:
+        """End the processes of launches that this driver started."""
+        self.nudge(launches)
+        stop_tasks(
+            [(each, self._started.pop(each.token)) for each in launches if each.token in self._started]
+        )
+
+    def preview(self, launch: Launch) -> list[str]:
+        """Nothing: no script is needed."""
+        return []
+
+
+def start_tasks(launch: Launch, gpus: GpuPool | None = None) -> list[BaseProcess]:
+    """Start the processes of a launch: one per task or rank, with its share of the ``gpus``."""
+    context = multiprocessing.get_context("spawn")
+    gang = launch.folder.job.layout == "gang"
+    started: list[BaseProcess] = []
+    gpus = gpus or GpuPool()
+    for index, ids in enumerate(gpus.of_tasks(launch)):
+        if gang:
+            place = TaskPosition(
+                launch=launch.token, rank=index, world_size=launch.num_tasks, local_rank=index
+            )
+        else:
+            place = TaskPosition(launch=launch.token, index=index, num_tasks=launch.num_tasks)
+        output = storage.join(launch.url, f"task-{index}.out") if storage.is_local(launch.url) else ""
+        process = context.Process(
+            target=process_main,
+            args=(launch.folder.url, place, output, os.getpid(), ids),
+            name=f"{launch.folder.job.name}-{index}",
+        )
+        start_process(process)
+        gpus.reserve(ids, launch, process.is_alive)
+        started.append(process)
+    return started
+
+
+def process_main(job_url: str, place: TaskPosition, output: str, parent: int, gpus: GpuIds = ()) -> None:
+    """Body of a worker process; its printed lines go to ``output``."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the whole group; the driver decides
+    show_gpus(gpus)
+    if output:
+        redirect_output(output)
+    watch_parent(parent, lambda: os._exit(EXIT_FAILED))
+    stop = Stop()
+    stop.install_handlers()
+    try:
+        folder = JobFolder(job_url)
+        _limit_spinning(folder.job)
+        install_secrets(folder)
+        log_to_stdout()
+        collect_less_often()
+        sys.exit(work(folder, replace(place, scheduler_id=str(os.getpid())), stop))
+    except TokenmillError as error:
+        print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)
+        sys.exit(EXIT_FAILED)
+
+
+def _limit_spinning(job: Job) -> None:
+    """Let the threads of a job sleep soon while they wait; OpenMP reads this when torch is loaded.
+
+    A thread that spins takes the core from the one that it waits for, once any other program is busy.
+    """
+    has_threads = job.resources.threads or job.config.get("num_threads", 1) != 1
+    if has_threads and not variable("OMP_WAIT_POLICY"):
+        set_defaults({"GOMP_SPINCOUNT": str(_SPIN_COUNT)})
+
+
+def _interrupt(processes: Sequence[BaseProcess]) -> None:
+    for process in processes:
+        if process.is_alive() and process.pid:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(process.pid, signal.SIGUSR2)  # see leases.Heartbeat
+
+
+def has_failed(processes: Sequence[BaseProcess]) -> bool:
+    """True if a process ended with an error; a rank that stopped on request did not."""
+    return any(process.exitcode not in (None, EXIT_DONE, EXIT_STOPPED) for process in processes)
+
+
+def end_failed_gang(launch: Launch, processes: Sequence[BaseProcess]) -> None:
+    """End the peers of the ranks that have failed, and record how those ended if they could not.
+
+    Under NCCL the peers record nothing either, so the records alone would not show who was first.
+    """
+    codes = {process.pid: process.exitcode for process in processes if has_failed([process])}
+    end_processes(processes, grace_seconds=_LOST_SECONDS)
+    for record in launch.folder.attempts(launch.token):
+        code = codes.get(record["pid"])
+        if code and record["outcome"] == "running":
+            words = signal.strsignal(-code) if code < 0 else f"exit code {code}"
+            launch.folder.write_attempt({**record, "exit": words})
+
+
+def stop_tasks(started: Sequence[tuple[Launch, Sequence[BaseProcess]]]) -> None:
+    """Ask the processes of launches to stop, and kill those that do not, at once after a second Ctrl-C."""
+    everyone = [process for _, processes in started for process in processes]
+    deadline = time.monotonic() + _GRACE_SECONDS
+    try:
+        for process in everyone:
+            process.terminate()
+        for launch, processes in started:
+            wait_for_stop(launch, functools.partial(_is_working, launch, processes), deadline)
+    finally:
+        for process in everyone:
+            process.kill()
+        for process in everyone:
+            process.join()
+        for launch, processes in started:
+            if has_failed(processes):
+                record_killed(launch)
+
+
+def _is_working(launch: Launch, processes: Sequence[BaseProcess]) -> bool:
+    if launch.folder.job.layout == "gang" and has_failed(processes):  # the other ranks cannot save
+        end_processes(processes, grace_seconds=_LOST_SECONDS)
+    return any(process.is_alive() for process in processes)
+
+
+def end_processes(processes: Sequence[BaseProcess], grace_seconds: float = _GRACE_SECONDS) -> None:
+    """Terminate processes, and kill them after a grace period."""
+    deadline = time.monotonic() + grace_seconds
+    for process in processes:
+        if process.is_alive():
+            process.terminate()
+    for process in processes:
+        process.join(max(0.1, deadline - time.monotonic()))
+        if process.is_alive():
+            with contextlib.suppress(ProcessLookupError):
+                process.kill()
+        process.join()

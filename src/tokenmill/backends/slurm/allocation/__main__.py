@@ -1,0 +1,97 @@
+"""The batch script of a shared allocation: it drives the jobs of its group, and submits nothing."""
+
+import logging
+import signal
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.backends.slurm.allocation.executor import AllocationExecutor
+from tokenmill.backends.slurm.allocation.held import HeldAllocation
+from tokenmill.backends.slurm.cluster.dependents import withdraw_dependents
+from tokenmill.backends.slurm.scripts.arithmetic import NodeSize
+from tokenmill.errors import JobError, TokenmillError
+from tokenmill.executors import worker
+from tokenmill.executors.control.driver import Driver
+from tokenmill.executors.control.polling import poll_until_done
+from tokenmill.executors.launch import STOPPED_MARK, Launch, record_intent
+from tokenmill.executors.sites.site import Site
+from tokenmill.run_folder.graph import Node
+from tokenmill.run_folder.jobs.job import Job
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.values import build
+
+__all__: list[str] = []
+
+_log = logging.getLogger("tokenmill.driver")
+
+
+class _GroupExecutor(AllocationExecutor):
+    """Records its launches as parts of a submission, since they outlive the run's driver."""
+
+    def __init__(self, record: Mapping[str, Any]) -> None:
+        super().__init__(build(Site, record["site"], "allocation.json"))
+        self.held = HeldAllocation(self.site, NodeSize(**record["node"]))
+        self._token = record["token"]
+        self._cpus: Mapping[str, int] = record.get("cpus", {})  # earlier releases record none
+        # Only SLURM ends this driver, and its KillWait or GraceTime may leave the time for a checkpoint.
+        self._gang_grace_seconds = max(self._gang_grace_seconds, self.site.signal_seconds)
+
+    def choose_cores(self, job: Job, partners: Sequence[Job]) -> int:
+        """Keep the cores that the allocation was sized for; a later driver resets those in job.yaml."""
+        return self._cpus.get(job.name) or super().choose_cores(job, partners)
+
+    def _record(self, launch: Launch) -> None:
+        _log.info("job %s starts %d tasks; see %s", launch.folder.job.name, launch.num_tasks, launch.url)
+        placeholder = launch.folder.intent(self._token)
+        launch = replace(launch, allocation=self._token, epoch=placeholder["epoch"])
+        record_intent(
+            launch, placeholder["executor"], placeholder["cluster"], {"route": placeholder["route"]}
+        )
+
+
+def drive_group(url: str) -> int:
+    """Run the jobs that an ``allocation.json`` names; return an exit code as a worker does."""
+    record = storage.read_json(url)
+    if not all(JobFolder(parent).publish_manifest() for parent in record["awaited"]):
+        _log.warning("the jobs before this group have left the queue with work to do")
+        return worker.EXIT_STOPPED
+    nodes = {}
+    for row in record["jobs"]:
+        folder = JobFolder(row["folder"])
+        folder.reset_idle_launches()
+        identity = folder.record["identity"]
+        parents = tuple(row["parents"])
+        nodes[folder.job.name] = Node(
+            job=folder.job, identity=identity, folder=folder, sources=folder.sources, parents=parents
+        )
+    executor = _GroupExecutor(record)
+    driver = Driver(nodes, executor)
+    try:
+        poll_until_done(driver, folder.run_url, lambda statuses: None, None)
+    except KeyboardInterrupt:
+        return worker.EXIT_STOPPED
+    except JobError:
+        if not executor.held.is_ending:
+            raise
+        _log.warning("the allocation ends; the run's driver submits what is left")
+        for node in nodes.values():
+            storage.write_atomic(node.folder.at("submissions", record["token"], STOPPED_MARK), b"")
+        return worker.EXIT_DONE if withdraw_dependents(executor.held.job_id) else worker.EXIT_STOPPED
+    finally:
+        for node in nodes.values():  # a job whose steps do not start here may still run elsewhere, or alone
+            node.folder.reset_idle_launches()
+    for failure in driver.failures():
+        _log.warning("%s", failure)
+    return worker.EXIT_DONE if all(node.folder.manifest() for node in nodes.values()) else worker.EXIT_FAILED
+
+
+if __name__ == "__main__":
+    logging.basicConfig(format="%(asctime)s %(message)s", level=logging.INFO)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        sys.exit(drive_group(sys.argv[1]))
+    except TokenmillError as error:
+        sys.exit(worker.report_error(error))

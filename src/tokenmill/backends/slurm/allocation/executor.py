@@ -1,0 +1,295 @@
+"""Tasks as steps of the SLURM allocation that the driver runs in."""
+
+import bisect
+import contextlib
+import logging
+import math
+import shlex
+import sys
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import cached_property
+
+from tokenmill import storage
+from tokenmill.backends.slurm.allocation.held import HeldAllocation
+from tokenmill.backends.slurm.allocation.steps import LaunchSteps, cancel_orphans
+from tokenmill.backends.slurm.commands.client import check_programs
+from tokenmill.backends.slurm.executor import check_folder
+from tokenmill.backends.slurm.scripts.arithmetic import NodeSize
+from tokenmill.backends.slurm.sharing.room import NodeShare, place_tasks
+from tokenmill.errors import ConfigError, JobError, SubmissionError
+from tokenmill.executors.control.postmortem import next_resources
+from tokenmill.executors.launch import Launch, record_intent
+from tokenmill.executors.machine_gpus import CORES_PER_GPU
+from tokenmill.executors.nodes.exclusions import excluded_nodes
+from tokenmill.executors.planning.groups import find_trainer
+from tokenmill.executors.sites.site import Site
+from tokenmill.html import units
+from tokenmill.run_folder.evidence.failures import GROWTH
+from tokenmill.run_folder.jobs.job import Job
+from tokenmill.run_folder.reading import folders_of
+
+__all__: list[str] = []
+
+_MIN_WIDTH_SHARE = 0.75
+"""A launch never grows, so an array waits for other arrays until it gets this share of its width."""
+_GRACE_SECONDS = 20.0
+"""Time in which cancelled tasks may save; less than ``tokenmill cancel`` waits."""
+_NO_LIMIT_SECONDS = 365 * 86_400
+_NO_SITE = Site(name="none")
+_log = logging.getLogger("tokenmill.driver")
+
+
+class AllocationExecutor:
+    """Tasks as steps of the SLURM allocation that the driver runs in.
+
+    Args:
+        site: gives the setup, the container and the notice before the time limit.
+        only_look: nothing will be started, so there need be no allocation.
+    """
+
+    name = "allocation"
+    queues = False
+
+    def __init__(self, site: Site = _NO_SITE, *, only_look: bool = False) -> None:
+        self.site = site
+        self.poll_seconds = min(1.0, site.poll_seconds)
+        self.settle_seconds = site.settle_seconds
+        self._only_look = only_look
+        self._running: dict[str, LaunchSteps] = {}
+        self._ends: dict[str, str] = {}
+        self._suspects_nodes = False
+        self._fitted: list[NodeShare] = []
+        self._gang_grace_seconds = _GRACE_SECONDS
+
+    @cached_property
+    def held(self) -> HeldAllocation:
+        """The allocation."""
+        return HeldAllocation(self.site)
+
+    def check(self) -> None:
+        """As ``ChecksMachine.check``."""
+        if not self._only_look:
+            _log.info("SLURM job %s has %s", self.held.job_id, self._describe_nodes())
+            check_programs(["srun", "scancel"])
+
+    def num_tasks(self, wanted: int) -> int:
+        """At most the limit that the site states; ``fit`` cuts them to the nodes."""
+        return min(wanted, self.site.worker_limit or wanted)
+
+    def free_slots(self) -> int:
+        """Never none, since ``fit`` decides which job waits."""
+        return self.site.max_tasks
+
+    def choose_cores(self, job: Job, partners: Sequence[Job]) -> int:
+        """Return ``CORES_PER_GPU`` for each GPU of a task, or a GPU's share of its node if that is less."""
+        per_gpu = CORES_PER_GPU
+        sizes = [] if self._only_look else list(self.held.nodes.values())
+        for size in set(sizes):
+            if size.gpus:
+                reserved = sum(_count_reserved(each, size.cores // size.gpus, sizes) for each in partners)
+                per_gpu = min(per_gpu, (size.cores - reserved) // size.gpus)
+        return max(1, per_gpu * job.resources.gpus)
+
+    def count_nodes(self, job: Job) -> int:
+        """As ``CountsNodes.count_nodes``; for a plan outside an allocation, by the site's GPUs per node."""
+        with contextlib.suppress(ConfigError, SubmissionError):  # ``check`` reports these to a run
+            return len(self._place(job, 1, [], []))
+        asked = job.resources
+        gpus_per_node = self.site.for_job(asked).gpus_per_node
+        if not gpus_per_node:
+            return 0
+        return math.ceil(max(1, asked.tasks) * asked.gpus / gpus_per_node)
+
+    def fit(self, launch: Launch) -> Launch:
+        """As ``FitsLaunches.fit``.
+
+        Raises:
+            JobError: the allocation ends, and all tasks have stopped.
+            SubmissionError: the job is too large for the allocation.
+        """
+        check_folder(launch.folder)
+        self.held.refresh()
+        if self._suspects_nodes:
+            self._suspects_nodes = False
+            self.held.drop_dead_nodes(launch.folder.run_url)
+        if self.held.is_ending and not self._running:
+            raise JobError(
+                "the allocation ends before the run is complete",
+                where=f"SLURM job {self.held.job_id}",
+                got="the tasks have stopped, and what they have saved is kept",
+                fix=f"in the next allocation: tokenmill resume {shlex.quote(launch.folder.run_url)}",
+            )
+        self._fitted = []
+        if not self.held.is_ending:
+            launch = self._cap_growth(launch)
+            self._fitted = self._choose_shares(launch)
+        seconds = int(max(1, min(self.held.seconds_left, _NO_LIMIT_SECONDS)))
+        resources = replace(launch.asked, time_seconds=seconds)
+        return replace(launch, num_tasks=_count(self._fitted), resources=resources)
+
+    def _cap_growth(self, launch: Launch) -> Launch:
+        """Cut memory that has grown beyond the nodes to what they have, unless that was too little too."""
+        folder = launch.folder
+        own = folder.job.resources
+        sizes = range(own.memory_bytes + 1, launch.asked.memory_bytes + 1)
+        partners = self._find_partners(launch) if sizes else []
+
+        def is_too_large(size: int) -> bool:
+            job = replace(folder.job, resources=replace(launch.asked, memory_bytes=size))
+            try:
+                self._check_size([job, *partners])
+            except SubmissionError:
+                return True
+            return False
+
+        if not sizes or not is_too_large(sizes[-1]):
+            return launch
+        cap = own.memory_bytes + bisect.bisect_left(sizes, True, key=is_too_large)
+        shards = sorted(set(range(folder.num_shards() or 0)) - folder.done() - folder.quarantined().keys())
+        unbounded = next_resources(folder, shards, replace(own, max_memory_bytes=sys.maxsize))
+        if unbounded.memory_bytes >= int(GROWTH * cap):
+            return launch
+        return replace(launch, resources=replace(launch.asked, memory_bytes=cap))
+
+    def _choose_shares(self, launch: Launch) -> list[NodeShare]:
+        job = replace(launch.folder.job, resources=launch.asked)
+        run_url = launch.folder.run_url
+        partners = self._find_partners(launch)
+        self._check_size([job, *partners])
+        excluded = excluded_nodes(run_url)
+        if not self._place(job, launch.num_tasks, [], excluded):  # a suspect node is better than none
+            excluded = []
+        running = list(self._running.values())
+        taken = [share for each in running for share in each.shares]
+        if find_trainer(job) and partners and not any(each.job.name == partners[0].name for each in running):
+            # A sampler must leave room for its trainer, without which it never ends.
+            if not (reserved := self._place(partners[0], 0, taken, excluded)):
+                return []
+            taken += reserved
+        shares = self._place(job, launch.num_tasks, taken, excluded)
+        if job.layout == "gang" and partners:  # or the trainers of a sweep could take all the room
+            is_served = any(find_trainer(each.job) == job.name for each in running)
+            return shares if is_served or self._place(partners[0], 1, taken + shares, []) else []
+        brief = [each for each in running if each.job.layout == "array" and not find_trainer(each.job)]
+        passing = {id(share) for each in brief for share in each.shares}
+        widest = self._place(job, launch.num_tasks, [s for s in taken if id(s) not in passing], excluded)
+        return shares if _count(shares) >= _MIN_WIDTH_SHARE * _count(widest) else []
+
+    def _find_partners(self, launch: Launch) -> list[Job]:
+        """Return the trainer of a sampler, or the samplers of a trainer, that have yet to run."""
+        job = launch.folder.job
+        if job.layout == "array" and not find_trainer(job):
+            return []
+        return [
+            folder.job
+            for name, folder in folders_of(launch.folder.run_url).items()
+            if (name == find_trainer(job) or find_trainer(folder.job) == job.name) and not folder.manifest()
+        ]
+
+    def _place(
+        self, job: Job, num_tasks: int, taken: Sequence[NodeShare], excluded: Sequence[str]
+    ) -> list[NodeShare]:
+        nodes = {name: size for name, size in self.held.nodes.items() if name not in excluded}
+        if job.layout == "gang":
+            return place_tasks(nodes, taken, job.resources, max(1, job.resources.tasks), is_gang=True)
+        return place_tasks(nodes, taken, job.resources, num_tasks, is_gang=False)
+
+    def _check_size(self, jobs: Sequence[Job]) -> None:
+        """Raise SubmissionError unless the empty allocation holds these jobs at once."""
+        taken: list[NodeShare] = []
+        for job in sorted(jobs, key=lambda job: job.layout != "gang"):
+            if job.resources.parts:
+                raise SubmissionError(
+                    "a gang with parts needs a heterogeneous SLURM job",
+                    where=f"job {job.name}, resources.parts",
+                    fix="--executor slurm --site SITE",
+                )
+            if not (shares := self._place(job, 1, taken, [])):
+                raise SubmissionError(
+                    "the allocation is too small",
+                    where=f"job {jobs[0].name}, SLURM job {self.held.job_id}",
+                    expected="room for " + " beside ".join(map(_describe_tasks, jobs)),
+                    got=self._describe_nodes(),
+                    fix="ask sbatch or salloc for more, as with --exclusive --mem=0 --gpus-per-node=N, "
+                    f"or for less with --set jobs.{job.name}.resources.KEY=VALUE",
+                )
+            taken += shares
+
+    def _describe_nodes(self) -> str:
+        size = max(self.held.nodes.values(), key=lambda size: (size.gpus, size.cores))
+        nodes = units.counted(len(self.held.nodes), "node")
+        return f"{nodes} with up to cpus={size.cores}, gpus={size.gpus}, memory_bytes={size.memory_bytes}"
+
+    def launch(self, launch: Launch) -> None:
+        """Start the steps of a launch that ``fit`` has just returned."""
+        cancel_orphans(launch.folder, self.held.job_id)
+        self._record(launch)
+        self._running[launch.token] = LaunchSteps(launch, self._fitted, self.site, self.held)
+
+    def _record(self, launch: Launch) -> None:
+        record_intent(launch, self)
+        receipt = {"job_id": self.held.job_id, "num_tasks": launch.num_tasks, "name": self.held.name}
+        storage.write_atomic(storage.join(launch.url, "receipt0.json"), storage.dump_json(receipt))
+
+    def live(self, launches: Sequence[Launch]) -> set[str]:
+        """Launches with a step that runs; near the time limit their tasks are asked to save and stop."""
+        if self._running:
+            self.held.refresh()
+        for token, steps in list(self._running.items()):
+            if not steps.poll():
+                self._ends[token] = self._running.pop(token).classify_end()
+                self._suspects_nodes |= steps.has_failed()
+        return self._running.keys() & {launch.token for launch in launches}
+
+    def tasks_left(self, launch: Launch) -> set[int]:
+        """Always empty: no task waits, so heartbeats alone say which are alive."""
+        return set()
+
+    def ends(self, launch: Launch) -> dict[str, str]:
+        """The failure class of the tasks of a launch, which all have the allocation's id."""
+        return {self.held.job_id: self._ends[launch.token]} if launch.token in self._ends else {}
+
+    def nudge(self, launches: Sequence[Launch]) -> None:
+        """Do nothing: pools interrupt the workers of a complete job."""
+
+    def cancel(self, launches: Sequence[Launch]) -> None:
+        """Ask the tasks to save and stop, and end them after a grace period."""
+        cancelled = [self._running.pop(each.token) for each in launches if each.token in self._running]
+        began = time.monotonic()
+        for steps in cancelled:
+            steps.request_stop()
+        for steps in cancelled:
+            seconds = self._gang_grace_seconds if steps.job.layout == "gang" else _GRACE_SECONDS
+            steps.end(began + seconds)
+            self._suspects_nodes |= steps.has_failed()
+
+    def preview(self, launch: Launch) -> list[str]:
+        """Nothing: the steps depend on the room that is free when the job starts."""
+        return []
+
+
+def _count(shares: Sequence[NodeShare]) -> int:
+    return sum(share.num_tasks for share in shares)
+
+
+def _count_reserved(job: Job, cores_per_gpu: int, sizes: Sequence[NodeSize]) -> int:
+    """Return the cores of a node to leave to a trainer or a sampler, whose tasks spread over these nodes.
+
+    There are none if it keeps to the share of its own GPUs.
+    """
+    asked = job.resources
+    if "cpus" in job.sized or max(1, asked.cpus) <= cores_per_gpu * asked.gpus:
+        return 0
+    num_tasks = asked.tasks if job.layout == "gang" else asked.tasks_for(job.sharding.count or asked.tasks)
+    num_nodes = sum(size.gpus >= asked.gpus for size in sizes)
+    return math.ceil(max(1, num_tasks) / max(1, num_nodes)) * max(1, asked.cpus)
+
+
+def _describe_tasks(job: Job) -> str:
+    asked = job.resources
+    tasks = units.counted(max(1, asked.tasks), "rank") if job.layout == "gang" else "a task"
+    return (
+        f"{tasks} of {job.name} with cpus={asked.cpus}, gpus={asked.gpus}, memory_bytes={asked.memory_bytes}"
+    )

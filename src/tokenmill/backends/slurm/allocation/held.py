@@ -1,0 +1,165 @@
+"""The SLURM allocation that this process runs in: its nodes, and the time that it has left."""
+
+import math
+import re
+import threading
+import time
+from collections.abc import Sequence
+
+from tokenmill import storage
+from tokenmill.backends.slurm.cluster.limits import MEGABYTE, count_gpus
+from tokenmill.backends.slurm.cluster.user_limits import seconds_of
+from tokenmill.backends.slurm.commands.client import run_client
+from tokenmill.backends.slurm.scripts.arithmetic import NodeSize
+from tokenmill.backends.slurm.supervisor.allocation import find_node_faults
+from tokenmill.environment import variable
+from tokenmill.errors import ConfigError, SubmissionError
+from tokenmill.executors.sites.hostlist import expand_hostlist
+from tokenmill.executors.sites.site import Site
+from tokenmill.run_folder.files.events import warn_once
+
+__all__: list[str] = []
+
+_NODE_LINE = re.compile(r"^\s+Nodes=(\S+) CPU_IDs=(\S+) Mem=(\d+) GRES=(\S*)", re.MULTILINE)
+_GAP_SECONDS = 5.0
+"""A longer gap between two readings of the clock may have been a suspension."""
+_QUERY_SECONDS = 10.0
+"""A controller that hangs must not delay the notice before the time limit."""
+
+
+def parse_nodes(details: str, site: Site) -> dict[str, NodeSize]:
+    """Return what a job has on each node, by ``scontrol --details show job``, or else by the site.
+
+    >>> parse_nodes("  Nodes=n1 CPU_IDs=0-3,8 Mem=0 GRES=gpu:h100:2(IDX:0-1)", Site(name=""))
+    {'n1': NodeSize(cores=5, memory_bytes=0, gpus=2, is_whole=False)}
+    """
+    nodes: dict[str, NodeSize] = {}
+    for hostlist, cpu_ids, megabytes, gres in _NODE_LINE.findall(details):
+        flat = site.for_kind(has_gpus=count_gpus(gres) > 0)
+        gpus = count_gpus(gres)
+        gpu_site = site.for_kind(has_gpus=True)
+        # Some sites do not let SLURM manage the GPUs of their whole nodes.
+        if not gpus and gpu_site.whole_nodes and gpu_site.partition in ("", variable("SLURM_JOB_PARTITION")):
+            flat = gpu_site
+            gpus = gpu_site.gpus_per_node
+        cores = len(expand_hostlist(f"cpu[{cpu_ids}]"))
+        memory_bytes = int(megabytes) * MEGABYTE if int(megabytes) > 1 else flat.memory_bytes_per_node
+        size = NodeSize(min(cores, flat.cores_per_node or cores), memory_bytes, gpus)
+        nodes |= dict.fromkeys(expand_hostlist(hostlist), size)
+    return nodes
+
+
+class HeldAllocation:
+    """A running SLURM job.
+
+    Args:
+        site: gives the notice before the time limit, and the pause between queries.
+        size: what the job has on each node; None: SLURM is asked.
+
+    Raises:
+        ConfigError: this process is in no running allocation, or in a heterogeneous one.
+        SubmissionError: SLURM does not answer.
+    """
+
+    def __init__(self, site: Site, size: NodeSize | None = None) -> None:
+        self.job_id = variable("SLURM_JOB_ID")
+        if not self.job_id or variable("SLURM_HET_SIZE"):
+            raise _no_allocation("a heterogeneous job" if self.job_id else "SLURM_JOB_ID is not set")
+        self.name = ""
+        self._poll_seconds = site.poll_seconds
+        self._asked_at = time.monotonic()
+        self._end = math.inf
+        names = self._query(None)
+        if size is None:
+            details = run_client(["scontrol", "--details", "show", "job", self.job_id])
+            sizes = parse_nodes(details, site)
+            self._has_gres = any(count_gpus(gres) for *_, gres in _NODE_LINE.findall(details))
+        else:
+            sizes = dict.fromkeys(names, size)
+            self._has_gres = bool(variable("SLURM_JOB_GPUS"))
+        self.nodes = {name: sizes[name] for name in names if name in sizes}
+        if not self.nodes:
+            raise _no_allocation(f"SLURM shows no nodes of job {self.job_id}")
+        self._clock_lock = threading.Lock()
+        self._read_at = time.monotonic()
+        self.notice_seconds = min(site.signal_seconds, self.seconds_left / 2)
+
+    @property
+    def seconds_left(self) -> float:
+        """Time until SLURM ends the job; SLURM is asked again after a suspension, which moves the end."""
+        with self._clock_lock:  # no other thread may act on the old end during the query
+            now = time.monotonic()
+            if now - self._read_at > _GAP_SECONDS:
+                self._update_end(now)
+                now = time.monotonic()
+            self._read_at = now
+            return self._end - now
+
+    def _update_end(self, now: float) -> None:
+        try:
+            self._query(_QUERY_SECONDS)
+        except SubmissionError:
+            if now >= self._end:  # only a job that was suspended outlives its end
+                self._end += now - self._read_at
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether tasks should save and stop."""
+        return self.seconds_left <= self.notice_seconds or not self.nodes
+
+    def gres_flags(self, nodes: Sequence[str], *, has_gpus: bool) -> list[str]:
+        """Return the flags with which a step sees all of the job's GPUs on its nodes, or none.
+
+        Without any, it inherits the job's ``--gpus-per-task``, which was meant for other tasks.
+        """
+        if not self._has_gres:
+            return []
+        if not has_gpus:
+            return ["--gres=none"]
+        counts = [self.nodes[node].gpus for node in nodes]
+        return [f"--gres=gpu:{counts[0]}" if len(set(counts)) == 1 else f"--gpus={sum(counts)}"]
+
+    def refresh(self) -> None:
+        """Drop the nodes that have failed, and follow a time limit that was changed."""
+        if time.monotonic() < self._asked_at + self._poll_seconds or self.is_ending:
+            return
+        try:
+            names = set(self._query(_QUERY_SECONDS))
+        except SubmissionError:  # running steps need no controller
+            names = set(self.nodes)
+        self._asked_at = time.monotonic()
+        self.nodes = {name: size for name, size in self.nodes.items() if name in names}
+
+    def drop_dead_nodes(self, run_url: str) -> None:
+        """Check the nodes, since SLURM takes minutes to notice a dead one, on which every step would fail."""
+        if len(self.nodes) < 2 or self.is_ending:
+            return
+        faults = find_node_faults(list(self.nodes), str(storage.local_path(run_url))) or {}
+        dead = {name: fault.reason for name, fault in faults.items() if not fault.has_answered}
+        if len(dead) < len(self.nodes):
+            for name, reason in dead.items():
+                warn_once(f"node {name} of SLURM job {self.job_id} is no longer used: {reason}")
+                del self.nodes[name]
+
+    def _query(self, timeout_seconds: float | None) -> list[str]:
+        """Note the job's end, and return its nodes; none if it has ended."""
+        command = ["squeue", "--all", "--noheader", f"--jobs={self.job_id}", "--format=%A|%T|%L|%N|%j"]
+        for line in run_client(command, timeout_seconds=timeout_seconds).splitlines():
+            if not line.startswith(f"{self.job_id}|"):  # the id of an array's last task lists all of them
+                continue
+            _, state, left, hostlist, self.name = line.split("|", 4)
+            is_over = left in ("0:00", "INVALID")  # the latter is a negative time
+            self._end = time.monotonic() + (0 if is_over else seconds_of(left))
+            return [] if state == "COMPLETING" else expand_hostlist(hostlist)
+        return []
+
+
+def _no_allocation(got: str) -> ConfigError:
+    return ConfigError(
+        "this command is not in an allocation that tokenmill can use",
+        where="--executor allocation",
+        expected="a running job of sbatch or salloc, with one component",
+        got=got,
+        fix="put `salloc --nodes=2 --exclusive --mem=0 --time=60` before the command, "
+        "or let tokenmill submit: --executor slurm --site SITE",
+    )

@@ -1,0 +1,394 @@
+"""Limits of a SLURM cluster, and a job's resources fitted to them.
+
+Limits come from ``scontrol``, ``sinfo`` and ``sacctmgr``; whatever they do not report is unlimited. See
+slurm.conf(5), sacctmgr(1), and SLURM's page "Resource Limits".
+"""
+
+import functools
+import getpass
+import math
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
+
+from tokenmill.backends.slurm.cluster.user_limits import (
+    QOS_COLUMNS,
+    UserLimits,
+    find_associations,
+    find_default_qos,
+    parse_records,
+    resolve_limits,
+    seconds_of,
+)
+from tokenmill.backends.slurm.commands.client import read_config, run_client
+from tokenmill.backends.slurm.commands.clusters import on_cluster
+from tokenmill.backends.slurm.commands.headers import read_place
+from tokenmill.backends.slurm.scripts.request import fixes_memory, flags_of, part_flags
+from tokenmill.backends.slurm.scripts.script import part_sites, parts_of
+from tokenmill.errors import SubmissionError
+from tokenmill.executors.sites.flags import MEMORY
+from tokenmill.executors.sites.site import Site
+from tokenmill.run_folder.evidence.failures import memory_cap, time_cap
+from tokenmill.run_folder.files.events import warn_once
+from tokenmill.run_folder.jobs.job import GangPart, Resources
+
+__all__ = ["MEGABYTE", "ClusterFacts", "Fields", "PartitionLimits", "count_gpus"]
+
+MEGABYTE = 1 << 20
+Fields = dict[str, str]
+
+
+@dataclass(frozen=True, kw_only=True)
+class PartitionLimits:
+    """Maximum resources of one task in a partition."""
+
+    seconds: float = math.inf
+    memory_bytes: float = math.inf
+    memory_per_cpu_bytes: float = math.inf
+
+    @property
+    def has_memory(self) -> bool:
+        """False if nodes have the default RealMemory of 1, so that any request for memory is refused."""
+        return self.memory_bytes > MEGABYTE
+
+
+def count_gpus(gres: str, gpu_type: str = "") -> int:
+    """GPUs of a type, or of any, in a list of generic resources.
+
+    >>> count_gpus("gpu:a100:4(S:0-1),gpu:v100:2,shard:8"), count_gpus("gpu:a100:4,gpu:v100:2", "v100")
+    (6, 2)
+    """
+    found = re.findall(r"\bgpu:(?:([^:,(]+):)?(\d+)", gres)
+    return sum(int(count) for kind, count in found if gpu_type in ("", kind))
+
+
+def _number(text: str) -> float:
+    """A limit; 0 and words such as UNLIMITED mean none."""
+    return int(text) or math.inf if text.isdigit() else math.inf
+
+
+def _rows(names: str, lines: Iterable[str]) -> list[Fields]:
+    keys = names.split(",")
+    return [
+        dict(zip(keys, line.split("|"), strict=True)) for line in lines if line.count("|") == len(keys) - 1
+    ]
+
+
+class ClusterFacts:
+    """Cached queries of a cluster's configuration."""
+
+    def __init__(self) -> None:
+        self._unanswered: dict[str, SubmissionError] = {}
+
+    def _ask(self, fact: str, *command: str) -> list[str]:
+        """Return the lines of a query for the cached property ``fact``; none if it fails."""
+        try:
+            return run_client(command).splitlines()
+        except SubmissionError as error:  # also: no accounting, no such program, or private data
+            if error.tag == "no_answer":
+                self._unanswered[fact] = error
+            return []
+
+    def require_answers(self) -> None:
+        """Before a submission, forget the facts that are empty for lack of an answer, to ask for them again.
+
+        Raises:
+            SubmissionError: partitions or nodes are among them, so each task might be given a whole node.
+        """
+        errors, self._unanswered = self._unanswered, {}
+        for fact in errors:
+            vars(self).pop(fact, None)
+        for fact, error in errors.items():
+            if fact in ("partitions", "nodes", "node_types"):
+                _ = self.config  # a cluster that has never answered is not waited for
+                raise SubmissionError(error.what, got=error.got, tag="may_pass")
+            warn_once(f"a job is submitted without knowing all of the cluster's limits: {error.what}")
+
+    @functools.cached_property
+    def config(self) -> Fields:
+        """``scontrol show config``; raises SubmissionError if the cluster does not answer."""
+        return read_config()
+
+    @functools.cached_property
+    def partitions(self) -> dict[str, Fields]:
+        """Name -> settings, hidden partitions included."""
+        lines = self._ask("partitions", "scontrol", "--all", "--oneliner", "show", "partition")
+        rows = [dict(re.findall(r"(\w+)=(\S*)", line)) for line in lines]
+        return {each["PartitionName"]: each for each in rows if "PartitionName" in each}
+
+    @functools.cached_property
+    def nodes(self) -> list[Fields]:
+        """Node types: partition, cpus, memory in MiB, gres."""
+        lines = self._ask("nodes", "sinfo", "--all", "--exact", "--noheader", "--format=%R|%c|%m|%G")
+        return _rows("partition,cpus,memory,gres", lines)
+
+    @functools.cached_property
+    def node_types(self) -> list[Fields]:
+        """As ``nodes``, with the count and the features of each type."""
+        lines = self._ask(
+            "node_types", "sinfo", "--all", "--exact", "--noheader", "--format=%R|%c|%m|%G|%D|%f"
+        )
+        return _rows("partition,cpus,memory,gres,count,features", lines)
+
+    @functools.cached_property
+    def node_settings(self) -> list[Fields]:
+        """The distinct settings of nodes about threads, and about what is reserved for the system."""
+        lines = self._ask("node_settings", "scontrol", "--all", "--oneliner", "show", "node")
+        setting = re.compile(r"\b(CPUTot|CPUEfctv|ThreadsPerCore|MemSpecLimit|Partitions)=(\S+)")
+        return [dict(pairs) for pairs in {tuple(setting.findall(line)) for line in lines}]
+
+    @functools.cached_property
+    def associations(self) -> list[Fields]:
+        """Accounts of this user, with their limits."""
+        where = [f"user={getpass.getuser()}"]
+        if name := self.config.get("ClusterName"):  # one database may serve several clusters
+            where.append(f"cluster={name}")
+        return self._sacctmgr(
+            "associations", "account,partition,qos,defaultqos,maxsubmit,maxwall", "assoc", *where
+        )
+
+    @functools.cached_property
+    def qualities(self) -> dict[str, Fields]:
+        """Name of a QOS -> its limits."""
+        return {each["name"]: each for each in self._sacctmgr("qualities", ",".join(QOS_COLUMNS), "qos")}
+
+    @functools.cached_property
+    def usage(self) -> list[Fields]:
+        """Limits and usage of each QOS, each account and this user's associations, as slurmctld has them."""
+        where = [f"users={getpass.getuser()}", "flags=assoc,qos"]
+        return parse_records(self._ask("usage", "scontrol", "--oneliner", "show", "assoc_mgr", *where))
+
+    def _sacctmgr(self, fact: str, names: str, *what: str) -> list[Fields]:
+        if self.config.get("AccountingStorageEnforce", "none") == "none":
+            return []
+        return _rows(
+            names, self._ask(fact, "sacctmgr", "--noheader", "--parsable2", "show", *what, f"format={names}")
+        )
+
+    @property
+    def default_partition(self) -> str:
+        """Its name; empty if there is none."""
+        return next((name for name, each in self.partitions.items() if each.get("Default") == "YES"), "")
+
+    def array_size(self) -> tuple[int, str] | None:
+        """Tasks of the largest array, 0 if there are no arrays, and the setting that limits it."""
+        if not self.config.get("MaxArraySize", "").isdigit():
+            return None
+        tasks = re.findall(r"max_array_tasks=(\d+)", self.config.get("SchedulerParameters", ""))
+        size = int(self.config["MaxArraySize"])
+        return min([(size, "MaxArraySize"), *((int(n), "max_array_tasks") for n in tasks)])
+
+    def user_limits(self, partition: str = "", account: str = "", qos: str = "") -> UserLimits:
+        """Limits of this user's jobs; an empty name stands for the default.
+
+        Of a comma-separated list of partitions, the one that runs the most jobs counts.
+        """
+        names = (partition or self.default_partition).split(",")
+        limits = [self._user_limits(name, account, qos) for name in names if name in self.partitions]
+        return max(limits, key=lambda each: each.max_jobs, default=UserLimits())
+
+    def _user_limits(self, name: str, account: str, qos: str) -> UserLimits:
+        partition = {**self.partitions[name], "PartitionName": name}
+        if not re.search("limits|safe|all", self.config.get("AccountingStorageEnforce", "")):
+            return resolve_limits(partition, {}, {}, {})
+        associations = find_associations(self.associations, self.usage, name, account)
+        qos = qos or self.default_qos(name, account)
+        return resolve_limits(
+            partition, self._qos(partition.get("QoS", "")), self._qos(qos.lower()), associations
+        )
+
+    def default_qos(self, partition: str, account: str) -> str:
+        """Return the QOS of a job that names none; empty if SLURM shows no association for it."""
+        associations = find_associations(self.associations, self.usage, partition, account)
+        return find_default_qos(next(iter(associations.values()), {}))
+
+    def _qos(self, name: str) -> Fields:
+        if name not in self.qualities:
+            return {}
+        return self.qualities[name] | next((each for each in self.usage if each.get("QOS") == name), {})
+
+    def policy(self, partition: str, account: str, qos: str) -> tuple[float, float]:
+        """Limits on a job's seconds and on queued jobs; ``user_limits`` has all the others."""
+        limits = self.user_limits(partition, account, qos)
+        return limits.max_seconds, limits.max_submit or math.inf
+
+    def limits(self, partitions: str, account: str = "", qos: str = "") -> PartitionLimits:
+        """Limits in the default partition, or in the most generous of a comma-separated list."""
+        names = [
+            name for name in (partitions or self.default_partition).split(",") if name in self.partitions
+        ]
+        limits = [self._limits(name, account, qos) for name in names] or [PartitionLimits()]
+        return PartitionLimits(
+            seconds=max(each.seconds for each in limits),
+            memory_bytes=max(each.memory_bytes for each in limits),
+            memory_per_cpu_bytes=min(each.memory_per_cpu_bytes for each in limits),
+        )
+
+    def _limits(self, name: str, account: str, qos: str) -> PartitionLimits:
+        partition, keys = self.partitions[name], ("MaxMemPerCPU", "MaxMemPerNode")
+        source = partition if any(partition.get(key, "").isdigit() for key in keys) else self.config
+        per_cpu, per_node = (_number(source.get(key, "")) for key in keys)
+        nodes = [each for each in self.nodes if each["partition"] == name]
+        sizes = (min(_number(each["memory"]), per_cpu * _number(each["cpus"])) for each in nodes)
+        return PartitionLimits(
+            seconds=self.user_limits(name, account, qos).max_seconds,
+            memory_bytes=MEGABYTE * min(per_node, max(sizes, default=math.inf)),
+            memory_per_cpu_bytes=MEGABYTE * per_cpu,
+        )
+
+
+def _limits(part: GangPart, site: Site, cluster: ClusterFacts) -> PartitionLimits:
+    shown = cluster.limits(*read_place(part_flags({}, part, site)))
+    return replace(shown, seconds=min(shown.seconds, site.find_max_seconds()))
+
+
+def _list_partitions(part: GangPart, site: Site, cluster: ClusterFacts) -> list[str]:
+    return (read_place(part_flags({}, part, site))[0] or cluster.default_partition).split(",")
+
+
+def gives_whole_nodes(part: GangPart, site: Site, cluster: ClusterFacts, *, always: bool = False) -> bool:
+    """Return whether tasks at a flat site get whole nodes in some partition, or with ``always`` in each."""
+    if site.whole_nodes is not None:
+        return site.whole_nodes
+    # With the values user and mcs, a job still gets only the cores that it asks for.
+    if part_flags({}, part, site).get("exclusive") in (True, "topo"):
+        return True
+    if not cluster.partitions:  # a dry run away from the cluster
+        return False
+    if cluster.config.get("SelectType") == "select/linear":
+        return True
+    exclusive = [
+        _is_exclusive(cluster.partitions.get(name, {})) for name in _list_partitions(part, site, cluster)
+    ]
+    return all(exclusive) if always else any(exclusive)
+
+
+def _is_exclusive(partition: Fields) -> bool:
+    # SLURM 22.05 shows the first, and 26.05 the second.
+    return partition.get("OverSubscribe") == "EXCLUSIVE" or partition.get("Exclusive") in ("NODE", "TOPO")
+
+
+def _placed_parts(resources: Resources, site: Site) -> list[tuple[GangPart, Site]]:
+    parts = parts_of(resources)
+    return list(zip(parts, part_sites(parts, site, resources.section), strict=True))
+
+
+def _sets_memory(part: GangPart, site: Site) -> bool:
+    return bool(MEMORY & flags_of(site, has_gpus=part.gpus > 0).keys())
+
+
+def _find_max_bytes(part: GangPart, site: Site, cluster: ClusterFacts) -> float:
+    """Return the memory up to which a task's request may grow."""
+    if fixes_memory(site, has_gpus=part.gpus > 0):
+        return 0.0
+    limits = _limits(part, site, cluster)
+    return min(limits.memory_bytes if limits.has_memory else math.inf, site.memory_bytes_per_node or math.inf)
+
+
+def _count_cores_for_memory(part: GangPart, site: Site, cluster: ClusterFacts) -> int:
+    """Return the cores that a task must ask for to get its memory; 0 if any number will do."""
+    if not _sets_memory(part, site):
+        return math.ceil(part.memory_bytes / _limits(part, site, cluster).memory_per_cpu_bytes)
+    node = _find_divided_node(part, site, cluster)
+    if node is None:
+        return 0
+    cores, memory_bytes = node
+    return min(cores, math.ceil(cores * part.memory_bytes / memory_bytes))
+
+
+def find_fixed_share(part: GangPart, site: Site, cluster: ClusterFacts) -> int:
+    """Return a task's bytes if they follow from cores that a flag of the site fixes; else 0."""
+    cpus = str(flags_of(site, has_gpus=part.gpus > 0).get("cpus-per-task", ""))
+    node = _find_divided_node(part, site, cluster) if cpus.isdigit() else None
+    if node is None:
+        return 0
+    cores, memory_bytes = node
+    return memory_bytes * int(cpus) // cores
+
+
+def _find_divided_node(part: GangPart, site: Site, cluster: ClusterFacts) -> tuple[int, int] | None:
+    """Return the cores and bytes of a node whose memory is divided by the cores; None for any other node."""
+    if MEMORY & part_flags({}, part, site).keys() or gives_whole_nodes(part, site, cluster):
+        return None
+    # The site allows no flag for memory, so a task has the share of its node that its cores have.
+    partitions = _list_partitions(part, site, cluster)
+    nodes = [each for each in cluster.nodes if each["partition"] in partitions]
+    node = max(nodes, key=lambda each: _number(each["memory"]), default={"cpus": "0", "memory": "0"})
+    cores = site.cores_per_node or int(node["cpus"].rstrip("+"))
+    memory_bytes = site.memory_bytes_per_node or MEGABYTE * int(node["memory"].rstrip("+"))
+    if not cores or memory_bytes <= MEGABYTE:  # nodes without configured memory report 1 MiB
+        return None
+    return cores, memory_bytes
+
+
+def _with_site_time(resources: Resources, site: Site) -> Resources:
+    seconds = seconds_of(str(site.for_job(resources).flags.get("time", "")))
+    if seconds == math.inf:
+        return resources
+    return replace(resources, time_seconds=int(seconds), max_time_seconds=int(seconds))
+
+
+def allowed_seconds(resources: Resources, site: Site, cluster: ClusterFacts) -> float:
+    """Return the longest time limit that all parts of a job may have; infinite if none is reported."""
+    return min(_limits(part, place, cluster).seconds for part, place in _placed_parts(resources, site))
+
+
+def bounded(resources: Resources, site: Site, cluster: ClusterFacts) -> Resources:
+    """The resources, with their growth after failures capped at the site's limits.
+
+    The first request stays as it is: a QOS or a reservation may allow more than the partition's limits.
+    """
+    resources = _with_site_time(resources, site)
+    seconds, memory = float(time_cap(resources)), float(memory_cap(resources))
+    for part, place in _placed_parts(resources, site):
+        limits = _limits(part, place, cluster)
+        cap = _find_max_bytes(part, place, cluster)
+        seconds = min(seconds, limits.seconds)
+        memory = min(memory, cap * (resources.memory_bytes / max(1, part.memory_bytes)))
+    return replace(
+        resources,
+        max_time_seconds=max(resources.time_seconds, int(seconds)),
+        max_memory_bytes=max(resources.memory_bytes, int(memory)),
+    )
+
+
+def fitted(resources: Resources, site: Site, cluster: ClusterFacts) -> Resources:
+    """The resources as they are requested.
+
+    Beyond MaxMemPerCPU SLURM would add CPUs to the job by itself, but not to the step of a gang, whose ranks
+    would then get only a share of their memory.
+    """
+
+    def with_cpus(part: GangPart, site: Site) -> GangPart:
+        return replace(part, cpus=max(part.cpus, _count_cores_for_memory(part, site, cluster)))
+
+    parts = tuple(with_cpus(*each) for each in _placed_parts(resources, site))
+    resources = _with_site_time(resources, site)
+    return replace(resources, parts=parts) if resources.parts else replace(resources, cpus=parts[0].cpus)
+
+
+def query_array_size(site: Site, facts: Mapping[str, ClusterFacts]) -> tuple[int, str]:
+    """Return the largest array that all of a site's clusters take, and the setting that limits it.
+
+    Raises:
+        SubmissionError: a cluster does not report it.
+    """
+    limits = []
+    for route in site.clusters:
+        with on_cluster(route):
+            limit = facts[route].array_size()
+        if limit is None:
+            raise SubmissionError(
+                "the cluster does not report its MaxArraySize",
+                where="scontrol show config",
+                fix=f"set max_array_size in site {site.name}",
+            )
+        limits.append((limit[0], f"{limit[1]} of the cluster {route}".strip()))
+    return min(limits)
+
+
+def without_unknown_memory(site: Site, cluster: ClusterFacts) -> Site:
+    """The site, asking for no memory if its nodes are configured without any."""
+    if _limits(GangPart(ranks=1), site, cluster).has_memory:
+        return site
+    return replace(site, flags={"mem": "", **site.flags})

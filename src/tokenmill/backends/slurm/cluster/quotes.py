@@ -1,0 +1,170 @@
+"""The resources that SLURM will allocate and bill for a batch script.
+
+The size is read from the script's ``#SBATCH`` lines, as SLURM reads it. So spare nodes, packed and shared
+allocations, and whatever the site's flags add are all counted in one way.
+"""
+
+import contextlib
+import functools
+import math
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, replace
+
+from tokenmill import storage
+from tokenmill.backends.slurm.cluster.limits import MEGABYTE, ClusterFacts, count_gpus
+from tokenmill.backends.slurm.cluster.nodes import count_nodes, node_size
+from tokenmill.backends.slurm.commands.accounting import SlurmAccounting
+from tokenmill.backends.slurm.commands.headers import read_headers, read_token
+from tokenmill.backends.slurm.scripts.arithmetic import NodeSize
+from tokenmill.backends.slurm.scripts.script import parts_of
+from tokenmill.environment import variable
+from tokenmill.errors import SubmissionError, TokenmillError
+from tokenmill.executors.sites.billing import (
+    GPU,
+    QUOTE_JSON,
+    STARTED_JSON,
+    Quote,
+    parse_tres,
+    parse_weights,
+    split_pairs,
+    weigh,
+)
+from tokenmill.executors.sites.site import Site
+from tokenmill.executors.waiting.submissions import STATUS_SECONDS
+from tokenmill.run_folder.files.events import warn_once
+from tokenmill.run_folder.jobs.job import Resources
+
+__all__: list[str] = []
+
+
+def quote_script(
+    script: str, resources: Resources | None, site: Site, cluster: ClusterFacts, *, is_least: bool = False
+) -> list[Quote]:
+    """Return a quote for each component of the script of a job with these resources; None: a controller.
+
+    Where SLURM chooses the nodes, a quote is for the likeliest ones, or with ``is_least`` a lower bound.
+    """
+    headers = read_headers(script)
+    if resources is None:
+        return [_quote(headers[0], Resources(), site.for_controller(), cluster, is_least=is_least)]
+    parts = parts_of(resources)
+    if len(headers) < len(parts):  # all parts run on the same kind of node
+        parts = (max(parts, key=lambda part: part.gpus),)
+    quotes = []
+    for flags, part in zip(headers, parts, strict=True):
+        task = Resources(cpus=part.cpus, gpus=part.gpus, memory_bytes=part.memory_bytes)
+        flat = site.for_kind(has_gpus=part.gpus > 0, section=resources.section)
+        quotes.append(_quote(flags, task, flat, cluster, is_least=is_least))
+    return quotes
+
+
+def record_quotes(folder_url: str, quotes: Sequence[Quote]) -> None:
+    """Store the quotes of a submission, so that its bill needs neither the site's file nor the cluster."""
+    data = storage.dump_json([asdict(quote) for quote in quotes])
+    storage.write_atomic(storage.join(folder_url, QUOTE_JSON), data)
+
+
+def record_controller_start(run_url: str) -> None:
+    """Mark the start of this controller job, by which its time is estimated if there is no accounting."""
+    token = read_token(variable("SLURM_JOB_NAME"))
+    url = storage.join(run_url, "controllers", token)
+    with contextlib.suppress(TokenmillError, OSError):  # the driver reports an outage of the storage
+        if storage.exists(storage.join(url, QUOTE_JSON)):
+            storage.publish_once(storage.join(url, STARTED_JSON), storage.dump_json({"token": token}))
+
+
+def _quote(
+    flags: Mapping[str, str], task: Resources, site: Site, cluster: ClusterFacts, *, is_least: bool
+) -> Quote:
+    partition = (flags.get("partition") or cluster.default_partition).partition(",")[0]
+    site = replace(site, partition=partition, constraint=flags.get("constraint", ""))
+    node = node_size(site, cluster, task)
+    if flags.get("exclusive") == "":
+        node = replace(node, is_whole=True)
+    if node.is_whole and not node.cores:
+        warn_once(
+            f"costs are too low: site {site.name} gives whole nodes of unknown size; set cores_per_node"
+        )
+    if is_least:
+        tres = _allocate_least(flags, [node, *count_nodes(site, cluster, task)], task)
+    else:
+        tres = _allocate(flags, node, task)
+    tres = with_billing(tres, partition, site, cluster)
+    tres["billing"] = int(tres["billing"])  # SLURM truncates it
+    config = cluster.config if cluster.partitions else {}  # a dry run may be away from the cluster
+    account = flags.get("account", "")
+    usage_factor = 1.0
+    if "slurmdbd" in config.get("AccountingStorageType", ""):
+        qos = flags.get("qos") or cluster.default_qos(partition, account) or "normal"
+        usage_factor = _read_usage_factors(cluster).get(qos, 1.0)
+    last_index = re.match(r"0-(\d+)", flags.get("array", ""))
+    return Quote(
+        tres=tres,
+        num_jobs=int(last_index[1]) + 1 if last_index else 1,
+        account=account,
+        site_weights=parse_weights(site.billing_weights),
+        priority_flags=config.get("PriorityFlags", ""),
+        usage_factor=usage_factor,
+        has_gpu_accounting=GPU in config.get("AccountingStorageTRES", "").split(","),
+    )
+
+
+def _count(flags: Mapping[str, str], name: str) -> int:
+    """Return the number in a flag such as ``4``, ``a100:4`` or the range ``4-8``; 0 without the flag."""
+    match = re.match(r"\d+", flags.get(name, "").rpartition(":")[2])
+    return int(match[0]) if match else 0
+
+
+def _allocate(flags: Mapping[str, str], node: NodeSize, task: Resources) -> dict[str, float]:
+    """Return the TRES of one job with these flags."""
+    count = functools.partial(_count, flags)
+    num_tasks = count("ntasks") or (count("nodes") or 1) * (count("ntasks-per-node") or 1)
+    tasks_per_node = count("ntasks-per-node") or max(1, node.count_workers(task))
+    num_nodes = count("nodes") or math.ceil(num_tasks / tasks_per_node)
+    gpus_per_node = count("gpus-per-node") or count_gpus(flags.get("gres", ""))
+    gpus = count("gpus") or num_tasks * count("gpus-per-task") or num_nodes * gpus_per_node
+    gpus = gpus or num_tasks * task.gpus  # a site may give GPUs without a flag
+    cpus = gpus * count("cpus-per-gpu") or num_tasks * (count("cpus-per-task") or 1)
+    if node.is_whole:  # sbatch(1), --exclusive: all CPUs and GRES, but only the memory that is asked for
+        cpus = max(cpus, num_nodes * node.cores)
+        gpus = max(gpus, num_nodes * node.gpus)
+    megabytes = 0.0
+    for name, times in (("mem", num_nodes), ("mem-per-cpu", cpus), ("mem-per-gpu", gpus)):
+        megabytes += times * parse_tres(f"mem={flags.get(name, '')}").get("mem", 0.0)
+    if not megabytes and (node.is_whole or "mem" in flags):
+        megabytes = num_nodes * node.memory_bytes / MEGABYTE
+    return {"cpu": cpus, "mem": megabytes, "node": num_nodes, GPU: gpus}
+
+
+def _allocate_least(flags: Mapping[str, str], nodes: Sequence[NodeSize], task: Resources) -> dict[str, float]:
+    """Return the least of each TRES that a job gets on any type of nodes; the first type is the likeliest."""
+    if "mem-per-cpu" not in flags:  # SLURM does not know a task's memory
+        task = replace(task, memory_bytes=0)
+    options = []
+    for node in [each for each in nodes if each.count_workers(task)] or nodes[:1]:
+        is_unknown = not node.cores or (task.gpus and not node.gpus)
+        shape = {"nodes": "1"} if is_unknown and "ntasks-per-node" not in flags else {}
+        options.append(_allocate({**shape, **flags}, replace(node, is_whole=nodes[0].is_whole), task))
+    return {name: min(each[name] for each in options) for name in options[0]}
+
+
+def with_billing(
+    tres: dict[str, float], partition: str, site: Site, cluster: ClusterFacts
+) -> dict[str, float]:
+    """Return the TRES with those that SLURM derives from them: GPUs of the site's type, and ``billing``."""
+    if site.gpu_type:
+        tres = tres | {f"{GPU}:{site.gpu_type.lower()}": tres[GPU]}
+    priority_flags = cluster.config.get("PriorityFlags", "") if cluster.partitions else ""
+    weights = parse_weights(split_pairs(cluster.partitions.get(partition, {}).get("TRESBillingWeights", "")))
+    return tres | {"billing": weigh(tres, weights, priority_flags)}
+
+
+@functools.lru_cache(maxsize=8)
+def _read_usage_factors(cluster: ClusterFacts) -> dict[str, float]:
+    """Return the factors by QOS; they are asked once for a cluster's facts."""
+    try:
+        return SlurmAccounting(STATUS_SECONDS).query_usage_factors()
+    except SubmissionError as error:
+        warn_once(f"estimates of costs take every QOS's UsageFactor as 1: {error.what}")
+        return {}

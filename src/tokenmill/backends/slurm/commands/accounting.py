@@ -1,0 +1,88 @@
+"""Queries of slurmdbd for a bill. The caller keeps them rare, as sacct(1) asks under PERFORMANCE."""
+
+import re
+import shutil
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from tokenmill.backends.slurm.commands.client import run_client
+from tokenmill.backends.slurm.commands.headers import read_token
+from tokenmill.executors.sites.billing import AccountedJobs, AccountedTime
+
+__all__: list[str] = []
+
+_ENDED = {"COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "OUT_OF_MEMORY", "DEADLINE", "BOOT_FAIL", "REVOKED"}
+_INTERRUPTED = {"PREEMPTED", "NODE_FAIL", "REQUEUED"}
+_MAX_IDS = 2000
+"""Job ids in one call; Linux limits the length of an argument."""
+_FORMAT = "JobID,JobName,State,Account,QOS,ElapsedRaw,AllocTRES"
+
+
+class _SacctLine(NamedTuple):
+    job_id: str
+    name: str
+    state: str
+    account: str
+    qos: str
+    seconds: str
+    tres: str
+
+
+class SlurmAccounting:
+    """The accounting of a cluster; queries raise ``SubmissionError`` if it is off or does not answer."""
+
+    def __init__(self, timeout_seconds: float | None = None) -> None:
+        self._timeout_seconds = timeout_seconds
+
+    def is_installed(self) -> bool:
+        """Whether this machine has the client program."""
+        return shutil.which("sacct") is not None
+
+    def query_jobs(self, job_ids: Mapping[str, Sequence[str]], cluster: str) -> dict[str, AccountedJobs]:
+        """Return what is known of submissions, which are given and returned by their tokens."""
+        # Without --duplicates, only the last start of a requeued job is listed.
+        command = ["sacct", "--noheader", "--parsable2", "--allocations", "--duplicates", "--allusers"]
+        command += [f"--format={_FORMAT}", *([f"--clusters={cluster}"] if cluster else [])]
+        wanted = sorted({job_id for ids in job_ids.values() for job_id in ids})
+        lines = defaultdict(list)
+        for first in range(0, len(wanted), _MAX_IDS):
+            jobs = f"--jobs={','.join(wanted[first : first + _MAX_IDS])}"
+            for text in run_client([*command, jobs], timeout_seconds=self._timeout_seconds).splitlines():
+                fields = text.split("|")
+                if len(fields) != len(_SacctLine._fields):
+                    continue
+                line = _SacctLine(*fields)
+                token = read_token(line.name)
+                if token in job_ids and line.seconds.isdigit():  # ids are reused, and tokens are not
+                    lines[token].append(line)
+        return {token: _add_up(own, job_ids[token]) for token, own in lines.items()}
+
+    def query_usage_factors(self) -> dict[str, float]:
+        """Return the ``UsageFactor`` of every QOS by its name."""
+        command = ["sacctmgr", "--noheader", "--parsable2", "show", "qos", "format=name,usagefactor"]
+        answer = run_client(command, timeout_seconds=self._timeout_seconds)
+        pairs = re.findall(r"^([^|\n]+)\|(\d+\.?\d*)$", answer, re.MULTILINE)
+        return {name: float(factor) for name, factor in pairs}
+
+
+def _add_up(lines: Sequence[_SacctLine], job_ids: Sequence[str]) -> AccountedJobs:
+    seconds = defaultdict(list)
+    for line in lines:
+        if line.tres:  # a job that never started has none
+            component = int(line.job_id.partition("+")[2] or 0)
+            seconds[line.account, line.qos, line.tres, component].append(int(line.seconds))
+    times = tuple(
+        AccountedTime(
+            account=account, qos=qos, tres=tres, component=part, seconds=sum(own), num_starts=len(own)
+        )
+        for (account, qos, tres, part), own in seconds.items()
+    )
+    # The lines of one job are in the order of its starts.
+    states = set({line.job_id: line.state.partition(" ")[0] for line in lines}.values())
+    listed = {re.split(r"[_+]", line.job_id)[0] for line in lines}
+    return AccountedJobs(
+        times=times,
+        has_ended=listed >= set(job_ids) and states <= _ENDED | _INTERRUPTED,
+        may_requeue=bool(states & _INTERRUPTED),
+    )

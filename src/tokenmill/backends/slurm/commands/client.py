@@ -1,0 +1,295 @@
+"""Calls of SLURM's client programs, and exactly-once submission; ``sbatch`` is run through submitit.
+
+A controller that is down lets a client wait for about 20 s and fail. One that hangs does the same and may do
+the work later anyway. So a failed ``sbatch`` proves nothing: the queue is polled for the job's name until it
+answers, and only then does a submission count as lost. The record of a refused job is no submission.
+"""
+
+import contextlib
+import io
+import logging
+import os
+import re
+import shutil
+import subprocess
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from pathlib import Path
+
+from tokenmill.backends.slurm.commands.clusters import (
+    current_cluster,
+    with_cluster,
+    without_heading,
+)
+from tokenmill.backends.slurm.commands.history import was_taken
+from tokenmill.environment import variable
+from tokenmill.errors import QueueFullError, SubmissionError
+from tokenmill.executors.waiting.reasons import FULL_QUEUE, find_wait_cause
+from tokenmill.executors.worker import environment, variables
+from tokenmill.run_folder.files.events import warn_once
+
+__all__ = ["cancel_jobs", "check_programs", "run_client", "submit"]
+
+PROGRAMS = ("sbatch", "squeue", "scancel", "scontrol")
+OWN_JOBS = ("squeue", "--me", "--all", "--noheader")
+"""Without --all, jobs in hidden partitions and on other clusters of a federation are left out."""
+COMMAND_SECONDS = 60.0
+"""Timeout of a client; they block for about 20 s while the controller is down, then fail."""
+ANSWER_SECONDS = 1800.0
+"""Timeout for a controller that stops answering during a submission."""
+_PAUSE_SECONDS = 2.0
+_TIMEOUT_CODES = (-9, 124, 137)
+"""Return codes of timeout(1) after it killed its process group; they differ between implementations."""
+_MAX_SUBMISSIONS = 5
+_NO_ANSWER = re.compile(
+    r"timed out|Unable to contact|Connection refused|Zero Bytes|Transport endpoint|Communication connection"
+    r"|temporarily|Slurm backup controller|Unexpected message received|Message (send|receive) failure",
+    re.IGNORECASE,
+)
+"""Errors after which the job may exist."""
+_REFUSED = "Batch job submission failed"
+"""The words of sbatch before the controller's reason, and also before any error of the connection."""
+_REFUSED_RECORD = "FAILED|BadConstraints"
+"""State and reason with which SLURM lists a job that it has refused since no node fits it."""
+_CLUSTER_FULL = re.compile(r"job queue full|temporarily unable to accept job")
+"""Messages with which sbatch sleeps and retries for two minutes while the cluster has too many jobs."""
+MAX_JOB_COUNT = "MaxJobCount"
+"""The limit on the jobs of all users together, in slurm.conf(5)."""
+_OPTIONS = ("SBATCH_", "SQUEUE_", "SCANCEL_", "SACCT_", "SINFO_", "SCONTROL_", "SLURM_")
+"""Prefixes of variables that act as client options; those of sbatch even override a script's."""
+_CONNECTION = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_JWT", "SLURM_CLUSTERS")
+_DEFAULTS = ("account", "partition", "qos", "reservation", "constraint", "wckey")
+"""Flags for which clusters ask their users to set SBATCH_…; these apply unless the site sets the flag."""
+_log = logging.getLogger("tokenmill.slurm")
+
+
+def submit(name: str, path: str, job: str, on_silence: Callable[[float], None] = lambda _: None) -> str:
+    """Submit a script exactly once, whatever the controller does meanwhile; returns the job id.
+
+    Args:
+        name: the job's unique name at the scheduler.
+        path: the script.
+        job: name for messages.
+        on_silence: gets the monotonic time of each query that SLURM has left unanswered.
+
+    Raises:
+        QueueFullError: a limit on queued jobs is reached.
+        SubmissionError: SLURM refused, with the tag ``may_pass`` if another try is worthwhile; or it does
+            not answer, with the tag ``no_answer``, and the job may exist.
+    """
+    last: SubmissionError | None = None
+    for _ in range(_MAX_SUBMISSIONS):
+        try:
+            return _parse_job_id(_sbatch(path))
+        except SubmissionError as error:
+            last = error
+        if limit := re.search(FULL_QUEUE.pattern, last.got):
+            raise _queue_full_error(job, limit[0]) from last
+        is_answered = last.tag != "no_answer" and not _NO_ANSWER.search(last.got)
+        # A centre's wrapper of sbatch, too, may fail after the job is queued.
+        if job_id := _find_job(name, on_silence, seems_refused=is_answered and _REFUSED in last.got):
+            return job_id
+        if _CLUSTER_FULL.search(last.got):
+            raise _queue_full_error(job, MAX_JOB_COUNT) from last
+        if is_answered:
+            break
+        _log.warning("job %s: sbatch had no answer and the queue does not know %s: again", job, name)
+    raise SubmissionError(
+        "SLURM refused a submission",
+        where=f"job {job}, {path}",
+        got=f"{last.what}: {last.got}".rstrip(": ") if last else "",
+        fix="fix the site's values or the job's resources, then run again",
+        tag="may_pass" if last and _may_pass(last, Path(path)) else "",
+    ) from last
+
+
+def _queue_full_error(job: str, limit: str) -> QueueFullError:
+    return QueueFullError("SLURM takes no more jobs for now", where=f"job {job}", got=limit, tag="may_pass")
+
+
+def _may_pass(error: SubmissionError, script: Path) -> bool:
+    """Whether an error of sbatch is due to the state of the cluster, and not to the request."""
+    if "dependency" in error.got.lower():  # a job that SLURM has forgotten does not come back
+        return False
+    cause = find_wait_cause(error.got)
+    if (cause and cause.passes) or _NO_ANSWER.search(error.got):
+        return True
+    return was_taken(script)
+
+
+def _sbatch(path: str) -> str:
+    """Output of sbatch for a script that names the variables which its tasks may see.
+
+    With ``--export=NAMES`` SLURM starts a login shell before every task and adds what that sets: a quarter of
+    a second, and unrequested variables. So sbatch gets only the named variables, and exports all.
+    """
+    script = Path(path).read_text(encoding="utf-8") if Path(path).exists() else ""
+    named = re.search(r"^#SBATCH --export=(.+)$", script, re.MULTILINE)
+    names = named[1].split(",") if named else []
+    if not names or {"ALL", "NONE", "NIL"} & set(names) or "=" in "".join(names):
+        return _run_sbatch([path], _for_sbatch(variables(), script))  # the site's own --export
+    return _run_sbatch(["--export=ALL", path], _for_sbatch(environment(names), script, names))
+
+
+def _run_sbatch(arguments: Sequence[str], env: dict[str, str]) -> str:
+    from submitit.helpers import CommandFunction
+
+    # submitit has no timeout, and a hung sbatch must be dead before the script is submitted again
+    timeout = shutil.which("timeout", path=os.defpath) or "timeout"
+    check_programs(["sbatch", timeout])
+    command = [timeout, "--signal=KILL", f"{COMMAND_SECONDS:g}", "sbatch", *arguments]
+    try:
+        with contextlib.redirect_stderr(io.StringIO()):  # submitit also prints the error that it raises
+            return str(CommandFunction(command, verbose=False, env=env)())
+    except RuntimeError as error:
+        code = getattr(error.__cause__, "returncode", None)
+        got = " ".join(str(error).split())
+        if code in _TIMEOUT_CODES:
+            raise SubmissionError(
+                f"sbatch did not answer in {COMMAND_SECONDS:.0f} s", got=got, tag="no_answer"
+            ) from error
+        raise SubmissionError("sbatch failed", got=got or f"exit code {code}") from error
+
+
+def _for_sbatch(shell: Mapping[str, str], script: str, named: Collection[str] = ()) -> dict[str, str]:
+    """The variables without those that would override a script; logs which apply and which are ignored."""
+    kept = _without_options(shell)
+    unset = {f"SBATCH_{flag.upper()}" for flag in _DEFAULTS if f"#SBATCH --{flag}=" not in script}
+    for name in sorted(shell.keys() - kept.keys() | shell.keys() & {"SLURM_CLUSTERS"}):
+        if name in kept or name in unset or (name in named and name.startswith("SLURM_")):
+            kept[name] = shell[name]
+            warn_once(
+                f"{name}={shell[name]} of your shell applies to jobs for which the site says nothing else"
+            )
+        elif name.startswith("SBATCH_") or "SLURM_JOB_ID" not in shell:
+            warn_once(f"{name} of your shell is ignored; options of jobs belong in the site's file")
+    return kept
+
+
+def _without_options(shell: Mapping[str, str]) -> dict[str, str]:
+    kept = set(_CONNECTION)
+    if current_cluster():  # the variable would override a script
+        kept.remove("SLURM_CLUSTERS")
+    return {name: value for name, value in shell.items() if name in kept or not name.startswith(_OPTIONS)}
+
+
+def _parse_job_id(answer: str) -> str:
+    if match := re.search(r"job ([0-9]+)", answer):
+        return match[1]
+    raise SubmissionError(
+        "sbatch did not answer as expected", got=answer.strip() or "nothing", tag="no_answer"
+    )
+
+
+def _find_job(name: str, on_silence: Callable[[float], None], *, seems_refused: bool = False) -> str:
+    """Id of the job with this name, or empty; polls until the controller answers, and then once more.
+
+    The second poll is for a controller that hung and is still working through its backlog of submissions.
+    """
+    for pause in (0.0, _PAUSE_SECONDS):
+        time.sleep(pause)
+        for line in _query_with_retries(name, on_silence).splitlines():
+            job_id, _, outcome = line.strip().partition("|")
+            is_refused = outcome == _REFUSED_RECORD or (seems_refused and outcome.startswith("FAILED"))
+            if job_id and not is_refused:
+                return job_id
+    return ""
+
+
+def _query_with_retries(name: str, on_silence: Callable[[float], None]) -> str:
+    command = [*OWN_JOBS, "--states=all", f"--name={name}", "--format=%F|%T|%r"]
+    deadline = time.monotonic() + ANSWER_SECONDS
+    while True:
+        asked_at = time.monotonic()
+        try:
+            return run_client(command)
+        except SubmissionError:
+            on_silence(asked_at)
+            if time.monotonic() > deadline:
+                raise
+            time.sleep(_PAUSE_SECONDS)
+
+
+def run_client(
+    command: Sequence[str], shown: Mapping[str, str] | None = None, *, timeout_seconds: float | None = None
+) -> str:
+    """Output of a SLURM client program.
+
+    Args:
+        command: the program and its arguments.
+        shown: its whole environment; None: that of this process without SLURM's options.
+        timeout_seconds: time for the answer; None: ``COMMAND_SECONDS``.
+
+    Raises:
+        SubmissionError: it failed or did not answer.
+    """
+    seconds = timeout_seconds or COMMAND_SECONDS
+    try:
+        done = subprocess.run(
+            with_cluster(command),
+            capture_output=True,
+            text=True,
+            timeout=seconds,
+            check=False,
+            env=_without_options(variables()) if shown is None else dict(shown),
+        )
+    except FileNotFoundError as error:
+        raise SubmissionError(
+            f"{command[0]} is not on PATH", fix="log in to the cluster, or use --executor processes"
+        ) from error
+    except subprocess.TimeoutExpired as error:
+        raise SubmissionError(f"{command[0]} did not answer in {seconds:.0f} s", tag="no_answer") from error
+    if done.returncode:
+        raise SubmissionError(
+            f"{command[0]} failed",
+            got=" ".join(done.stderr.split()) or f"exit code {done.returncode}",
+            fix="see with sinfo whether the cluster answers; for a local one, source its env.sh first",
+            tag="no_answer" if _NO_ANSWER.search(done.stderr) else "",
+        )
+    return without_heading(done.stdout)
+
+
+def trial_command(flags: Mapping[str, str | bool]) -> list[str]:
+    """The command that asks whether SLURM would take a job with these flags, and queues nothing."""
+    words = [f"--{name}" if value is True else f"--{name}={value}" for name, value in flags.items()]
+    return ["sbatch", "--test-only", *words, "--wrap=true"]
+
+
+def find_refusal(flags: Mapping[str, str | bool]) -> str:
+    """The message with which sbatch would refuse a job with these flags; empty if it would take it."""
+    defaults = {name: variable(f"SBATCH_{name.upper()}") for name in _DEFAULTS}
+    try:
+        run_client(trial_command({name: value for name, value in {**defaults, **flags}.items() if value}))
+    except SubmissionError as error:
+        return error.got or error.what
+    return ""
+
+
+def read_config(timeout_seconds: float | None = None) -> dict[str, str]:
+    """Settings of ``scontrol show config``; raises SubmissionError if the cluster does not answer."""
+    answer = run_client(["scontrol", "show", "config"], timeout_seconds=timeout_seconds)
+    return dict(re.findall(r"^(\w+) *= *(.*?) *$", answer, re.MULTILINE))
+
+
+def cancel_jobs(names: Collection[str]) -> None:
+    """Cancel this user's queued or running jobs with these names.
+
+    scancel takes one name: a comma-separated list silently matches nothing.
+
+    Raises:
+        SubmissionError: the controller does not answer.
+    """
+    known = run_client([*OWN_JOBS, "--format=%j"]).split()
+    for name in sorted(set(names) & set(known)):
+        run_client(["scancel", "--me", f"--name={name}"])
+
+
+def check_programs(programs: Sequence[str] = PROGRAMS) -> None:
+    """Raise ``SubmissionError`` if one of the programs is not on PATH."""
+    for program in programs:
+        if shutil.which(program) is None:
+            raise SubmissionError(
+                f"{program} is not on PATH",
+                expected=", ".join(programs),
+                fix="log in to the cluster, source the local cluster's env.sh, or use --executor processes",
+            )

@@ -1,0 +1,63 @@
+"""Whether SLURM has agreed to a request before; if it objects now, the cluster has changed.
+
+The evidence is in the folders of a job's launches, or of a run's controllers: scripts, receipts and logs.
+"""
+
+import re
+from pathlib import Path
+
+from tokenmill.backends.slurm.commands.headers import parse_headers
+
+__all__: list[str] = []
+
+_INCIDENTAL = (
+    "job-name",
+    "comment",
+    "output",
+    "dependency",
+    "kill-on-invalid-dep",
+    "exclude",
+    "time-min",
+    "begin",
+)
+"""Flags that differ between the submissions of one request."""
+_SIZES = ("array", "nodes", "ntasks", "cpus-per-", "gpus", "mem", "time")
+"""Prefixes of flags that shrink as the work is done."""
+_AMOUNT = re.compile(r"(?:0-\d+%)?(\d+)M?")
+
+
+def was_taken(script: Path) -> bool:
+    """Return whether an earlier submission has queued what this script asks for, or more."""
+    receipts = script.parent.parent.glob("*/receipt*.json")
+    return _fits_earlier_request(script, {receipt.parent for receipt in receipts} - {script.parent})
+
+
+def was_started(launch_folder: Path) -> bool:
+    """Return whether SLURM has started what a launch asks for, in this launch or an earlier one."""
+    folders = {folder for folder in launch_folder.parent.glob("*") if any(folder.glob("*.out"))}
+    script = min(launch_folder.glob("*.sbatch"), default=None)
+    return script is not None and _fits_earlier_request(script, folders)
+
+
+def read_request(script: Path) -> list[tuple[str, str]]:
+    """Return the flags that make up a script's request, with their values; none if it is gone."""
+    try:
+        text = script.read_text(encoding="utf-8")
+    except FileNotFoundError:
+        return []
+    flags = [flag for header in parse_headers(text) for flag in header.items()]
+    return [(name, value) for name, value in flags if name not in _INCIDENTAL]
+
+
+def _fits_earlier_request(script: Path, folders: set[Path]) -> bool:
+    request = read_request(script)
+    earlier = (read_request(path) for folder in folders for path in folder.glob("*.sbatch"))
+    return any(len(request) == len(other) and all(map(_is_within, request, other)) for other in earlier)
+
+
+def _is_within(flag: tuple[str, str], earlier: tuple[str, str]) -> bool:
+    amount = _AMOUNT.fullmatch(flag[1])
+    granted = _AMOUNT.fullmatch(earlier[1])
+    if amount and granted and flag[0] == earlier[0] and flag[0].startswith(_SIZES):
+        return int(amount[1]) <= int(granted[1])
+    return flag == earlier

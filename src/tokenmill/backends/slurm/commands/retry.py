@@ -1,0 +1,88 @@
+"""The submission of a controller or gate, repeated while SLURM's refusal may pass.
+
+A controller that submits its successor has minutes left, and a partition may be drained for days. So it
+requeues its own job: that is no submission, and works in a drained partition and with a full queue.
+"""
+
+import contextlib
+import signal
+import time
+from collections.abc import Callable, Sequence
+
+from tokenmill.backends.slurm.commands.client import run_client
+from tokenmill.backends.slurm.commands.unattended import send_alerts
+from tokenmill.environment import variable
+from tokenmill.errors import QueueFullError, SubmissionError
+from tokenmill.executors.waiting.episodes import WaitEpisode, refusal_pause_seconds
+from tokenmill.executors.waiting.submissions import controllers_of
+from tokenmill.run_folder.files.events import warn_once
+
+__all__: list[str] = []
+
+_REQUEUE_SECONDS = 120
+"""SLURM's own delay of a requeued job, in which its old credential expires. It must not be shortened."""
+_REQUEUE_REFUSALS = 2
+"""Refusals after which a controller requeues itself; more would outlast the notice of its time limit."""
+
+
+def submit_with_retries(
+    submit: Callable[[], str],
+    run_url: str,
+    poll_seconds: float,
+    *,
+    waits_for_room: bool = True,
+    after: Sequence[str] = (),
+    delay_seconds: int = 0,
+) -> str:
+    """Call ``submit`` until it returns the id of a controller's job, which waits for the ids ``after``.
+
+    A controller that requeues itself instead waits for the same ids, and for ``delay_seconds``.
+
+    Raises:
+        SubmissionError: the refusal will not pass; without ``waits_for_room`` also if the queue is full.
+    """
+    episode = WaitEpisode(run_url)
+    num_refusals = 0
+    while True:
+        try:
+            job_id = submit()
+        except SubmissionError as error:
+            may_pass = waits_for_room if isinstance(error, QueueFullError) else error.tag == "may_pass"
+            if not (may_pass and episode.tolerates(error)):
+                episode.give_up(error)
+                send_alerts(run_url)
+                raise
+            warn_once(episode.read_refusal() or error.got)
+        else:
+            episode.end()
+            return job_id
+        num_refusals += 1
+        if num_refusals == 1:
+            send_alerts(run_url)
+        if num_refusals >= _REQUEUE_REFUSALS:
+            _requeue_own_job(run_url, after, delay_seconds)
+        time.sleep(refusal_pause_seconds(num_refusals, poll_seconds))
+
+
+def _requeue_own_job(run_url: str, after: Sequence[str], delay_seconds: int) -> None:
+    """Put this process's job back into the queue if it is a controller; SLURM then ends the process."""
+    if not any(f"-{each.token}-" in variable("SLURM_JOB_NAME") for each in controllers_of(run_url)):
+        return
+    job_id = variable("SLURM_JOB_ID")
+    updates = [f"Dependency=afterany:{':'.join(after)}"] if after else []
+    if delay_seconds > _REQUEUE_SECONDS:
+        updates.append(f"StartTime=now+{delay_seconds}")
+    # Only a pending job takes these updates, so this process must outlive the SIGTERM of its requeue.
+    handler = signal.signal(signal.SIGTERM, signal.SIG_IGN) if updates else None
+    try:
+        run_client(["scontrol", "requeue", job_id])
+        if updates:
+            with contextlib.suppress(SubmissionError):  # it then starts early, and requeues itself again
+                run_client(["scontrol", "update", f"JobId={job_id}", *updates])
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            signal.raise_signal(signal.SIGTERM)
+    except SubmissionError as error:
+        warn_once(f"the controller cannot requeue itself, and tries until its time limit: {error.got}")
+    finally:
+        if handler is not None:
+            signal.signal(signal.SIGTERM, handler)

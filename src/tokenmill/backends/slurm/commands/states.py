@@ -1,0 +1,78 @@
+"""Interpretation of job states from ``squeue`` and ``sacct``. See SLURM's page "Job Reason Codes"."""
+
+import re
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+
+from tokenmill.executors.launch import Obstacle
+from tokenmill.executors.waiting.reasons import (
+    OVER_LIMIT,
+    PENDING_STATES,
+    REQUEUE_HOLD,
+    SUSPENDED_STATES,
+    find_wait_cause,
+)
+from tokenmill.run_folder.evidence.failures import state_class
+
+__all__ = ["reports_out_of_memory"]
+
+_OUT_OF_MEMORY = re.compile(rb"oom.kill event|task \d+: Out Of Memory|[Ee]xceeded (job |step )?memory limit")
+_LOG_BYTES = 1 << 20
+
+
+def obstacle_of(
+    jobs: Sequence[Sequence[str]], was_started: Callable[[], bool] = lambda: False
+) -> Obstacle | None:
+    """The obstacle of a launch of which nothing runs.
+
+    Args:
+        jobs: state, reason and partitions of each of its jobs.
+        was_started: returns whether the same request has run before. A limit that it exceeds is then new,
+            and administrators often lower one only until a maintenance.
+    """
+    if any(state not in (*PENDING_STATES, *SUSPENDED_STATES) for state, _, _ in jobs):
+        return None
+    if suspended := [state for state, _, _ in jobs if state in SUSPENDED_STATES]:
+        return Obstacle("wait", suspended[0])
+    for _, reason, partitions in jobs:
+        cause = find_wait_cause(reason)
+        if cause is REQUEUE_HOLD:
+            return Obstacle("relaunch", reason)
+        if cause is OVER_LIMIT:
+            may_start = "," in partitions or was_started()  # of several partitions the reason is that of one
+            return Obstacle("wait" if may_start else "fail", f"{reason} in partition {partitions}")
+        if cause:
+            return Obstacle("wait", reason)
+    return None
+
+
+def ends_of(lines: Iterable[str], token: str) -> dict[str, str]:
+    """Task's id -> class of its failure, from sacct's JobID, JobName, State and ExitCode.
+
+    A gang that runs out of memory is FAILED, and only its step ``123.0`` says why. Component ``123+1`` of a
+    heterogeneous job calls itself 124, or 123 within a step.
+    """
+    rows = [[*line.split("|"), "", "", ""][:4] for line in lines]
+    # ids are reused: only the name identifies our job
+    own = {job_id.partition("+")[0] for job_id, name, _, _ in rows if token in name}
+    classes: dict[str, str] = {}
+    for job_id, _, state, exit_code in rows:
+        job, _, step = job_id.partition(".")
+        leader, _, offset = job.partition("+")
+        kind = state_class(state, exit_code)
+        if leader in own and kind and (kind == "oom" or not step):
+            names = [leader, str(int(leader) + int(offset))] if offset else [leader]
+            classes |= {name: kind for name in names if kind == "oom" or name not in classes}
+    return classes
+
+
+def ran_out_of_memory(log: Path) -> bool:
+    """Whether the tail of a job's log has SLURM's out-of-memory message; works without accounting."""
+    with log.open("rb") as file:
+        file.seek(max(0, log.stat().st_size - _LOG_BYTES))
+        return reports_out_of_memory(file.read())
+
+
+def reports_out_of_memory(output: bytes) -> bool:
+    """Whether the output of a job has SLURM's out-of-memory message."""
+    return _OUT_OF_MEMORY.search(output) is not None

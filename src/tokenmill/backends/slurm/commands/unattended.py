@@ -1,0 +1,58 @@
+"""Alerts of a run without a driver: a gate or cron polls its queue once, and sends what is new."""
+
+import contextlib
+import math
+import subprocess
+
+from tokenmill.backends.slurm.commands.queue_access import SlurmQueue
+from tokenmill.child_python import python_command
+from tokenmill.executors.waiting.episodes import WaitEpisode
+from tokenmill.executors.waiting.reasons import find_wait_reason
+from tokenmill.executors.waiting.submissions import list_open_submissions
+from tokenmill.run_folder.files.events import count_events
+from tokenmill.run_folder.reading import driver_of, folders_of
+
+__all__: list[str] = []
+
+_SEND_SECONDS = 20.0
+
+
+def check_queue(run_url: str, long_wait_seconds: float) -> None:
+    """Record why the jobs and controllers of a run wait, unless it has a driver to do so."""
+    if driver_of(run_url) is not None:
+        return
+    queue = SlurmQueue().view_queue(lambda: list_open_submissions(run_url))
+    if not queue.submissions:
+        return
+    tokens: dict[str, list[str]] = {}
+    for name, folder in folders_of(run_url).items():
+        newest = folder.launch_order()[-1:]
+        # As in the driver, the first incomplete job of a shared allocation stands for all.
+        if newest not in tokens.values() and folder.manifest() is None:
+            tokens[name] = newest
+    tokens[""] = [token for token, each in queue.submissions.items() if each.is_controller]
+    for name, own in tokens.items():
+        episode = WaitEpisode(run_url, name)
+        jobs = [job for token in own for job in queue.jobs(token) or ()]
+        if not jobs or episode.read_refusal():  # only a submission ends a refusal
+            continue
+        if reason := find_wait_reason(jobs):
+            episode.note_wait(reason, long_wait_seconds)
+        else:
+            episode.end()
+
+
+def report_obstacles(run_url: str) -> None:
+    """Send alerts for the obstacles that a driver leaves behind; the next driver may wait behind them."""
+    num_before = count_events(run_url)["obstacle"]
+    check_queue(run_url, math.inf)
+    if count_events(run_url)["obstacle"] > num_before:
+        send_alerts(run_url)
+
+
+def send_alerts(run_url: str) -> None:
+    """Deliver the run's unsent events, as far as this host reaches the targets."""
+    command = python_command("-m", "tokenmill.cli", "alerts", run_url, "--send", "--quiet")
+    nowhere = subprocess.DEVNULL
+    with contextlib.suppress(OSError, subprocess.TimeoutExpired):  # the next driver sends what is left
+        subprocess.run(command, stdin=nowhere, stdout=nowhere, timeout=_SEND_SECONDS, check=False)

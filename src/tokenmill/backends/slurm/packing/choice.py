@@ -1,0 +1,228 @@
+"""The packing of a launch on a given cluster, and what each of its pools asks for."""
+
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+
+from tokenmill.backends.slurm.cluster.limits import MEGABYTE, ClusterFacts, bounded, count_gpus, fitted
+from tokenmill.backends.slurm.cluster.nodes import count_nodes, node_size, without_reserved
+from tokenmill.backends.slurm.cluster.quotes import with_billing
+from tokenmill.backends.slurm.cluster.user_limits import with_stated_limits
+from tokenmill.backends.slurm.commands.headers import read_place
+from tokenmill.backends.slurm.scripts.arithmetic import (
+    NodeSize,
+    Packing,
+    PackingRules,
+    read_packing,
+)
+from tokenmill.backends.slurm.scripts.command import POOL_MODULE
+from tokenmill.backends.slurm.scripts.request import fixes_memory, flags_of, part_flags
+from tokenmill.backends.slurm.scripts.script import LaunchChunk, parts_of
+from tokenmill.errors import SubmissionError
+from tokenmill.executors.launch import Launch
+from tokenmill.executors.launch_code import LaunchCode
+from tokenmill.executors.sites.billing import GPU, parse_tres
+from tokenmill.executors.sites.flags import Flags
+from tokenmill.executors.sites.site import Site
+from tokenmill.run_folder.evidence.failures import memory_cap
+from tokenmill.run_folder.files.events import warn_once
+from tokenmill.run_folder.jobs.job import GangPart, Resources
+
+__all__: list[str] = []
+
+_ANY_BYTES = 2**62
+
+
+def count_tasks(site: Site, cluster: ClusterFacts, resources: Resources, num_shards: int) -> int:
+    """Return the workers of an array's launch, which exceed its SLURM jobs if they are packed."""
+    wanted = resources.tasks_for(num_shards)
+    if wanted <= 1 or site.for_job(resources).packing == "never":
+        return min(wanted, site.max_tasks)
+    cluster = _if_answering(cluster)
+    return find_rules(site, cluster, resources).count_tasks(
+        _size_worker(site, cluster, resources), num_shards
+    )
+
+
+def bound_workers(site: Site, cluster: ClusterFacts, resources: Resources) -> Resources:
+    """Return an array's resources, with their growth after failures capped at what a worker can get.
+
+    On a whole node fewer workers have more memory each, even if the site allows no flag for memory.
+    """
+    capped = bounded(resources, site, cluster)
+    own = site.for_job(resources)
+    if own.packing == "never" or fixes_memory(own, has_gpus=resources.gpus > 0):
+        return capped
+    node = find_rules(site, cluster, resources).node
+    if not (node.is_whole and node.memory_bytes):
+        return capped
+    max_bytes = min(memory_cap(resources), node.memory_bytes)
+    return replace(capped, max_memory_bytes=max(resources.memory_bytes, max_bytes))
+
+
+def choose_packing(launch: Launch, site: Site, cluster: ClusterFacts, code: LaunchCode) -> Packing | None:
+    """Return the recorded packing of a launch, or choose one; None if each task is a SLURM job."""
+    job = launch.folder.job
+    if intent := launch.folder.intent(launch.token):
+        return read_packing(intent)
+    if job.layout == "gang" or site.for_job(launch.asked).packing == "never":
+        return None
+    rules = find_rules(site, cluster, launch.asked)
+    worker = _size_worker(site, cluster, launch.asked)
+    if launch.num_tasks > 1 and (
+        rules.is_forced or rules.node.is_whole or rules.max_running < launch.num_tasks
+    ):
+        _warn_of_single_workers(launch, worker, rules.node, site)
+    packing = rules.pack(worker, launch.num_tasks)
+    if packing and not code.has_module(launch, POOL_MODULE):
+        warn_once(
+            f"job {job.name} takes a SLURM job for each worker, since the run's frozen code cannot fill a "
+            "node; resume with --update-code to change that"
+        )
+        return None
+    return packing
+
+
+def with_pool(chunk: LaunchChunk, resources: Resources, site: Site, cluster: ClusterFacts) -> LaunchChunk:
+    """Return a chunk with the request of its pools, if it is packed."""
+    if chunk.packing is None:
+        return chunk
+    worker = _size_worker(site, cluster, resources)
+    count = chunk.packing.workers_per_node
+    pool = GangPart(
+        ranks=chunk.packing.nodes_per_job,
+        cpus=count * max(1, worker.cpus),
+        gpus=count * worker.gpus,
+        memory_bytes=count * worker.memory_bytes,
+    )
+    node = find_rules(site, cluster, resources).node
+    if node.is_whole:  # all of it is billed, so the workers may as well use it
+        pool = replace(pool, cpus=node.cores, memory_bytes=node.memory_bytes or pool.memory_bytes)
+    return replace(chunk, pool=pool)
+
+
+def find_rules(site: Site, cluster: ClusterFacts, resources: Resources) -> PackingRules:
+    """Return the rules for packing a job, from its section of the site and the user's limits."""
+    site = site.for_job(resources)
+    place = read_place(part_flags({}, parts_of(resources)[0], site))
+    user = with_stated_limits(cluster.user_limits(*place), site)
+    rules = PackingRules(
+        node=node_size(site, cluster, resources),
+        is_forced=site.packing == "always",
+        max_launch_jobs=site.max_tasks,
+        max_tasks=site.worker_limit,
+        max_running=min(site.max_jobs or math.inf, user.max_jobs),
+        max_queued=user.max_submit,
+    )
+    if not (rules.is_forced or rules.node.is_whole or min(rules.max_running, rules.max_queued) < math.inf):
+        return rules
+    node = without_reserved(rules.node, site, cluster, resources)
+    own_flags = flags_of(site, has_gpus=resources.gpus > 0)
+    per_node = [{each.tres: each.value} for each in user.select("node")]
+    for tres in (*per_node, user.tres_per_job, {GPU: _count_flagged_gpus(own_flags) or math.inf}):
+        node = _shrink(node, tres)
+    memory = cluster.limits(*place)
+    max_bytes = min(memory.memory_bytes, memory.memory_per_cpu_bytes * max(1, node.cores))
+    if memory.has_memory:
+        node = _shrink(node, {"mem": max_bytes / MEGABYTE})
+    num_nodes = count_nodes(site, cluster, resources).total() or math.inf
+    worker = _size_worker(site, cluster, resources)
+    allowed = user.tres_for(worker.time_seconds)
+    partition = (place[0] or cluster.default_partition).partition(",")[0]
+    node, used = _fit_pool(node, worker, allowed, lambda tres: with_billing(tres, partition, site, cluster))
+    # A job that needs most of a partition would wait for every node that is down or has a long job.
+    per_job = min(_count_allowed_nodes(used, allowed), num_nodes / 2)
+    for tier in site.max_time_by_nodes:
+        if tier.seconds < site.find_max_seconds():  # a worker's time may grow up to that of one node
+            per_job = min(per_job, tier.min_nodes - 1)
+    return replace(
+        rules,
+        node=node,
+        max_nodes=_round_down(min(num_nodes, _count_allowed_nodes(used, user.tres_per_user))),
+        max_nodes_per_job=1 if own_flags.get("gpus") else _round_down(per_job),  # --gpus is a job's total
+    )
+
+
+def find_max_memory(site: Site, cluster: ClusterFacts, resources: Resources) -> float:
+    """Return the most bytes that a worker of an array can get; infinite if that is not known."""
+    if fixes_memory(site.for_job(resources), has_gpus=resources.gpus > 0):
+        return _size_worker(site, cluster, resources).memory_bytes
+    max_bytes = bound_workers(site, cluster, replace(resources, max_memory_bytes=_ANY_BYTES)).max_memory_bytes
+    return max_bytes if max_bytes < _ANY_BYTES else math.inf
+
+
+def _size_worker(site: Site, cluster: ClusterFacts, resources: Resources) -> Resources:
+    """Return the cores and memory that a worker would have as a SLURM job of its own."""
+    worker = fitted(resources, site, cluster)
+    flags = flags_of(site.for_job(resources), has_gpus=resources.gpus > 0)
+    if str(flags.get("cpus-per-task")).isdigit():
+        worker = replace(worker, cpus=int(flags["cpus-per-task"]))
+    for name, times in (("mem", 1), ("mem-per-cpu", worker.cpus), ("mem-per-gpu", worker.gpus)):
+        if megabytes := times * parse_tres(f"mem={flags.get(name, '')}").get("mem", 0):
+            worker = replace(worker, memory_bytes=int(megabytes * MEGABYTE))
+    return worker
+
+
+def _count_flagged_gpus(flags: Flags) -> int:
+    """Return the GPUs of a node that a site's flags ask for in place of ours; 0 if they name none."""
+    named = [f"gpu:{flags.get(name)}" for name in ("gpus", "gpus-per-node", "gpus-per-task")]
+    return max(map(count_gpus, [*named, str(flags.get("gres", ""))]))
+
+
+def _shrink(node: NodeSize, tres: Mapping[str, float]) -> NodeSize:
+    return replace(
+        node,
+        cores=int(min(node.cores, tres.get("cpu", math.inf))),
+        memory_bytes=int(min(node.memory_bytes, MEGABYTE * tres.get("mem", math.inf))),
+        gpus=int(min(node.gpus, tres.get(GPU, math.inf))),
+    )
+
+
+def _fit_pool(
+    node: NodeSize,
+    worker: Resources,
+    allowed: Mapping[str, float],
+    add_billing: Callable[[dict[str, float]], dict[str, float]],
+) -> tuple[NodeSize, dict[str, float]]:
+    """Return the part of a node whose pool keeps within the TRES allowed to a job, and that pool's TRES."""
+
+    def count_tres(cores: int, memory_bytes: int, gpus: int) -> dict[str, float]:
+        return add_billing({"node": 1, "cpu": cores, "mem": memory_bytes / MEGABYTE, GPU: gpus})
+
+    if node.is_whole:  # fewer workers would not make it count for less
+        return node, count_tres(node.cores, node.memory_bytes, node.gpus)
+    cores = max(1, worker.cpus)
+    while True:
+        count = node.count_workers(worker)
+        used = count_tres(count * cores, count * worker.memory_bytes, count * worker.gpus)
+        if count <= 1 or _count_allowed_nodes(used, allowed) >= 1:
+            return node, used
+        node = replace(node, cores=(count - 1) * cores)
+
+
+def _count_allowed_nodes(used: Mapping[str, float], allowed: Mapping[str, float]) -> float:
+    return min(allowed.get(name, math.inf) / amount for name, amount in used.items() if amount)
+
+
+def _round_down(num_nodes: float) -> float:
+    return num_nodes if num_nodes == math.inf else max(1, int(num_nodes))
+
+
+def _if_answering(cluster: ClusterFacts) -> ClusterFacts:
+    """Return the facts, or blank ones while SLURM is away, since sizing a launch must not fail."""
+    try:
+        _ = cluster.config
+    except SubmissionError:
+        cluster = ClusterFacts()
+        cluster.partitions = {}
+        cluster.node_types = []
+    return cluster
+
+
+def _warn_of_single_workers(launch: Launch, worker: Resources, node: NodeSize, site: Site) -> None:
+    what = f"job {launch.folder.job.name} runs only one worker on a node"
+    if not node.cores or (worker.gpus and not node.gpus):
+        key = "gpus_per_node" if node.cores else "cores_per_node"
+        warn_once(f"{what}, since the size of the nodes is not known: write {key}: N in site {site.name}")
+    elif node.count_workers(worker) <= 1 < node.count_workers(launch.asked):
+        warn_once(f"{what}: the flags mem and cpus-per-task of site {site.name} count for each; remove them")

@@ -1,0 +1,189 @@
+"""The accounts and QOS that a partition takes, and the refusal of others before anything is queued.
+
+See AllowAccounts, AllowQos and EnforcePartLimits in slurm.conf(5). A centre's plugins may rewrite a request,
+so a fault that the settings suggest is put to ``sbatch --test-only`` before it stops a run.
+"""
+
+import re
+import shlex
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from tokenmill.backends.slurm.cluster.limits import ClusterFacts, Fields
+from tokenmill.backends.slurm.cluster.user_limits import find_default_qos
+from tokenmill.backends.slurm.commands.client import COMMAND_SECONDS, find_refusal, trial_command
+from tokenmill.backends.slurm.commands.clusters import current_cluster
+from tokenmill.backends.slurm.commands.headers import read_place
+from tokenmill.backends.slurm.policy.checks import LimitProblem
+from tokenmill.backends.slurm.policy.stated import SiteOrigin, find_overstated_sizes
+from tokenmill.backends.slurm.scripts.request import Need, request_flags
+from tokenmill.backends.slurm.scripts.script import part_sites, parts_of
+from tokenmill.executors.sites.flags import Flags
+from tokenmill.executors.sites.site import Site
+from tokenmill.run_folder.jobs.job import GangPart, Job
+from tokenmill.values import Place
+
+__all__: list[str] = []
+
+
+class Charge(NamedTuple):
+    """An account and a QOS; an empty one is the default."""
+
+    account: str
+    qos: str
+
+
+def find_default_account(cluster: ClusterFacts) -> str:
+    """Return the user's default account; empty if SLURM does not show it."""
+    accounts = {each["account"] for each in cluster.associations}
+    if len(accounts) > 1:
+        accounts = {each["Account"] for each in cluster.usage if each.get("DefAssoc") == "Yes"}
+    return accounts.pop() if len(accounts) == 1 else ""
+
+
+def list_charges(cluster: ClusterFacts, partition: str) -> list[Charge]:
+    """Return the user's accounts and QOS that a partition takes, the defaults first."""
+    default = find_default_account(cluster)
+    rows = sorted(cluster.associations, key=lambda row: (row["account"] != default, row["account"]))
+    charges = [Charge(row["account"], qos) for row in rows for qos in ["", *row["qos"].split(",")]]
+    return [each for each in dict.fromkeys(charges) if not _find_fault(cluster, partition, each)]
+
+
+def _find_fault(cluster: ClusterFacts, partition: str, charge: Charge) -> str:
+    """Return why a partition does not take a charge; empty if it does, or if SLURM shows too little."""
+    settings = cluster.partitions[partition]
+    account = charge.account.lower() or find_default_account(cluster)
+    qos = charge.qos.lower()
+    if account and (rule := _find_ban(settings, "Accounts", _list_lineage(cluster, account))):
+        return f"account {account} may not use partition {partition}, which has {rule}"
+    if account and cluster.associations:
+        rows = {row["partition"]: row for row in cluster.associations if row["account"] == account}
+        row = rows.get(partition) or rows.get("")
+        if row is None:
+            return f"you have no association with account {account} in partition {partition}"
+        qos = qos or find_default_qos(row)
+        is_enforced = re.search("qos|all", cluster.config.get("AccountingStorageEnforce", ""))
+        if is_enforced and qos not in row["qos"].split(","):
+            return f"account {account} may not use QOS {qos}"
+    if qos and (rule := _find_ban(settings, "Qos", [qos])):
+        return f"QOS {qos} may not use partition {partition}, which has {rule}"
+    return ""
+
+
+def _find_ban(settings: Fields, kind: str, names: Sequence[str]) -> str:
+    """Return the partition's setting that keeps these names out; an allow list overrides a deny list."""
+    allowed = settings.get(f"Allow{kind}", "ALL")
+    if allowed != "ALL":
+        return "" if set(names) & set(allowed.lower().split(",")) else f"Allow{kind}={allowed}"
+    denied = settings.get(f"Deny{kind}", "")
+    return f"Deny{kind}={denied}" if set(names) & set(denied.lower().split(",")) else ""
+
+
+def _list_lineage(cluster: ClusterFacts, account: str) -> list[str]:
+    """Return an account and the visible accounts above it, whose rights it has in SLURM after 22.05."""
+    if cluster.config.get("SLURM_VERSION", "") < "23":
+        return [account]
+    parents = {each["Account"]: each["ParentAccount"] for each in cluster.usage if each.get("ParentAccount")}
+    lineage = [account]
+    while lineage[-1] in parents:
+        lineage.append(parents.pop(lineage[-1]))
+    return lineage
+
+
+def find_access_problems(
+    jobs: Sequence[Job], site: Site, cluster: ClusterFacts, file: Place
+) -> list[LimitProblem]:
+    """Return a problem for each section that puts jobs of the current cluster where they may not run."""
+    problems: list[LimitProblem | None] = []
+    seen = set()
+    for job in jobs:
+        parts = parts_of(job.resources)
+        section = job.resources.section
+        for part, place in zip(parts, part_sites(parts, site, section), strict=True):
+            if place.cluster != current_cluster():
+                text = f"{job.name}: its parts would run on different clusters"
+                fix = f"add a section with one cluster, then --set jobs.{job.name}.resources.section=NAME"
+                return [LimitProblem(text=text, fix=fix, is_final=True)]
+            kind = "gpu_jobs" if part.gpus else "cpu_jobs"
+            sections = (kind, f"sections.{section}") if section else (kind,)
+            if sections not in seen:
+                seen.add(sections)
+                origin = SiteOrigin(site, file, sections)
+                problems.append(_check_place(part.gpus, place, cluster, job.name, origin))
+                problems += find_overstated_sizes(place, cluster, origin, has_gpus=part.gpus > 0)
+    # Without values of their own, controllers go where CPU jobs do; a run of GPU jobs may need neither.
+    controller = site.for_controller()
+    if site.controllers.given() and site.nodes_can_submit and controller.cluster == current_cluster():
+        origin = SiteOrigin(site, file, ("cpu_jobs", "controllers"))
+        problems.append(_check_place(0, controller, cluster, "controllers", origin))
+    return [each for each in dict.fromkeys(problems) if each]
+
+
+def trial_flags(site: Site, gpus: int = 0) -> Flags:
+    """Return the flags of a small job in a flat site's place, for ``sbatch --test-only``."""
+    need = Need(part=GangPart(ranks=1, gpus=gpus, memory_bytes=10**9), seconds=300)
+    return request_flags(need, site, {"nodes": "1"})
+
+
+def with_trial(gang_site: Site, site: Site, path: str) -> Site:
+    """Return the doctor's flat site, whose trial leaves sbatch's output at ``path`` if it is refused."""
+    if not site.nodes_can_submit:
+        return gang_site
+    command = shlex.join(
+        ["timeout", f"{COMMAND_SECONDS:g}", *trial_command(trial_flags(site.for_controller()))]
+    )
+    line = f'answer=$({command} 2>&1) || echo "$answer (exit code $?)" >{shlex.quote(path)}'
+    return replace(gang_site, setup=(*gang_site.setup, line))
+
+
+def _check_place(
+    gpus: int, site: Site, cluster: ClusterFacts, subject: str, origin: SiteOrigin
+) -> LimitProblem | None:
+    flags = trial_flags(site, gpus)
+    named, account, qos = read_place(flags)
+    partitions = [
+        name for name in (named or cluster.default_partition).split(",") if name in cluster.partitions
+    ]
+    faults = [_find_fault(cluster, name, Charge(account, qos)) for name in partitions]
+    if not faults or not all(faults):
+        return None
+    refusal = find_refusal(flags)
+    is_confirmed = re.search("Invalid (account|qos)", refusal)
+    if not is_confirmed and not (named and _queues_in_vain(cluster, account)):
+        return None
+    fix = _describe_fix(cluster, partitions[0], Charge(account.lower(), qos.lower()), origin)
+    return LimitProblem(text=f"{subject}: {faults[0]}", fix=fix, is_final=True)
+
+
+def _describe_fix(cluster: ClusterFacts, partition: str, wrong: Charge, origin: SiteOrigin) -> str:
+    """Say where the wrong value stands and what may replace it; whom to bill is the user's choice."""
+    section = origin.sections[-1]
+    account = wrong.account or find_default_account(cluster)
+    charges = list_charges(cluster, partition)
+    if not charges:
+        return f"write another partition or account under {section}; `tokenmill site new --probe` lists yours"
+    qualities = [f'qos: "{each.qos}"' for each in charges if each.account == account]
+    accounts: dict[str, str] = {}
+    for each in sorted(charges, key=lambda each: each.qos != wrong.qos):
+        with_qos = "" if each.qos == wrong.qos else f' and qos: "{each.qos}"'
+        accounts.setdefault(each.account, f'account: "{each.account}"{with_qos}')
+    choices = ", or ".join(qualities or sorted(accounts.values()))
+    if not qualities and len(accounts) > 1:
+        choices = f"the one to be billed: {choices}"
+    place = origin.locate("qos" if qualities else "account")
+    if place and all(row["account"] != account for row in cluster.associations):
+        return f"correct {place}; write {choices}"
+    # The value may be right for the other sections that inherit it.
+    source = f"; the present value is from {place}" if place else ""
+    return f"under {section} in the site, write {choices}{source}"
+
+
+def _queues_in_vain(cluster: ClusterFacts, account: str) -> bool:
+    """Whether sbatch accepts what a partition bans, and neither a plugin nor a hidden account helps."""
+    config = cluster.config
+    if any(config.get(name, "") not in ("", "(null)") for name in ("JobSubmitPlugins", "CliFilterPlugins")):
+        return False
+    lineage = _list_lineage(cluster, account.lower() or find_default_account(cluster))
+    is_known = config.get("SLURM_VERSION", "") < "23" or lineage[-1] == "root"
+    return is_known and config.get("EnforcePartLimits") == "NO"

@@ -1,0 +1,197 @@
+"""Finds the jobs that ask for more than their QOS, association or partition allows, before the queue."""
+
+import shlex
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from tokenmill.backends.slurm.cluster.limits import MEGABYTE, ClusterFacts
+from tokenmill.backends.slurm.cluster.user_limits import JOBS, PolicyLimit, UserLimits
+from tokenmill.backends.slurm.policy.requests import (
+    TresRequest,
+    find_smallest_request,
+    total_amount,
+)
+from tokenmill.executors.sites.site import Site
+from tokenmill.run_folder.jobs.job import Job
+
+__all__: list[str] = []
+
+_NODE_KEYS = ("cluster", "partition", "constraint", "flags")
+_UNITS = {
+    "cpu": "CPUs",
+    "mem": "MiB of memory",
+    "node": "nodes",
+    "gres/gpu": "GPUs",
+    "billing": "billing units",
+}
+
+
+@dataclass(frozen=True, kw_only=True)
+class LimitProblem:
+    """A limit that keeps jobs from starting."""
+
+    text: str
+    fix: str
+    is_final: bool
+    """True if waiting cannot help, so that the run is refused."""
+
+
+@dataclass(frozen=True)
+class _Excess:
+    limit: PolicyLimit
+    amount: float
+    request: TresRequest
+
+    @property
+    def is_final(self) -> bool:
+        # Hours are granted again, and MaxJobs=0 holds jobs for a while. Amounts are the least that SLURM
+        # can allocate, so they do not prove that a minimum is missed.
+        is_held = self.limit.kind == "running" and self.limit.tres == JOBS and not self.limit.value
+        return self.request.is_certain and self.limit.kind not in ("budget", "minimum") and not is_held
+
+
+def describe_limit(limit: PolicyLimit) -> str:
+    """Return a clause such as "QOS normal allows 2 nodes (MaxTRESPerUser)"."""
+    if limit.kind == "budget":
+        return (
+            f"{limit.source} has {limit.left / 60:,.1f} of {_show(limit.value, limit)} left ({limit.setting})"
+        )
+    verb = "demands" if limit.kind == "minimum" else "allows"
+    return f"{limit.source} {verb} {_show(limit.value, limit)} ({limit.setting})"
+
+
+def _show(amount: float, limit: PolicyLimit) -> str:
+    unit = _UNITS.get(limit.tres, limit.tres)
+    if limit.kind in ("budget", "job_minutes"):
+        return f"{amount / 60:,.1f} hours of {unit}"
+    text = f"{amount:,.0f} {unit.removesuffix('s') if amount == 1 else unit}"
+    return f"{text} on a node" if limit.kind == "node" else text
+
+
+def find_problems(jobs: Sequence[Job], site: Site, cluster: ClusterFacts) -> list[LimitProblem]:
+    """Return the gravest problem of each job, equal ones only once; ``time_limits`` checks wall time."""
+    names: dict[LimitProblem, list[str]] = {}
+    for job in jobs if cluster.partitions else ():
+        excesses = _find_excesses(job, site, cluster)
+        if not excesses:
+            continue
+        excess = max(excesses, key=lambda each: each.is_final)
+        text = describe_limit(excess.limit)
+        if excess.limit.left or excess.limit.kind != "budget":
+            spares = " with its spare nodes" if job.resources.spare_nodes else ""
+            text = f"it asks for {_show(excess.amount, excess.limit)}{spares}, but {text}"
+        problem = LimitProblem(
+            text=text, fix=_describe_fix(job, excess, site, cluster), is_final=excess.is_final
+        )
+        names.setdefault(problem, []).append(job.name)
+    problems = []
+    for problem, (first, *others) in names.items():
+        more = f" and {len(others)} more" if others else ""
+        problems.append(replace(problem, text=f"{first}{more}: {problem.text}"))
+    return problems
+
+
+def describe_shortfalls(parts: Sequence[TresRequest]) -> list[str]:
+    """Return a warning for each grant that the requests exceed together; ``find_problems`` has empty ones."""
+    grants = [limit for part in parts for place in part.places.values() for limit in place.select("budget")]
+    amounts = {limit: total_amount(parts, limit) for limit in grants}
+    return [
+        f"the run needs about {_show(amount, limit)}, but {describe_limit(limit)}: "
+        "it waits when they run out; ask the administrators for more"
+        for limit, amount in amounts.items()
+        if 0 < limit.left < amount
+    ]
+
+
+def can_ever_start(parts: Sequence[TresRequest]) -> bool:
+    """Return whether the components of a SLURM job keep within the maximums that waiting does not lift."""
+    return all(
+        each.limit.kind in ("budget", "minimum") or each.limit.tres == JOBS for each in _list_excesses(parts)
+    )
+
+
+def _find_excesses(job: Job, site: Site, cluster: ClusterFacts) -> list[_Excess]:
+    return _list_excesses(find_smallest_request(job, site, cluster))
+
+
+def _list_excesses(parts: Sequence[TresRequest]) -> list[_Excess]:
+    excesses: list[_Excess] = []
+    for part in parts:
+        # It is enough that one of several partitions takes it.
+        options = [list(_compare(part, parts, place)) for place in part.places.values()]
+        mildest = min(options, key=lambda found: (any(each.is_final for each in found), len(found)))
+        excesses += mildest
+    return excesses
+
+
+def _compare(part: TresRequest, parts: Sequence[TresRequest], place: UserLimits) -> Iterator[_Excess]:
+    for limit in place.limits:
+        if limit.kind == "job_minutes" and limit.tres == JOBS:
+            continue
+        is_shared = limit.kind in ("running", "submitted", "budget")
+        amount = total_amount(parts, limit) if is_shared else part.amount(limit)
+        if limit.kind == "minimum":
+            is_beyond = limit.tres in part.tres and amount < limit.value
+        else:
+            is_beyond = amount > (limit.left if limit.kind == "budget" else limit.value)
+        if is_beyond:
+            yield _Excess(limit, amount, part)
+
+
+def _describe_fix(job: Job, excess: _Excess, site: Site, cluster: ClusterFacts) -> str:
+    limit = excess.limit
+    elsewhere = f"name another partition, qos or account in site {site.name}"
+    if limit.kind == "budget":
+        return f"the run waits when they run out; ask the administrators for more, or {elsewhere}"
+    if not limit.value:
+        return f"ask the administrators, or {elsewhere}"
+    # --set does not know the jobs that the loader adds, such as import-model.
+    if limit.kind == "minimum" or "-" in job.name:
+        return elsewhere
+    if section := _find_fitting_section(job, site, cluster):
+        return f"{elsewhere}, or --set {shlex.quote(f'jobs.{job.name}.resources.section={section}')}"
+    for changes in _propose_changes(job, excess):
+        smaller = replace(job, resources=replace(job.resources, **changes))
+        if all(each.limit != limit for each in _find_excesses(smaller, site, cluster)):
+            options = [f"jobs.{job.name}.resources.{key}={value}" for key, value in changes.items()]
+            return f"{elsewhere}, or " + " ".join(f"--set {shlex.quote(option)}" for option in options)
+    return elsewhere
+
+
+def _find_fitting_section(job: Job, site: Site, cluster: ClusterFacts) -> str:
+    """Return a section of the site with which a job has the same nodes under limits that allow it."""
+    own = site.for_job(job.resources)
+    for name in site.sections:
+        moved = replace(job, resources=replace(job.resources, section=name))
+        other = site.for_job(moved.resources)
+        is_alike = all(getattr(own, key) == getattr(other, key) for key in _NODE_KEYS)
+        if is_alike and not _find_excesses(moved, site, cluster):
+            return name
+    return ""
+
+
+def _propose_changes(job: Job, excess: _Excess) -> Iterator[dict[str, Any]]:
+    """Yield smaller resources that may fit, the least harmful first."""
+    asked = job.resources
+    share = excess.limit.value / excess.amount
+    if excess.limit.kind == "job_minutes":
+        yield {"time_seconds": 60 * max(1, int(share * excess.request.minutes))}
+    if asked.parts:
+        return
+    for num_spares in reversed(range(asked.spare_nodes)):
+        yield {"spare_nodes": num_spares}
+    if excess.limit.kind == "node" and job.layout == "gang":
+        sizes = range(int(min(asked.tasks, excess.limit.value)), 0, -1)
+        yield from ({"tasks_per_node": size} for size in sizes if asked.tasks % size == 0)
+    no_spares = {"spare_nodes": 0} if asked.spare_nodes else {}
+    if excess.limit.tres == "mem":
+        yield {"memory_bytes": MEGABYTE * max(1, int(share * asked.memory_bytes / MEGABYTE))}
+    # A divisor of the ranks that keeps their groups whole still divides the batch and the model.
+    groups = [*asked.node_groups, asked.tasks_per_node or 1]
+    for num_ranks in range(asked.tasks // 2 if job.layout == "gang" else 0, 0, -1):
+        if asked.tasks % num_ranks == 0 and all(num_ranks % group == 0 for group in groups):
+            yield {"tasks": num_ranks, **no_spares}
+    yield {"cpus": max(1, int(share * asked.cpus))}
+    if asked.gpus > 1:
+        yield {"gpus": max(1, int(share * asked.gpus))}

@@ -1,0 +1,132 @@
+"""Keeps a run's controllers, gates and standbys from taking what its work needs."""
+
+import math
+import re
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from tokenmill.backends.slurm.cluster.limits import ClusterFacts
+from tokenmill.backends.slurm.cluster.user_limits import JOBS, STATED_QUEUE, PolicyLimit
+from tokenmill.backends.slurm.commands.client import OWN_JOBS, run_client
+from tokenmill.backends.slurm.policy.checks import describe_limit
+from tokenmill.backends.slurm.policy.requests import (
+    TresRequest,
+    find_smallest_request,
+    total_amount,
+)
+from tokenmill.backends.slurm.scripts.script import NAME_PREFIX
+from tokenmill.environment import variable
+from tokenmill.executors.sites.site import Site
+from tokenmill.executors.waiting.reasons import find_wait_cause
+from tokenmill.run_folder.jobs.job import Job
+
+__all__: list[str] = []
+
+_SHARED_LIMIT = re.compile(r"Max\w+Per(User|Account)|AssocMaxJobs|(QOS|Assoc)Grp")
+"""Reasons of ``squeue`` for limits that count other jobs too."""
+
+
+def is_controller() -> bool:
+    """Return whether this process runs in a controller job or a gate."""
+    return bool(re.fullmatch(rf"{NAME_PREFIX}-(job|gate)-[0-9a-f]{{8}}-c0", variable("SLURM_JOB_NAME")))
+
+
+def find_conflict(controller: TresRequest, jobs: Sequence[Job], site: Site, cluster: ClusterFacts) -> str:
+    """Return why one of the jobs cannot run beside the controller; empty if all can."""
+    # With "safe", SLURM sets aside the hours of a running job's whole time limit.
+    with_hours = bool(cluster.partitions) and "safe" in cluster.config.get("AccountingStorageEnforce", "")
+    for job in jobs:
+        parts = find_smallest_request(job, site, cluster)
+        reasons = [
+            *_compare_limits(controller, parts, with_hours=with_hours),
+            *_compare_partition(controller, parts, site.for_job(job.resources), cluster),
+        ]
+        if reasons:
+            return f"job {job.name} cannot run beside a controller, since {reasons[0]}"
+    return ""
+
+
+def _select_limits(requests: Sequence[TresRequest], *kinds: str) -> list[PolicyLimit]:
+    return [limit for each in requests for place in each.places.values() for limit in place.select(*kinds)]
+
+
+def _compare_limits(
+    controller: TresRequest, parts: Sequence[TresRequest], *, with_hours: bool
+) -> Iterator[str]:
+    kinds = ("running", "budget") if with_hours else ("running",)
+    for limit in _select_limits(parts, *kinds):
+        own = total_amount([controller], limit)
+        # A node that both use counts once, but nothing makes SLURM put them on the same one.
+        if own and own + total_amount(parts, limit) > (limit.left if limit.kind == "budget" else limit.value):
+            yield describe_limit(limit)
+
+
+def _compare_partition(
+    controller: TresRequest, parts: Sequence[TresRequest], site: Site, cluster: ClusterFacts
+) -> Iterator[str]:
+    name = next(iter(controller.places))
+    neighbours = [part for part in parts if list(part.places) == [name]]
+    if neighbours and 0 < site.max_jobs <= len(neighbours):
+        yield f"site {site.name} has max_jobs: {site.max_jobs}"
+    num_cpus = int(cluster.partitions.get(name, {}).get("TotalCPUs", 0))
+    if neighbours and 0 < num_cpus < sum(each.tres["cpu"] for each in [controller, *neighbours]):
+        yield f"partition {name} has only {num_cpus} CPUs"
+
+
+def is_shared_limit(reason: str) -> bool:
+    """Return whether a job with this reason waits for a limit towards which a controller may count."""
+    return bool(_SHARED_LIMIT.search(reason))
+
+
+def explain_wait(reason: str, controller: TresRequest, parts: Sequence[TresRequest]) -> str:
+    """Return why the running controller must leave for a job that waits for a limit; empty if it need not."""
+    cause = find_wait_cause(reason)
+    lacks_hours = cause is not None and cause.name == "hours"
+    if _select_limits(parts, "budget" if lacks_hours else "running"):
+        return next(_compare_limits(controller, parts, with_hours=lacks_hours), "")
+    if "GRES" in reason and not controller.tres["gres/gpu"]:
+        return ""
+    return "SLURM does not show that limit, which may count the controller too"
+
+
+def find_faults(controller: TresRequest, site: Site) -> list[str]:
+    """Return the limits under which no controller or gate can start, or submit anything."""
+    if not controller.is_certain or len(controller.places) > 1:
+        return []
+    faults = [
+        limit
+        for limit in _select_limits([controller], "job", "node", "running", "submitted")
+        if controller.amount(limit) > limit.value and (limit.kind, limit.tres) != ("running", JOBS)
+    ]
+    # Of CPUs and memory SLURM may allocate more than is asked for, and so reach a minimum.
+    minima = [
+        limit for limit in _select_limits([controller], "minimum") if limit.tres in ("node", "gres/gpu")
+    ]
+    faults += [limit for limit in minima if controller.amount(limit) < limit.value]
+    places = {(each.partition, each.account, each.qos) for each in [site.for_controller(), *site.job_sites()]}
+    if len(places) == 1:  # it holds the only slot while it submits
+        faults += [limit for limit in _select_limits([controller], "submitted") if limit.value == 1]
+    return [describe_limit(limit) for limit in faults]
+
+
+def find_queue_limit(controller: TresRequest) -> PolicyLimit | None:
+    """Return the lowest limit on the queued jobs among which a controller counts."""
+    return min(_select_limits([controller], "submitted"), key=lambda limit: limit.value, default=None)
+
+
+def count_free_slots(limit: PolicyLimit | None, cluster: ClusterFacts) -> float:
+    """Return how many more jobs this user may queue under a limit.
+
+    Raises:
+        SubmissionError: SLURM does not answer.
+    """
+    if limit is None:
+        return math.inf
+    places = Counter(run_client([*OWN_JOBS, "--array", "--format=%P|%a|%q"]).split())
+    if limit.setting == STATED_QUEUE:
+        return limit.value - places.total()
+    return limit.value - sum(
+        count
+        for place, count in places.items()
+        if place.count("|") == 2 and limit.source in cluster.user_limits(*place.split("|")).sources
+    )

@@ -1,0 +1,79 @@
+"""Jobs with GPUs against a cluster's nodes and limits: their cores, and room for those that run together."""
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from tokenmill.backends.slurm.cluster.limits import MEGABYTE, ClusterFacts
+from tokenmill.backends.slurm.cluster.nodes import count_nodes, node_size, without_reserved
+from tokenmill.backends.slurm.cluster.shape import ASSUMED_GPUS_PER_NODE
+from tokenmill.backends.slurm.policy.checks import LimitProblem, can_ever_start, describe_limit
+from tokenmill.backends.slurm.policy.requests import find_smallest_request
+from tokenmill.backends.slurm.scripts.request import flags_of
+from tokenmill.errors import SubmissionError
+from tokenmill.executors.machine_gpus import CORES_PER_GPU
+from tokenmill.executors.planning.groups import JobPair, list_pairs
+from tokenmill.executors.sites.billing import GPU, parse_tres
+from tokenmill.executors.sites.site import Site
+from tokenmill.run_folder.jobs.job import Job
+
+__all__: list[str] = []
+
+
+def choose_cores(job: Job, site: Site, cluster: ClusterFacts) -> int:
+    """Return ``CORES_PER_GPU`` for each GPU of a task, or as many as the nodes and the limits leave it."""
+    asked = job.resources
+    per_gpu = CORES_PER_GPU
+    with contextlib.suppress(SubmissionError):  # the submission waits for a cluster that does not answer
+        per_gpu = min(per_gpu, _count_cores_per_gpu(job, site, cluster))
+        while per_gpu and cluster.partitions:
+            wider = replace(job, resources=replace(asked, cpus=per_gpu * asked.gpus))
+            if can_ever_start(find_smallest_request(wider, site, cluster)):
+                break
+            per_gpu -= 1
+    return max(1, per_gpu * asked.gpus)
+
+
+def _count_cores_per_gpu(job: Job, site: Site, cluster: ClusterFacts) -> int:
+    """Return a GPU's share of its node; with more, fewer ranks would fit on one."""
+    asked = job.resources
+    node = without_reserved(node_size(site, cluster, asked), site, cluster, asked)
+    if not node.cores:
+        return CORES_PER_GPU
+    site = site.for_job(asked)
+    cores = node.cores
+    megabytes = parse_tres(f"mem={flags_of(site, has_gpus=True).get('mem-per-cpu', '')}").get("mem")
+    if megabytes and node.memory_bytes:
+        cores = min(cores, int(node.memory_bytes / MEGABYTE / megabytes))
+    if 0 < _count_gpus(job, site, cluster) <= max(1, asked.tasks) * asked.gpus:
+        cores -= 1  # it takes every node, and a controller or a sampler must run somewhere
+    return max(0, cores) // (node.gpus or ASSUMED_GPUS_PER_NODE)
+
+
+def _count_gpus(job: Job, site: Site, cluster: ClusterFacts) -> int:
+    """Return the GPUs of all nodes on which a job may run, at its flat site; 0 if SLURM shows none."""
+    return sum(size.gpus * count for size, count in count_nodes(site, cluster, job.resources).items())
+
+
+def find_partner_problems(jobs: Sequence[Job], site: Site, cluster: ClusterFacts) -> Iterator[LimitProblem]:
+    """Yield a problem for each trainer and sampler that can never have their GPUs at once."""
+    for pair in list_pairs(jobs) if cluster.partitions else ():
+        bounds = list(_find_gpu_bounds(pair, site, cluster)) if pair.competes_for_gpus else []
+        if bounds and min(bounds)[0] < pair.num_gpus:
+            num_gpus, clause, is_certain = min(bounds)
+            text = f"{pair} must run at once and need {pair.num_gpus} GPUs, but {clause}"
+            yield LimitProblem(text=text, fix=pair.describe_fix(num_gpus), is_final=is_certain)
+
+
+def _find_gpu_bounds(pair: JobPair, site: Site, cluster: ClusterFacts) -> Iterator[tuple[int, str, bool]]:
+    """Yield each bound on the GPUs of both jobs, with its words and whether it is certain."""
+    trainer, sampler = (find_smallest_request(job, site, cluster)[0] for job in pair)
+    is_certain = trainer.is_certain and sampler.is_certain
+    asked = pair.trainer.resources
+    num_gpus = _count_gpus(pair.trainer, site.for_job(asked), cluster)
+    if num_gpus and asked.section == pair.sampler.resources.section and not asked.parts:
+        yield num_gpus, f"partition {','.join(trainer.places)} has {num_gpus}", is_certain
+    for place in trainer.places.values():
+        for limit in place.select("running"):
+            if limit.tres == GPU and sampler.counts_towards(limit):
+                yield int(limit.value), describe_limit(limit), is_certain and len(trainer.places) == 1

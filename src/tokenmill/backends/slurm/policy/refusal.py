@@ -1,0 +1,63 @@
+"""Finds workers that no node holds, and gangs that no partition holds, before any job is queued."""
+
+from tokenmill.backends.slurm.cluster.limits import ClusterFacts
+from tokenmill.backends.slurm.cluster.nodes import count_nodes, node_size
+from tokenmill.backends.slurm.policy.checks import LimitProblem
+from tokenmill.backends.slurm.policy.requests import find_smallest_request
+from tokenmill.backends.slurm.scripts.request import flags_of
+from tokenmill.executors.sites.flags import MEMORY
+from tokenmill.executors.sites.site import Site
+from tokenmill.run_folder.jobs.job import Job
+
+__all__: list[str] = []
+
+_SITE_KEYS = {"cpus": "cores_per_node", "gpus": "gpus_per_node", "memory_bytes": "memory_bytes_per_node"}
+
+
+def find_size_problem(job: Job, site: Site, cluster: ClusterFacts) -> LimitProblem | None:
+    """Return the problem if a task of a job needs more than any node of its partition has."""
+    resources = job.resources
+    if resources.parts:  # each part has nodes of its own, which sbatch checks
+        return None
+    site = site.for_job(resources)
+    flags = flags_of(site, has_gpus=resources.gpus > 0)
+    node = node_size(site, cluster, resources)
+    if not (site.partition or flags.get("partition") or site.cores_per_node or node.is_whole):
+        return None  # a plugin of the cluster may choose the partition by the size of the job
+    sizes = {"gpus": node.gpus}
+    if not flags.get("cpus-per-task"):  # a site's flag replaces the job's request
+        sizes["cpus"] = node.cores
+    if not any(map(flags.get, MEMORY)):
+        sizes["memory_bytes"] = node.memory_bytes
+    exceeded = {key: size for key, size in sizes.items() if 0 < size < getattr(resources, key)}
+    if not exceeded:
+        return None
+    overrides = " ".join(f"--set jobs.{job.name}.resources.{key}={size}" for key, size in exceeded.items())
+    asked = ", ".join(f"{key}={getattr(resources, key)}" for key in exceeded)
+    offered = ", ".join(f"{key}={size}" for key, size in exceeded.items())
+    if stated := " and ".join(_SITE_KEYS[key] for key in exceeded if getattr(site, _SITE_KEYS[key])):
+        overrides += f"; or correct {stated} in site {site.name}, where 0 asks SLURM"
+    return LimitProblem(
+        text=f"a worker of job {job.name} is larger than a node: it needs {asked}, and a node has {offered}",
+        fix=f"{overrides}; or name a section of the site with larger nodes: "
+        f"--set jobs.{job.name}.resources.section=NAME",
+        is_final=True,
+    )
+
+
+def find_width_problem(job: Job, site: Site, cluster: ClusterFacts) -> LimitProblem | None:
+    """Return the problem if a gang needs more whole nodes than its partition has; sbatch may accept it."""
+    resources = job.resources
+    own = site.for_job(resources)
+    if job.layout != "gang" or resources.parts or not node_size(own, cluster, resources).is_whole:
+        return None
+    num_nodes = count_nodes(own, cluster, resources).total()
+    [request] = find_smallest_request(job, site, cluster)
+    if not num_nodes or not request.is_certain or request.tres["node"] <= num_nodes:
+        return None
+    return LimitProblem(
+        text=f"{job.name}: it asks for {request.tres['node']:g} nodes, but partition "
+        f"{','.join(request.places)} has {num_nodes} of that kind",
+        fix=f"lower jobs.{job.name}.resources.tasks, or name another partition in site {site.name}",
+        is_final=False,  # sinfo may hide nodes, as those of a cloud that are powered down
+    )

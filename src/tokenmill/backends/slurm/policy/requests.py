@@ -1,0 +1,102 @@
+"""The request of a job or a controller, in the terms of SLURM's limits."""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from tokenmill.backends.slurm.cluster.limits import ClusterFacts, fitted
+from tokenmill.backends.slurm.cluster.nodes import find_offers
+from tokenmill.backends.slurm.cluster.quotes import quote_script
+from tokenmill.backends.slurm.cluster.shape import with_shape
+from tokenmill.backends.slurm.cluster.user_limits import (
+    JOBS,
+    PolicyLimit,
+    UserLimits,
+    seconds_of,
+    with_stated_limits,
+)
+from tokenmill.backends.slurm.commands.headers import NEXT_COMPONENT, read_headers
+from tokenmill.backends.slurm.scripts.request import request_flags
+from tokenmill.backends.slurm.scripts.script import header_line, list_needs, part_sites, parts_of
+from tokenmill.executors.sites.site import Site
+from tokenmill.run_folder.jobs.job import Job, Resources
+
+__all__: list[str] = []
+
+
+@dataclass(frozen=True, kw_only=True)
+class TresRequest:
+    """One SLURM job, or one component of a heterogeneous job."""
+
+    tres: Mapping[str, float]
+    minutes: float
+    num_jobs: int
+    """Tasks of its array."""
+    max_nodes: float
+    """Nodes over which SLURM may spread it."""
+    places: Mapping[str, UserLimits]
+    """The limits in each partition in which it may start."""
+    is_certain: bool
+    """False if a submit plugin may choose its partition or QOS, or a reservation may lift limits."""
+
+    def counts_towards(self, limit: PolicyLimit) -> bool:
+        """Return whether the QOS or association that has this limit counts the job."""
+        return any(limit.source in place.sources for place in self.places.values())
+
+    def amount(self, limit: PolicyLimit) -> float:
+        """Return what the job takes of a limit."""
+        amount = self.tres.get(limit.tres, 0.0)
+        if not amount:
+            return 0.0
+        if limit.kind == "node":
+            return math.ceil(amount / self.max_nodes)
+        if limit.kind not in ("job_minutes", "budget"):
+            return amount
+        factor = 1.0 if limit.tres == JOBS else min(place.usage_factor for place in self.places.values())
+        return amount * self.minutes * factor
+
+
+def total_amount(parts: Sequence[TresRequest], limit: PolicyLimit) -> float:
+    """Return what jobs that run together take of a limit."""
+    return sum(part.amount(limit) for part in parts if part.counts_towards(limit))
+
+
+def read_requests(
+    script: str, resources: Resources | None, site: Site, cluster: ClusterFacts
+) -> list[TresRequest]:
+    """Return the components of the script of a job with these resources; None stands for a controller."""
+    plugins = cluster.config.get("JobSubmitPlugins", "") if cluster.partitions else ""
+    requests = []
+    quotes = quote_script(script, resources, site, cluster, is_least=True)
+    if resources is None:
+        sites = [site.for_controller()]
+    else:
+        sites = part_sites(parts_of(resources), site, resources.section)[: len(quotes)]
+    for flags, quote, flat in zip(read_headers(script), quotes, sites, strict=True):
+        names = (flags["partition"] or cluster.default_partition).split(",")
+        may_be_moved = plugins not in ("", "(null)") and not (flags["partition"] and flags["qos"])
+        seconds = seconds_of(flags.get("time-min") or flags.get("time", ""))
+        shown = {name: cluster.user_limits(name, flags["account"], flags["qos"]) for name in names}
+        request = TresRequest(
+            tres={**quote.tres, JOBS: 1},
+            minutes=math.ceil(seconds / 60) if seconds < math.inf else 1,
+            max_nodes=quote.tres["node"] if "nodes" in flags else int(flags.get("ntasks", 1)),
+            num_jobs=quote.num_jobs,
+            places={name: with_stated_limits(shown[name], flat, quote.tres["node"]) for name in names},
+            is_certain=not (may_be_moved or flags["reservation"]),
+        )
+        requests.append(request)
+    return requests
+
+
+def find_smallest_request(job: Job, site: Site, cluster: ClusterFacts) -> list[TresRequest]:
+    """Return the least with which a job can work: a gang with its spare nodes, or one task of an array."""
+    resources = fitted(job.resources, site, cluster)
+    if job.layout == "gang":
+        resources = with_shape(resources, job.name, site, cluster)
+    needs = list_needs(resources, find_offers(site, cluster, resources), is_gang=job.layout == "gang")
+    headers = []
+    for need, place in zip(needs, part_sites(parts_of(resources), site, resources.section), strict=True):
+        flags = request_flags(need, place, {})
+        headers.append("\n".join(header_line(*flag) for flag in flags.items()))
+    return read_requests(NEXT_COMPONENT.join(headers), resources, site, cluster)

@@ -1,0 +1,92 @@
+"""The driver's part of ``maintenance``: minimum times in new scripts, and for jobs that are queued."""
+
+import math
+import time
+from collections.abc import Sequence
+
+from tokenmill import storage
+from tokenmill.backends.slurm.cluster.limits import ClusterFacts
+from tokenmill.backends.slurm.cluster.user_limits import seconds_of
+from tokenmill.backends.slurm.commands.headers import read_headers
+from tokenmill.backends.slurm.policy.maintenance import (
+    Reservations,
+    choose_minutes,
+    find_min_seconds,
+    record_min_seconds,
+)
+from tokenmill.backends.slurm.scripts.script import LaunchChunk, header_line
+from tokenmill.executors.launch import Launch
+from tokenmill.executors.sites.site import Site
+from tokenmill.executors.stop import TIME_MIN_JSON
+from tokenmill.executors.waiting.submissions import QueueAnswer, QueuedJob
+
+__all__: list[str] = []
+
+_CHECK_POLLS = 6
+_MIN_CHECK_SECONDS = 5.0
+
+
+class JobShortener:
+    """Fits the jobs of one driver before the reservations of one cluster."""
+
+    def __init__(self, site: Site, cluster: ClusterFacts) -> None:
+        self._site = site
+        self._cluster = cluster
+        self._period_seconds = max(_MIN_CHECK_SECONDS, _CHECK_POLLS * site.poll_seconds)
+        self._reservations: Reservations | None = None
+        self._read_at = -math.inf
+        self._updated_at = -math.inf
+
+    def _read_reservations(self) -> Reservations:
+        if self._reservations is None or time.monotonic() > self._read_at + self._period_seconds:
+            self._reservations = Reservations(self._cluster)
+            self._read_at = time.monotonic()
+        return self._reservations
+
+    def with_minimum(self, script: str, min_seconds: float) -> str:
+        """Return a script with ``--time-min`` if a reservation begins within its time limit."""
+        flags = read_headers(script)[0]
+        is_left_to_us = "time" in flags and "time-min" not in flags and not flags["reservation"]
+        if not (min_seconds and self._site.shorten_jobs and is_left_to_us and self._cluster.partitions):
+            return script
+        free_seconds = self._read_reservations().count_free_seconds(flags["partition"])
+        minutes = choose_minutes(seconds_of(flags["time"]), min_seconds, free_seconds)
+        line = header_line("time", flags["time"]) + "\n"
+        return script.replace(line, f"{line}{header_line('time-min', minutes)}\n", 1) if minutes else script
+
+    def shorten(self, script: str, launch: Launch, chunk: LaunchChunk) -> str:
+        """As ``with_minimum``, for a chunk; a later segment gets its minimum when its turn comes."""
+        return script if chunk.segment else self.with_minimum(script, find_min_seconds(launch, self._site))
+
+    def record(self, script: str, launch: Launch) -> None:
+        """Prepare the tasks of a script that is about to be submitted for a shorter time limit."""
+        if "time-min" in read_headers(script)[0] or launch.asked.segments > 1:
+            record_min_seconds(launch.url, find_min_seconds(launch, self._site))
+
+    def update(self, launches: Sequence[Launch], queue: QueueAnswer) -> None:
+        """Every few polls, adapt the pending jobs to the reservations, which may be newer than they are."""
+        if time.monotonic() < self._updated_at + self._period_seconds:
+            return
+        wanted: dict[str, float] = {}
+        for launch in launches:
+            jobs = queue.jobs(launch.token) or ()
+            pending = [job for job in jobs if job.state == "PENDING" and job.reason != "Dependency"]
+            if not pending:
+                continue
+            self._updated_at = time.monotonic()
+            min_seconds = find_min_seconds(launch, self._site)
+            if min_seconds and self._is_affected(launch, pending[0]):
+                record_min_seconds(launch.url, min_seconds)
+                wanted |= {job.name: min_seconds for job in pending}
+        if wanted:
+            self._read_reservations().update_pending(wanted)
+
+    def _is_affected(self, launch: Launch, job: QueuedJob) -> bool:
+        if "maintenance" in job.reason:
+            return True
+        if not self._cluster.partitions:
+            return False
+        if storage.exists(storage.join(launch.url, TIME_MIN_JSON)):  # the reservation may be gone
+            return True
+        seconds = float(launch.folder.intent(launch.token).get("time_seconds", 0))
+        return self._read_reservations().count_free_seconds(job.partition) < seconds

@@ -1,0 +1,100 @@
+"""Jobs that ask for more time than their partition, QOS or site allows are split, or named beforehand."""
+
+import contextlib
+import shlex
+from collections.abc import Sequence
+from dataclasses import replace
+
+from tokenmill.backends.slurm.cluster.limits import ClusterFacts, fitted
+from tokenmill.backends.slurm.cluster.user_limits import JOBS, PolicyLimit
+from tokenmill.backends.slurm.commands.clusters import on_cluster
+from tokenmill.backends.slurm.commands.headers import shell_default
+from tokenmill.backends.slurm.commands.routing import (
+    group_by_route,
+)
+from tokenmill.backends.slurm.policy.requests import find_smallest_request
+from tokenmill.errors import SubmissionError
+from tokenmill.executors.sites.site import Site
+from tokenmill.run_folder.files.events import warn_once
+from tokenmill.run_folder.jobs.job import Job, Resources
+from tokenmill.run_folder.jobs.ports import role_of_entry
+
+__all__ = ["describe_excess_time"]
+
+_MAX_OVERRIDES = 3
+"""For more jobs, one line in the site's file is the shorter fix."""
+
+
+def check_time_limits(jobs: Sequence[Job], site: Site) -> list[str]:
+    """As ``describe_excess_time``, on each job's cluster; the driver waits for one that does not answer."""
+    lines = []
+    for route, group in group_by_route(jobs, site).items():
+        # The facts are its own, since the empty answers of an outage must not shape later submissions.
+        with on_cluster(route), contextlib.suppress(SubmissionError):
+            lines += describe_excess_time(group, site, ClusterFacts())
+    return lines
+
+
+def describe_excess_time(jobs: Sequence[Job], site: Site, cluster: ClusterFacts) -> list[str]:
+    """Return a sentence with a fix for each limit that some of the jobs exceed."""
+    by_limit: dict[tuple[str, int], dict[str, int]] = {}
+    for job in jobs:
+        asked = fitted(job.resources, site, cluster).time_seconds
+        limit = find_time_limit(job, site, cluster)
+        if limit and asked > 60 * limit.value and not _can_split(job, site):
+            by_limit.setdefault((limit.source, int(60 * limit.value)), {})[job.name] = asked
+    lines = []
+    for (source, seconds), requests in by_limit.items():
+        first, *others = requests
+        more = f" and {len(others)} more" if others else ""
+        lines.append(
+            f"{first}{more}: the time limit is {-(-requests[first] // 60)} min, but {source} "
+            f"allows {seconds // 60} min: {_describe_fix(list(requests), seconds, site)}"
+        )
+    return lines
+
+
+def within_time_limit(job: Job, asked: Resources, site: Site, cluster: ClusterFacts) -> Resources:
+    """Return a gang's request with the longest time that is allowed, if it can continue after that."""
+    limit = find_time_limit(replace(job, resources=asked), site, cluster)
+    if limit is None or asked.time_seconds <= 60 * limit.value:
+        return asked
+    seconds = int(60 * limit.value)
+    if job.resources.time_seconds > seconds:  # else it has only grown after a timeout
+        if not _can_split(job, site):
+            return asked
+        warn_once(
+            f"job {job.name} is split into submissions of {seconds // 60} min, not "
+            f"{job.resources.time_seconds // 60}, since {limit.source} allows no more; each continues the "
+            f"last, and jobs.{job.name}.resources.segments of them are queued at a time"
+        )
+    return replace(asked, time_seconds=seconds)
+
+
+def has_reservation(job: Job, site: Site) -> bool:
+    """Return whether a job runs in a reservation, which may allow more time than the partition does."""
+    return bool(site.for_job(job.resources).flags.get("reservation") or shell_default("reservation"))
+
+
+def _can_split(job: Job, site: Site) -> bool:
+    """Return whether a job is known to save at a time limit, and its time is ours to choose."""
+    if job.layout != "gang" or "time" in site.for_job(job.resources).flags or has_reservation(job, site):
+        return False
+    return job.resources.segments > 1 or role_of_entry(job.entry).name == "pretraining"
+
+
+def find_time_limit(job: Job, site: Site, cluster: ClusterFacts) -> PolicyLimit | None:
+    """Return the lowest limit on the time of a job's parts, each in its most generous partition."""
+    parts = find_smallest_request(job, site, cluster)
+    places = [max(part.places.values(), key=lambda place: place.max_seconds) for part in parts]
+    limits = [limit for place in places for limit in place.select("job_minutes") if limit.tres == JOBS]
+    return min(limits, key=lambda limit: limit.value, default=None)
+
+
+def _describe_fix(names: Sequence[str], seconds: int, site: Site) -> str:
+    # The site's flag replaces a job's own time. It also reaches the jobs that the loader adds, such as
+    # import-model, which --set does not know.
+    has_flag = any("time" in each.flags for each in site.job_sites())
+    if has_flag or len(names) > _MAX_OVERRIDES or any("-" in name for name in names):
+        return f'write flags: {{time: "{seconds // 60}"}} or another partition in site {site.name}'
+    return " ".join(f"--set {shlex.quote(f'jobs.{name}.resources.time_seconds={seconds}')}" for name in names)

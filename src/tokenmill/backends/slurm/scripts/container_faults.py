@@ -1,0 +1,100 @@
+"""Containers that start no worker: the cause from the output of a launch, with its fix."""
+
+import itertools
+import re
+from pathlib import Path
+from typing import NamedTuple
+
+import tokenmill
+from tokenmill import storage
+from tokenmill.errors import SubmissionError
+from tokenmill.executors.sites.container import Container
+from tokenmill.executors.sites.site import Site
+from tokenmill.run_folder.evidence.earlier import OTHER_IMAGE_MESSAGE
+from tokenmill.run_folder.ledger import JobFolder
+
+__all__ = ["check_last_start", "image_error"]
+
+_MAX_LOGS = 8
+_MAX_LOG_BYTES = 1 << 16
+
+
+class _Fault(NamedTuple):
+    pattern: str
+    what: str
+    fix: str
+    num_launches: int = 2
+    """Launches in a row without an attempt after which it is reported; one node may be at fault."""
+
+
+_SAME_CODE = (
+    "build the image with the tokenmill that submits, {package}, or let workers import that one: "
+    "`variables: {{PYTHONPATH: {parent}}}` in the site, if that folder holds no other packages"
+)
+_FAULTS = (
+    _Fault(r"No module named '?tokenmill\b", "the image has no tokenmill", _SAME_CODE, 1),
+    _Fault(
+        f"{OTHER_IMAGE_MESSAGE}|unrecognized arguments: --code",
+        "the image has another version of tokenmill",
+        _SAME_CODE,
+        1,
+    ),
+    _Fault(
+        r"unrecognized option '--(no-)?container-",
+        "srun does not know the flags of pyxis",
+        "see `srun --help`; without pyxis choose another container.runtime",
+        1,
+    ),
+    _Fault(
+        r"srun: unrecognized option",
+        "srun does not know an argument",
+        "compare container.args and srun_args with `srun --help`",
+        1,
+    ),
+    _Fault(
+        r"no such image on this node|failed to import docker image|could not open image|Unable to handle \w+://",
+        "the image of the container is not there",
+        "put it where all nodes can read it, and give that path as container.image",
+    ),
+    _Fault(
+        r"executable file not found|execve\(\): .*No such file|line \d+: exec: .*: not found",
+        "the runtime is not on the node, or Python is not in the image",
+        "load the runtime's module under setup, or correct container.python",
+    ),
+    _Fault(
+        r"^FATAL: |pyxis: +(\[ERROR\]|enroot-|couldn't start)",
+        "the container does not start",
+        "check container.image, container.mounts and container.args",
+    ),
+)
+
+
+def image_error(container: Container, site: Site) -> SubmissionError:
+    """Error for an image whose path does not exist on this machine."""
+    return SubmissionError(
+        "the image of the container is not there",
+        where=f"site {site.name}, container.image",
+        got=container.image_path,
+        fix="build it or correct the path; if only compute nodes have it, set "
+        "container.image_on_nodes: true. Then run the command again, or tokenmill resume",
+    )
+
+
+def check_last_start(folder: JobFolder, site: Site) -> None:
+    """Raise ``SubmissionError`` if the last launches of a job failed in a way that the next would repeat."""
+    num_idle = folder.num_idle_launches()
+    if not num_idle:
+        return
+    package = Path(tokenmill.__file__).parent
+    logs = storage.local_path(folder.at("submissions", folder.launch_order()[-1])).glob("chunk*.out")
+    for log in itertools.islice(logs, _MAX_LOGS):
+        with log.open("rb") as file:
+            text = file.read(_MAX_LOG_BYTES).decode(errors="replace")
+        for fault in _FAULTS:
+            if num_idle >= fault.num_launches and (line := re.search(f"(?m)^.*(?:{fault.pattern}).*", text)):
+                raise SubmissionError(
+                    fault.what,
+                    where=f"site {site.name}, container; {log}",
+                    got=line[0].strip(),
+                    fix=f"{fault.fix.format(package=package, parent=package.parent)}; then tokenmill resume",
+                )

@@ -1,0 +1,189 @@
+"""Turns a need into SLURM's request: the flags for place, nodes, tasks, cores, GPUs, memory and time.
+
+Arrays, pools, shared allocations, gangs and controllers all go through ``request_flags``, and so do the
+checks before the queue. Nothing here asks a cluster. See sbatch(1).
+"""
+
+import math
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Literal
+
+from tokenmill.backends.slurm.scripts.arithmetic import NodeSize
+from tokenmill.executors.sites.flags import MEMORY, Flags, override_flags, with_dashes
+from tokenmill.executors.sites.site import Site
+from tokenmill.run_folder.jobs.job import GangPart, Resources
+
+__all__: list[str] = []
+
+_LISTS = ("exclude", "dependency")
+
+
+@dataclass(frozen=True)
+class NodeOffer:
+    """The nodes on which a SLURM job will run."""
+
+    size: NodeSize
+    included_bytes: int = 0
+    """Memory that comes with a whole node, so that asking for less would gain nothing."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Need:
+    """The need of one SLURM job, or of one component of a heterogeneous job."""
+
+    kind: Literal["tasks", "pools", "controller"] = "tasks"
+    """tasks: one task of an array, or the ranks of a gang; pools: a process with workers on each node."""
+    part: GangPart
+    """The number of tasks or pools, and the size of each."""
+    seconds: float
+    tasks_per_node: int = 0
+    """0: SLURM spreads the tasks."""
+    spare_nodes: int = 0
+    offer: NodeOffer | None = None
+    """None: the nodes are as the site states them."""
+
+
+def request_flags(need: Need, site: Site, common: Mapping[str, str | bool]) -> Flags:
+    """Return all flags of a SLURM job at a flat site; ``common`` are those that do not depend on its size.
+
+    The site's flags replace ours, and a flag that the site removes stays away.
+    """
+    part = need.part
+    is_whole = bool(site.whole_nodes)
+    stated = NodeSize(site.cores_per_node, site.memory_bytes_per_node, site.gpus_per_node, is_whole)
+    offer = need.offer or NodeOffer(stated)
+    flags = part_flags({**common, "time": str(max(1, math.ceil(need.seconds / 60)))}, part, site)
+    flags |= _shape_flags(need, offer.size, site, flags)
+    if need.kind == "pools":
+        # The site's cores and memory are those of one worker, and the size of the pool has counted them.
+        if "cpus-per-task" in flags:
+            flags["cpus-per-task"] = str(part.cpus)
+        if part.ranks > 1:
+            flags["no-kill"] = True
+        is_per_node = "mem-per-cpu" in flags or flags.get("mem", "0") != "0"
+    elif MEMORY & flags_of(site, has_gpus=part.gpus > 0).keys():
+        is_per_node = False
+    else:
+        # On a whole node SLURM multiplies --mem-per-cpu by all its CPUs, also those that were not asked for.
+        is_per_node = offer.size.is_whole or need.kind == "controller"
+    if is_per_node:
+        flags.pop("mem-per-cpu", None)
+        flags["mem"] = _memory_per_node(part, offer, flags)
+    return flags
+
+
+def _shape_flags(need: Need, node: NodeSize, site: Site, flags: Flags) -> Flags:
+    """Return the flags for the nodes and the tasks on each; none if SLURM or the site is to choose."""
+    part = need.part
+    per_node = 1 if need.kind == "pools" else need.tasks_per_node
+    if per_node:
+        num_nodes = part.ranks // per_node + need.spare_nodes
+        return {
+            "nodes": str(num_nodes),
+            "ntasks": str(num_nodes * per_node),
+            "ntasks-per-node": str(per_node),
+        }
+    if not node.is_whole or flags.get("ntasks-per-node"):
+        return {}
+    # Centres that give whole nodes demand --nodes, and --mem does not show SLURM how many tasks a node holds.
+    num_nodes = _count_whole_nodes(part, node, site, flags)
+    if span := re.fullmatch(r"(\d+)-(\d+)", str(flags.get("nodes", ""))):
+        lowest = min(max(num_nodes, int(span[1])), int(span[2]))
+        return {"nodes": f"{lowest}-{span[2]}"}
+    if flags.get("nodes") or not num_nodes:
+        return {}
+    return {"nodes": str(num_nodes)}
+
+
+def _count_tasks(part: GangPart, flags: Flags) -> int:
+    """Return the tasks that SLURM spreads; a site's ``ntasks`` does not multiply a single one."""
+    if part.ranks == 1:
+        return 1
+    return _read_count(flags, "ntasks") or part.ranks
+
+
+def _count_whole_nodes(part: GangPart, node: NodeSize, site: Site, flags: Flags) -> int:
+    """Return the fewest nodes that hold the tasks; 0 if the size of a node is not known."""
+    num_tasks = _count_tasks(part, flags)
+    if num_tasks == 1:
+        return 1
+    if not node.cores or (part.gpus and not node.gpus):
+        return 0
+    cpus = _read_count(flags, "cpus-per-task") or part.cpus
+    memory_bytes = 0 if fixes_memory(site, has_gpus=part.gpus > 0) else part.memory_bytes
+    capacity = node.count_workers(Resources(cpus=cpus, gpus=part.gpus, memory_bytes=memory_bytes))
+    return math.ceil(num_tasks / max(1, capacity))
+
+
+def _memory_per_node(part: GangPart, offer: NodeOffer, flags: Flags) -> str:
+    """Return the value of ``--mem``; 0, which is all of a node's, if the need of a node is not known."""
+    per_node = _read_count(flags, "ntasks-per-node")
+    num_nodes = _read_count(flags, "nodes")
+    if part.ranks == 1:
+        per_node = 1
+    elif num_nodes and not per_node:
+        per_node = math.ceil(_count_tasks(part, flags) / num_nodes)
+    num_bytes = max(min(per_node, part.ranks) * part.memory_bytes, offer.included_bytes)
+    return f"{max(1, num_bytes // 2**20)}M" if num_bytes else "0"
+
+
+def _read_count(flags: Flags, name: str) -> int:
+    """Return the number in a flag, or the lower end of a range such as ``4-8``; 0 without the flag."""
+    match = re.match(r"\d+", str(flags.get(name, "")))
+    return int(match[0]) if match else 0
+
+
+def fixes_memory(site: Site, *, has_gpus: bool) -> bool:
+    """Return whether the site's flags give every task an amount of memory, whatever it needs."""
+    flags = flags_of(site, has_gpus=has_gpus)
+    return any(flags.get(name) not in (None, False, "", "0") for name in MEMORY)
+
+
+def part_flags(common: Mapping[str, str | bool], part: GangPart, site: Site) -> Flags:
+    """Return a part's place and the size of one of its tasks; ``request_flags`` fits these to the nodes."""
+    site = site.for_kind(has_gpus=part.gpus > 0)
+    cpus = str(flags_of(site, has_gpus=part.gpus > 0).get("cpus-per-task", ""))
+    own = {
+        "account": site.account,
+        "qos": site.qos,
+        "cpus-per-task": str(part.cpus),
+        "mem-per-cpu": memory_per_cpu(replace(part, cpus=int(cpus)) if cpus.isdigit() else part),
+        "gpus-per-task": f"{site.gpu_type}:{part.gpus}".lstrip(":") if part.gpus else "",
+    }
+    return with_site({**common, **size_flags(part, site), **own}, site, has_gpus=part.gpus > 0)
+
+
+def size_flags(part: GangPart, site: Site) -> dict[str, str]:
+    """Flags for a part's task count, partition and constraint."""
+    site = site.for_kind(has_gpus=part.gpus > 0)
+    return {
+        "ntasks": str(part.ranks),
+        "partition": site.partition,
+        "constraint": part.constraint or site.constraint,
+    }
+
+
+def memory_per_cpu(part: GangPart) -> str:
+    """Value of ``--mem-per-cpu``."""
+    return f"{max(1, part.memory_bytes // max(1, part.cpus) // 2**20)}M"
+
+
+def sets_shape(site: Site, *, has_gpus: bool) -> bool:
+    """Whether the site's flags fix the nodes of a gang, or the tasks on each."""
+    flags = flags_of(site, has_gpus=has_gpus)
+    return any(flags.get(name) for name in ("nodes", "ntasks-per-node", "ntasks"))
+
+
+def flags_of(site: Site, *, has_gpus: bool) -> Flags:
+    """The site's flags for a job; those about GPUs stay out of a partition for CPUs."""
+    return with_dashes(site.for_kind(has_gpus=has_gpus).flags)
+
+
+def with_site(ours: Mapping[str, str | bool], site: Site, *, has_gpus: bool) -> Flags:
+    """Our flags with the site's in place of those that mean the same; an empty value removes a flag."""
+    theirs = flags_of(site, has_gpus=has_gpus)
+    flags = override_flags({**ours, "clusters": site.for_kind(has_gpus=has_gpus).cluster}, theirs)
+    flags |= {name: f"{ours[name]},{theirs[name]}" for name in _LISTS if ours.get(name) and theirs.get(name)}
+    return {name: value for name, value in flags.items() if value}

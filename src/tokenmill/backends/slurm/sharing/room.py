@@ -1,0 +1,81 @@
+"""The placement of tasks on the nodes of an allocation; nothing here asks a cluster."""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+
+from tokenmill.backends.slurm.cluster.shape import choose_tasks_per_node
+from tokenmill.backends.slurm.scripts.arithmetic import NodeSize
+from tokenmill.run_folder.jobs.job import Resources
+
+__all__: list[str] = []
+
+
+@dataclass(frozen=True)
+class NodeShare:
+    """The tasks of one launch on one node."""
+
+    node: str
+    num_tasks: int
+    resources: Resources
+    gpus: tuple[int, ...]
+    """Positions of their GPUs among those that the allocation has on the node."""
+    max_memory_bytes: int
+    """Memory that no earlier launch has asked for; 0: unknown."""
+
+
+def place_tasks(
+    nodes: Mapping[str, NodeSize],
+    taken: Iterable[NodeShare],
+    resources: Resources,
+    num_tasks: int,
+    *,
+    is_gang: bool,
+) -> list[NodeShare]:
+    """Place as many tasks of an array as there is room for; of a gang all ranks, or none."""
+    used: dict[str, list[NodeShare]] = {}
+    for share in taken:
+        used.setdefault(share.node, []).append(share)
+    room = {name: _count_room(size, used.get(name, []), resources) for name, size in nodes.items()}
+    counts = _place_ranks(room, resources, num_tasks) if is_gang else _fill(room, num_tasks)
+    shares = []
+    for name, count in counts.items():
+        busy = {gpu for share in used.get(name, []) for gpu in share.gpus}
+        free = [gpu for gpu in range(nodes[name].gpus) if gpu not in busy]
+        memory_bytes = _free_memory_bytes(nodes[name], used.get(name, []))
+        shares.append(NodeShare(name, count, resources, tuple(free[: count * resources.gpus]), memory_bytes))
+    return shares
+
+
+def _free_memory_bytes(size: NodeSize, used: list[NodeShare]) -> int:
+    return max(0, size.memory_bytes - sum(each.num_tasks * each.resources.memory_bytes for each in used))
+
+
+def _count_room(size: NodeSize, used: list[NodeShare], resources: Resources) -> int:
+    cores = size.cores - sum(each.num_tasks * max(1, each.resources.cpus) for each in used)
+    counts = [cores // max(1, resources.cpus)]
+    if size.memory_bytes and resources.memory_bytes:
+        counts.append(_free_memory_bytes(size, used) // resources.memory_bytes)
+    if resources.gpus:
+        counts.append((size.gpus - sum(len(each.gpus) for each in used)) // resources.gpus)
+    return min(counts)
+
+
+def _fill(room: Mapping[str, int], num_tasks: int) -> dict[str, int]:
+    counts = {}
+    for name, capacity in room.items():
+        if capacity and num_tasks:
+            counts[name] = min(capacity, num_tasks)
+            num_tasks -= counts[name]
+    return counts
+
+
+def _place_ranks(room: Mapping[str, int], resources: Resources, num_ranks: int) -> dict[str, int]:
+    """Return equally many ranks for each of the fewest nodes."""
+    for capacity in sorted(set(room.values()) - {0}, reverse=True):
+        per_node = resources.tasks_per_node or choose_tasks_per_node(
+            num_ranks, capacity, resources.node_groups
+        )
+        names = [name for name in room if room[name] >= per_node]
+        if len(names) * per_node >= num_ranks:
+            return dict.fromkeys(names[: num_ranks // per_node], per_node)
+    return {}

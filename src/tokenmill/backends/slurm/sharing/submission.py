@@ -1,0 +1,313 @@
+"""The slurm executor's choice of the jobs that share an allocation, and its submission."""
+
+import shutil
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import Protocol
+
+from tokenmill import storage
+from tokenmill.backends.slurm.cluster.limits import ClusterFacts, allowed_seconds, fitted
+from tokenmill.backends.slurm.cluster.quotes import record_quotes
+from tokenmill.backends.slurm.cluster.shape import choose_tasks_per_node
+from tokenmill.backends.slurm.commands.client import submit
+from tokenmill.backends.slurm.commands.clusters import on_cluster
+from tokenmill.backends.slurm.commands.routing import find_route
+from tokenmill.backends.slurm.packing.choice import find_rules
+from tokenmill.backends.slurm.policy.checks import can_ever_start
+from tokenmill.backends.slurm.policy.maintenance import find_min_seconds
+from tokenmill.backends.slurm.policy.requests import read_requests
+from tokenmill.backends.slurm.policy.run_policy import RunPolicy
+from tokenmill.backends.slurm.scripts.arithmetic import NodeSize, PackingRules
+from tokenmill.backends.slurm.scripts.command import ALLOCATION_MODULE
+from tokenmill.backends.slurm.scripts.request import sets_shape
+from tokenmill.backends.slurm.sharing.room import place_tasks
+from tokenmill.backends.slurm.sharing.script import GroupRequest
+from tokenmill.errors import QueueFullError, SubmissionError
+from tokenmill.executors.control.outage import SchedulerOutage
+from tokenmill.executors.control.sharing import OpenJob
+from tokenmill.executors.launch import START_NOTE, Launch, launches_of, record_intent
+from tokenmill.executors.launch_code import LaunchCode
+from tokenmill.executors.planning.groups import (
+    JobDemand,
+    JobGroup,
+    JobPair,
+    find_gpu_partners,
+    find_trainer,
+    group_jobs,
+    list_pairs,
+)
+from tokenmill.executors.sites.billing import Quote
+from tokenmill.executors.sites.container import missing_image
+from tokenmill.executors.sites.site import Site
+from tokenmill.run_folder.files.events import warn_once
+from tokenmill.run_folder.jobs.job import Resources
+from tokenmill.run_folder.ledger import JobFolder
+
+__all__: list[str] = []
+
+_DRIVER_BYTES = 250_000_000
+_MAX_IDLE_ALLOCATIONS = 2
+"""Allocations in a row in which a job did not begin, after which their jobs are submitted one by one."""
+
+
+class _SharingExecutor(Protocol):
+    """The part of ``executor.SlurmExecutor`` that groups use."""
+
+    site: Site
+    code: LaunchCode
+    limit_policy: RunPolicy
+
+    @property
+    def fitted_site(self) -> Site: ...
+    @property
+    def cluster_name(self) -> str: ...
+    def awaited_ids(self, launch: Launch) -> list[str]: ...
+    def quote(self, script: str, resources: Resources | None) -> list[Quote]: ...
+    def affordable_exclusions(
+        self, resources: Resources, excluded: Sequence[str], *, num_needed: int
+    ) -> tuple[str, ...]: ...
+
+
+class SlurmGroups:
+    """The ``GroupSubmitter`` of the slurm executor; ``cluster`` returns the facts of the current cluster."""
+
+    def __init__(self, executor: _SharingExecutor, cluster: Callable[[], ClusterFacts]) -> None:
+        self._executor = executor
+        self._cluster = cluster
+
+    def _find_limits(self, launch: Launch) -> tuple[PackingRules, float]:
+        """Return the rules for a job's nodes, and the longest time limit that it may have."""
+        site = self._executor.site
+        with on_cluster(find_route(launch.asked, site)):
+            cluster = self._cluster()
+            return find_rules(site, cluster, launch.asked), allowed_seconds(launch.asked, site, cluster)
+
+    def applies(self, launch: Launch, *, is_partner: bool = False) -> bool:
+        """As ``GroupSubmitter.applies``; ``is_partner``: apart, a trainer's GPUs would wait for a sampler."""
+        site = self._executor.site.for_job(launch.asked)
+        if site.share_allocations == "never" or not storage.is_local(launch.url):
+            return False
+        rules, _ = self._find_limits(launch)
+        is_limited = min(rules.max_running, rules.max_queued) < site.max_tasks
+        is_useful = site.packing != "never" and (rules.node.is_whole or is_limited or is_partner)
+        if not (is_useful or site.share_allocations == "always"):
+            return False
+        if not rules.node.cores or (launch.asked.gpus and not rules.node.gpus):
+            reason = (
+                f"the nodes' size is not known; write cores_per_node and gpus_per_node in site {site.name}"
+            )
+        elif not self._executor.code.has_module(launch, f"{ALLOCATION_MODULE}.executor"):
+            reason = "the run's frozen code cannot; resume with --update-code"
+        elif log := _find_idle_allocation(launch.folder):
+            reason = f"no task began in the last {_MAX_IDLE_ALLOCATIONS}; see {log}"
+        else:  # a job that is submitted alone reports a missing image
+            return not (site.container and launch.recipe is None and missing_image(site.container))
+        warn_once(f"jobs share no allocation: {reason}")
+        return False
+
+    def group(self, jobs: Mapping[str, OpenJob]) -> list[JobGroup]:
+        """As ``GroupSubmitter.group``."""
+        partners = find_gpu_partners(each.node.job for each in jobs.values())
+        groups = group_jobs([self._describe(name, jobs, is_partner=name in partners) for name in jobs])
+        groups = [each for each in groups if self._is_allowed(each, jobs)]
+        for pair in list_pairs(jobs[name].node.job for name in sorted(partners) if jobs[name].launch):
+            self._warn_of_idle_gpus(pair, groups, jobs)
+        return groups
+
+    def _warn_of_idle_gpus(
+        self, pair: JobPair, groups: Sequence[JobGroup], jobs: Mapping[str, OpenJob]
+    ) -> None:
+        group = next((each for each in groups if pair.sampler.name in each.jobs), None)
+        if group is None:
+            warn_once(
+                f"jobs {pair} cannot share an allocation, so one may hold GPUs while the other is queued; "
+                f"see docs/allocations.md, or {pair.describe_fix(0)}"
+            )
+            return
+        per_node = self._build(group, jobs)[0].node.gpus
+        sizes = zip(group.jobs, group.num_tasks, strict=True)
+        num_used = sum(count * jobs[name].node.job.resources.gpus for name, count in sizes)
+        if group.num_nodes > 1 and num_used < group.num_nodes * per_node:
+            warn_once(
+                f"jobs {pair} use {num_used} of the {group.num_nodes * per_node} GPUs of their allocation; "
+                f"fill its nodes by jobs.{pair.trainer.name}.resources.tasks or config.rollouts.num_parts"
+            )
+
+    def _is_allowed(self, group: JobGroup, jobs: Mapping[str, OpenJob]) -> bool:
+        """Return whether the limits allow a group, which is longer or wider than each of its jobs."""
+        site = self._executor.site
+        resources = jobs[group.jobs[0]].node.job.resources
+        request, script = self._build(group, jobs)
+        longest = max(each.asked.time_seconds for each in request.launches)
+        if longest > request.site.find_max_seconds(group.num_nodes):
+            return False
+        with on_cluster(find_route(resources, site)):
+            return can_ever_start(read_requests(script, resources, site, self._cluster()))
+
+    def _describe(self, name: str, jobs: Mapping[str, OpenJob], *, is_partner: bool) -> JobDemand:
+        node, launch, size = jobs[name]
+        alone = JobDemand(name=name, parents=tuple(parent for parent in node.parents if parent in jobs))
+        # A job that follows a training's checkpoints would hold the allocation that the training waits for.
+        if launch is None or str(node.job.config.get("folder")) in jobs:
+            return alone
+        if not self.applies(launch, is_partner=is_partner):
+            return alone
+        asked = launch.asked
+        rules, max_seconds = self._find_limits(launch)
+        per_node = capacity = rules.node.count_workers(asked)
+        is_gang = node.job.layout == "gang"
+        if is_gang:
+            has_shape = sets_shape(self._executor.site.for_job(asked), has_gpus=asked.gpus > 0)
+            if asked.parts or asked.spare_nodes or asked.segments > 1 or has_shape:
+                return alone
+            per_node = asked.tasks_per_node or choose_tasks_per_node(
+                launch.num_tasks, capacity, asked.node_groups
+            )
+        if not 0 < per_node <= capacity or asked.time_seconds > max_seconds:
+            return alone
+        num_left = max(1, size.num_shards - len(node.folder.done()))
+        trainer = jobs[find_trainer(node.job)].launch if find_trainer(node.job) in jobs else None
+        return replace(
+            alone,
+            section=f"{'gpu_jobs' if asked.gpus else 'cpu_jobs'} {asked.section}",
+            is_gang=is_gang,
+            trainer=find_trainer(node.job),
+            num_beside=self._count_beside(launch, trainer) if trainer else 0,
+            num_tasks=launch.num_tasks,
+            tasks_per_node=per_node,
+            num_shards=num_left,
+            work_seconds=size.seconds * num_left / size.num_shards,
+            time_seconds=asked.time_seconds,
+            max_nodes=rules.max_nodes if is_gang else min(rules.max_nodes, rules.max_nodes_per_job),
+        )
+
+    def _count_beside(self, sampler: Launch, trainer: Launch) -> int:
+        if sampler.asked.section != trainer.asked.section:
+            return 0
+        size = self._find_limits(trainer)[0].node
+        nodes = dict.fromkeys(map(str, range(trainer.num_tasks)), size)
+        taken = place_tasks(nodes, [], trainer.asked, trainer.num_tasks, is_gang=True)
+        nodes = {share.node: size for share in taken}
+        shares = place_tasks(nodes, taken, sampler.asked, sampler.num_tasks, is_gang=False)
+        return sum(share.num_tasks for share in shares)
+
+    def _build(self, group: JobGroup, jobs: Mapping[str, OpenJob]) -> tuple[GroupRequest, str]:
+        executor = self._executor
+        launches = [launch for name in group.jobs if (launch := jobs[name].launch)]
+        first = launches[0]
+        rules, max_seconds = self._find_limits(first)
+        exclude = executor.affordable_exclusions(first.asked, first.exclude, num_needed=group.num_nodes)
+        first = replace(first, allocation=first.token, exclude=exclude)
+        others = [
+            replace(each, token=first.token, allocation=first.token, after=(first,)) for each in launches
+        ]
+        with on_cluster(find_route(first.asked, executor.site)):
+            site = executor.fitted_site.for_job(first.asked)
+            sized = [
+                replace(each, resources=fitted(each.asked, executor.site, self._cluster()))
+                for each in launches
+            ]
+        request = GroupRequest(
+            launches=[first, *others[1:]],
+            site=site,
+            num_nodes=group.num_nodes,
+            node=_size_node(group, sized, rules.node),
+            time_seconds=int(min(group.time_seconds, max_seconds, site.find_max_seconds(group.num_nodes))),
+        )
+        parent_ids = dict.fromkeys(
+            job_id for parent in first.after for job_id in executor.awaited_ids(parent)
+        )
+        script = request.build_script(list(parent_ids), executor.code.snapshot(first))
+        min_seconds = find_min_seconds(first, executor.site, group.shard_seconds)
+        with on_cluster(find_route(first.asked, executor.site)):
+            return request, executor.limit_policy.shortener.with_minimum(script, min_seconds)
+
+    def preview(self, group: JobGroup, jobs: Mapping[str, OpenJob]) -> tuple[str, float, float]:
+        """As ``GroupSubmitter.preview``."""
+        request, script = self._build(group, jobs)
+        node_hours = request.num_nodes * request.time_seconds / 3600
+        return script, node_hours * request.node.cores, node_hours * request.node.gpus
+
+    def submit(self, group: JobGroup, jobs: Mapping[str, OpenJob]) -> list[Launch]:
+        """As ``GroupSubmitter.submit``; raises SubmissionError for a refusal that may pass."""
+        request, script = self._build(group, jobs)
+        first = request.launches[0]
+        route = find_route(first.asked, self._executor.site)
+        if any(find_route(parent, self._executor.site) != route for parent in first.after):
+            raise QueueFullError("the jobs are queued when their parents are complete", where=first.url)
+        record = storage.dump_json(request.build_record(jobs), indent=1)
+        storage.write_atomic(storage.join(request.url, "allocation.json"), record)
+        try:
+            with on_cluster(route):
+                self._cluster().require_answers()
+                self._queue(request, script, {"route": route, "shard_seconds": group.shard_seconds})
+        except SubmissionError as error:
+            if error.tag == "no_answer":  # it may be queued; the next answer of SLURM decides
+                return list(request.launches)
+            for url in (request.url, *(launch.url for launch in request.launches)):
+                shutil.rmtree(storage.local_path(url), ignore_errors=True)
+            if isinstance(error, QueueFullError):
+                self._executor.limit_policy.note_full_queue()
+            if error.tag == "may_pass" or isinstance(error, QueueFullError):
+                raise
+            warn_once(f"SLURM refused a shared allocation, so its first job is submitted alone: {error.got}")
+            return []
+        return list(request.launches)
+
+    def _queue(self, request: GroupRequest, script: str, details: Mapping[str, object]) -> None:
+        executor = self._executor
+        first = request.launches[0]
+        executor.limit_policy.keep_slot(script, first.asked)
+        for launch in request.launches:
+            executor.code.record(launch)
+            record_intent(
+                launch, "slurm", executor.cluster_name, {**details, "time_seconds": request.time_seconds}
+            )
+            storage.write_atomic(storage.join(launch.url, "chunk0.sbatch"), script.encode())
+        executor.limit_policy.shortener.record(script, first)
+        record_quotes(first.url, executor.quote(script, first.asked))
+        path = str(storage.local_path(storage.join(first.url, "chunk0.sbatch")))
+        on_silence = SchedulerOutage(first.folder.run_url).note_silence
+        job_id = submit(request.name, path, first.folder.job.name, on_silence)
+        receipt = storage.dump_json({"job_id": job_id, "num_tasks": 1, "name": request.name})
+        for launch in request.launches:
+            storage.write_atomic(storage.join(launch.url, "receipt0.json"), receipt)
+
+
+def _size_node(group: JobGroup, launches: Sequence[Launch], node: NodeSize) -> NodeSize:
+    """Return the request for each node: all of it if all is billed, and else what the jobs can use."""
+    if not launches[0].asked.gpus:
+        node = replace(node, gpus=0)
+    if node.is_whole:
+        return node
+    tasks = [(min(each.num_tasks, node.count_workers(each.asked)), each.asked) for each in launches]
+
+    def combine(amounts: list[int]) -> int:
+        return sum(amounts) if group.is_concurrent else max(amounts)
+
+    memory_bytes = combine([count * asked.memory_bytes for count, asked in tasks]) + _DRIVER_BYTES
+    return NodeSize(
+        cores=min(node.cores, combine([count * max(1, asked.cpus) for count, asked in tasks])),
+        memory_bytes=min(node.memory_bytes or memory_bytes, memory_bytes),
+        gpus=min(node.gpus, combine([count * asked.gpus for count, asked in tasks])),
+    )
+
+
+def _has_worked(folder: JobFolder, allocation: str) -> bool:
+    tokens = [each.token for each in launches_of(folder) if each.allocation == allocation]
+    return folder.manifest() is not None or any(map(folder.attempt_files.has_begun, tokens))
+
+
+def _find_idle_allocation(folder: JobFolder) -> str:
+    """Return the folder of a job's last allocation if sharing keeps failing, as on hosts without Python."""
+    started = [each for each in launches_of(folder) if storage.exists(storage.join(each.url, START_NOTE))]
+    if len(started) < _MAX_IDLE_ALLOCATIONS:
+        return ""
+    for placeholder in started[-_MAX_IDLE_ALLOCATIONS:]:
+        url = storage.join(folder.run_url, "allocations", placeholder.token)
+        record = storage.read_json(storage.join(url, "allocation.json"))
+        first, *others = (JobFolder(row["folder"]) for row in record["jobs"])
+        due = [first, *(other for other in others if find_trainer(other.job))]  # these wait for no turn
+        if record["awaited"] or all(_has_worked(each, placeholder.token) for each in due):
+            return ""
+    return url

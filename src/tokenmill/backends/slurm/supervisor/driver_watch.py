@@ -1,0 +1,203 @@
+"""The supervisor's watch over the run's driver, without which nothing submits the next segment.
+
+A driver dies with a login host or with the user's terminal. A controller can die before it has a standby, as
+when it starts on a full disk. In both cases the supervisor submits a controller job. One that stands in for a
+driver in a terminal gives way to the next driver that a user starts.
+
+Of several gangs, only the one that publishes the next claim, such as ``replacements/000002.json``, submits.
+"""
+
+import contextlib
+import logging
+import os
+import shlex
+import subprocess
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.backends.slurm.commands.queue_access import SlurmQueue
+from tokenmill.child_python import python_command
+from tokenmill.environment import variable
+from tokenmill.executors.control.driver_lock import abandoned_lock, mark_substitute, newest_claim
+from tokenmill.executors.waiting.submissions import QueuedJob, controllers_of, list_open_submissions
+from tokenmill.run_folder.files.events import Event, record_event
+from tokenmill.run_folder.reading import driver_of, folders_of, read_run
+
+__all__ = ["DriverWatch"]
+
+LOST_SECONDS = 30.0
+"""Time for which a driver must stay away; after a storage outage a living one renews its heartbeat sooner."""
+MAX_REPLACEMENTS = 10
+"""Controllers that all gangs of a run submit in a day; a fault that outlasts them needs a person."""
+_DAY_SECONDS = 24 * 3600.0
+_CLAIM_SECONDS = 60.0
+"""Time that another gang gets to bring its controller into the queue."""
+_QUEUE_SECONDS = 300.0
+"""Time between two queries for the controller of a run that has no driver, such as a detached one."""
+_MEMORY_SECONDS = 3600.0
+"""Each controller that was submitted within this time doubles the wait for the next."""
+_SUBMIT_SECONDS = 30.0
+_log = logging.getLogger("tokenmill.worker")
+
+
+def _is_own_job_ending(listed: Mapping[str, Sequence[QueuedJob]]) -> bool:
+    """Whether SLURM is ending this supervisor's job. After ``scancel --me`` the run must not come back."""
+    own_id = variable("SLURM_JOB_ID")
+    ending = (job for jobs in listed.values() for job in jobs if job.is_ending)
+    return any(job.job_id.partition("+")[0] == own_id for job in ending)
+
+
+class DriverWatch:
+    """Submits a controller if the run has lost its driver; ``clock`` must be monotonic."""
+
+    def __init__(self, run_url: str, clock: Callable[[], float] = time.monotonic) -> None:
+        self._run_url = run_url
+        self._clock = clock
+        self._missing: Mapping[str, Any] | None = None
+        self._due = 0.0
+        self._submitted_at: list[float] = []
+        self._submitter: tuple[subprocess.Popen[bytes], Mapping[str, Any]] | None = None
+        self._unrecorded: Event | None = None
+        self._own_claim = 0
+
+    def reset(self) -> None:
+        """Begin the observation anew, since an outage of the storage has stopped every heartbeat."""
+        self._missing = None
+
+    def poll(self) -> None:
+        """Check the driver without waiting for a submission; raises if the run folder is away."""
+        self._collect()
+        driver = self._find_missing_driver()
+        if driver != self._missing:
+            self._missing = driver
+            self._postpone()
+        elif driver is not None and self._submitter is None and self._clock() >= self._due:
+            self._replace(driver)
+
+    def finish(self) -> None:
+        """Replace a missing driver at once, since nothing watches afterwards; raises as ``poll``."""
+        self._collect()
+        driver = self._find_missing_driver()
+        if driver is not None and driver == self._missing and self._submitter is None:
+            self._replace(driver)
+        if self._submitter is not None:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self._submitter[0].wait(_SUBMIT_SECONDS)
+        self._collect()
+
+    def _find_missing_driver(self) -> Mapping[str, Any] | None:
+        """Return the last driver if none works now, unless a user has ended it in a terminal."""
+        if driver_of(self._run_url) is not None:
+            return None
+        if heartbeat := abandoned_lock(self._run_url):
+            return heartbeat
+        claim = newest_claim(self._run_url)
+        is_unattended = claim.get("is_controller") or claim.get("is_brief")
+        return claim if is_unattended and controllers_of(self._run_url) else None
+
+    def _postpone(self) -> None:
+        now = self._clock()
+        num_recent = sum(now - submitted < _MEMORY_SECONDS for submitted in self._submitted_at)
+        self._due = now + LOST_SECONDS * 2**num_recent
+
+    def _replace(self, driver: Mapping[str, Any]) -> None:
+        """Start the submission of a controller, unless the run has one or needs none."""
+        self._postpone()
+        if not self._needs_driver():
+            return
+        # Claims are read before the queue, so that a submission in between makes this gang's claim fail.
+        names = storage.list_names(storage.join(self._run_url, "replacements"))
+        newest = max((int(name.removesuffix(".json")) for name in names), default=0)
+        if newest != self._own_claim and self._is_claim_recent(newest, _CLAIM_SECONDS):
+            return
+        queue = SlurmQueue().view_queue(lambda: list_open_submissions(self._run_url))
+        if queue.listed is None or _is_own_job_ending(queue.listed):
+            return
+        if queue.has_controller():
+            self._due = self._clock() + (LOST_SECONDS if self._submitted_at else _QUEUE_SECONDS)
+            return
+        if not self._claim(newest + 1, driver):
+            return
+        if not (driver.get("is_controller") or driver.get("is_brief")):
+            mark_substitute(self._run_url)
+        self._submitted_at.append(self._clock())
+        self._postpone()
+        command = python_command("-m", "tokenmill.cli", "drive", self._run_url)
+        command += ["--controller", "job", "--detach"]
+        self._submitter = subprocess.Popen(command, stdin=subprocess.DEVNULL), driver
+
+    def _claim(self, number: int, driver: Mapping[str, Any]) -> bool:
+        """Return whether this gang may submit the replacement with this number; alert at the limit."""
+        if self._is_claim_recent(number - MAX_REPLACEMENTS, _DAY_SECONDS):
+            text = (
+                f"The run has no driver after {MAX_REPLACEMENTS} tries to replace it, the limit for a day. "
+                f"Find the cause in the logs in {storage.join(self._run_url, 'controllers')}, then type "
+                f"`tokenmill resume {shlex.quote(self._run_url)} --controller job`."
+            )
+            details = {"host": driver["host"], "has_substitute": False}
+            key = f"driver {driver['epoch']} limit"
+            record_event(self._run_url, Event(kind="driver_lost", text=text, key=key, details=details))
+            return False
+        claim = {"epoch": driver["epoch"], "token": os.urandom(4).hex()}
+        if not storage.publish_once(self._claim_url(number), storage.dump_json(claim)):
+            return False
+        self._own_claim = number
+        return True
+
+    def _claim_url(self, number: int) -> str:
+        return storage.join(self._run_url, "replacements", f"{number:06d}.json")
+
+    def _is_claim_recent(self, number: int, seconds: float) -> bool:
+        age = storage.age_seconds(self._claim_url(number), self._run_url) if number > 0 else None
+        return age is not None and age < seconds
+
+    def _needs_driver(self) -> bool:
+        """Return whether a job can still run, or a driver has died before it could report a failure.
+
+        A controller ends as soon as no job can run, which may be before the last gang has left its nodes.
+        """
+        has_died = abandoned_lock(self._run_url) is not None
+        folders = folders_of(self._run_url)
+        blocked: set[str] = set()
+        for row in read_run(self._run_url)["jobs"]:
+            folder = folders[row["name"]]
+            if folder.manifest() is not None:
+                continue
+            if folder.is_cancelled() or (
+                not has_died and (folder.quarantined() or blocked & set(row["parents"]))
+            ):
+                blocked.add(row["name"])
+            else:
+                return True
+        return False
+
+    def _collect(self) -> None:
+        """Record the alert once the submission has ended."""
+        if self._submitter is not None and (code := self._submitter[0].poll()) is not None:
+            self._unrecorded = self._event(self._submitter[1], has_substitute=code == 0)
+            self._submitter = None
+            _log.warning("%s", self._unrecorded.text)
+        if self._unrecorded is not None and record_event(self._run_url, self._unrecorded):
+            self._unrecorded = None
+
+    def _event(self, driver: Mapping[str, Any], *, has_substitute: bool) -> Event:
+        resume = f"tokenmill resume {shlex.quote(self._run_url)}"
+        if driver.get("is_controller") or driver.get("is_brief"):
+            loss = "The run's controller has left the queue without a successor."
+            outlook = "A new controller job takes over."
+        else:
+            loss = f"The run's driver, process {driver['pid']} on {driver['host']}, has died."
+            outlook = f"A controller job takes over; `{resume}` brings the driver back to a terminal."
+        if not has_substitute:
+            outlook = (
+                "No controller job could be submitted from the gang's node, so the run ends with the jobs "
+                f"that are queued now. Type `{resume} --controller job`."
+            )
+        return Event(
+            kind="driver_lost",
+            text=f"{loss} {outlook}",
+            key=f"driver {driver['epoch']} {has_substitute}",
+            details={"host": driver["host"], "has_substitute": has_substitute},
+        )

@@ -1,0 +1,145 @@
+"""The supervisor's choice of nodes for the next step of a gang: those that pass a check, without spares."""
+
+import logging
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+
+from tokenmill import storage
+from tokenmill.backends.slurm.commands.queued import nodes_of_partitions
+from tokenmill.backends.slurm.supervisor.allocation import check_nodes, find_node_faults
+from tokenmill.environment import variable
+from tokenmill.errors import NodeError
+from tokenmill.executors.nodes.blame import exclude_faulty
+from tokenmill.executors.nodes.exclusions import Exclusion, read_exclusions
+from tokenmill.executors.nodes.suspects import is_minority
+from tokenmill.run_folder.ledger import JobFolder
+
+__all__ = ["NodeChooser"]
+
+NUM_CHECKS = 2
+"""Checks in a row that a node must fail."""
+MAX_COMMON_FAULT_SECONDS = 1800.0
+"""Time for which many nodes may fail their check before they are blamed, and not the storage."""
+MAX_ALONE_SECONDS = 60.0
+"""Time for which the batch host may be the only node without the run folder."""
+_RECHECK_SECONDS = 3.0
+_log = logging.getLogger("tokenmill.worker")
+
+
+class NodeChooser:
+    """Chooses among the nodes of the job that this process runs in.
+
+    Args:
+        folder: the job's folder.
+        launch: token of the launch.
+        num_spares: nodes of the allocation that the ranks do not need.
+        pause: sleeps for some seconds, and raises if the job ends meanwhile.
+
+    Attributes:
+        spares: the good nodes that the last choice has left idle.
+    """
+
+    def __init__(
+        self, folder: JobFolder, launch: str, num_spares: int, pause: Callable[[float], None]
+    ) -> None:
+        self._folder = folder
+        self._path = str(storage.local_path(folder.at("submissions", launch)))
+        self._num_spares = num_spares
+        self._pause = pause
+        self._batch_host = variable("SLURMD_NODENAME")
+        self._num_needed = 0
+        self._inherited: list[Exclusion] | None = None
+        """The exclusions that were in force when SLURM granted the allocation."""
+        self._last: list[str] = []
+        self._alone_since: float | None = None
+        self.spares: list[str] = []
+
+    def choose(
+        self, list_nodes: Callable[[], list[str]], attempt: str, saw_outage: Callable[[], bool]
+    ) -> list[str] | None:
+        """Check the nodes that ``list_nodes`` returns and choose; None if too few are good.
+
+        While ``saw_outage`` returns True no node is blamed, since they get a file system back one by one.
+        """
+        self._alone_since = None
+        granted = int(variable("SLURM_JOB_NUM_NODES") or 0) if self._num_spares else 0
+        self._num_needed = self._num_needed or max(granted, len(list_nodes())) - self._num_spares
+        faulty: set[str] = set()
+        num_failed: Counter[str] = Counter()
+        deadline = time.monotonic() + MAX_COMMON_FAULT_SECONDS
+        while True:
+            usable = self._usable([node for node in list_nodes() if node not in faulty])
+            if len(usable) < max(1, self._num_needed):
+                return None
+            if not (found := self._check(usable)):
+                break
+            is_common = (
+                not is_minority(len(found), len({*usable, self._batch_host})) and time.monotonic() < deadline
+            )
+            num_failed = Counter() if is_common or saw_outage() else num_failed + Counter(found.keys())
+            if proved := {node: why for node, why in found.items() if num_failed[node] >= NUM_CHECKS}:
+                self._exclude(proved, attempt)
+                faulty |= proved.keys()
+            else:
+                self._pause(_RECHECK_SECONDS)
+        self._last = sorted(usable[: self._num_needed])
+        self.spares = usable[self._num_needed :]
+        return self._last
+
+    def find_dead(self, nodes: Sequence[str], attempt: str) -> list[str]:
+        """Exclude and return those nodes of a step that do not answer, while the batch host does."""
+        faulty = find_node_faults(list(dict.fromkeys([*nodes, self._batch_host])), self._path) or {}
+        dead = {node: fault.reason for node, fault in faulty.items() if not fault.has_answered}
+        if self._batch_host in faulty or not is_minority(len(dead), len({*nodes, self._batch_host})):
+            return []  # the storage is the likelier cause
+        self._exclude(dead, attempt)
+        return list(dead)
+
+    def _usable(self, nodes: Sequence[str]) -> list[str]:
+        """Return the nodes that may get ranks, the best first."""
+        exclusions = read_exclusions(self._folder.run_url)
+        excluded = [exclusion.node for exclusion in exclusions]
+        if self._inherited is None:
+            self._inherited = exclusions
+        usable = [node for node in nodes if node not in excluded]
+        # Nodes that have worked stay, with their caches. The batch host is the last to get ranks.
+        usable.sort(key=lambda node: (node == self._batch_host, node not in self._last))
+        if len(usable) < self._num_needed:
+            cluster = nodes_of_partitions(variable("SLURM_JOB_PARTITION"))
+            avoided = cluster.affordable(excluded, self._num_needed)
+            # The job got these because no other nodes were left; another submission would get them again.
+            granted = {exclusion.node for exclusion in exclusions if exclusion in self._inherited}
+            avoided = [node for node in avoided if node not in granted]
+            if reused := [node for node in excluded if node in nodes and node not in avoided]:
+                _log.warning(
+                    "the partition has too few other nodes, so %s may be used again", ", ".join(reused)
+                )
+                usable += reused
+        return usable
+
+    def check_own_node(self, nodes: Sequence[str]) -> None:
+        """Raise ``NodeError`` if the batch host has long been without the run folder while others have it."""
+        others = [node for node in nodes if node != self._batch_host]
+        faulty = check_nodes(others, self._path) if others else None
+        if faulty is None or 2 * len(faulty) >= len(others):
+            self._alone_since = None
+            return
+        self._alone_since = self._alone_since or time.monotonic()
+        if time.monotonic() > self._alone_since + MAX_ALONE_SECONDS:
+            raise NodeError("this node has lost the run folder", where=f"{self._batch_host}, {self._path}")
+
+    def _check(self, nodes: Sequence[str]) -> dict[str, str]:
+        """Return the nodes that fail a check, with the reasons."""
+        # A gang on the batch host alone needs no step for this: the supervisor writes from there itself.
+        faulty = check_nodes(nodes, self._path) if list(nodes) != [self._batch_host] else None
+        if faulty:
+            _log.warning("%d of %d nodes fail a check", len(faulty), len(nodes))
+            # If the batch host fails too, this raises, and the supervisor waits for the storage.
+            storage.write_atomic(storage.join(self._path, ".check"), b"ok")
+        return faulty or {}
+
+    def _exclude(self, faulty: Mapping[str, str], attempt: str) -> None:
+        for node, reason in faulty.items():
+            _log.warning("node %s fails its check: %s", node, reason)
+        exclude_faulty(self._folder, faulty, attempt)

@@ -1,0 +1,377 @@
+"""The supervisor's loop: start the ranks as a step, judge how they ended, and start them again."""
+
+import argparse
+import contextlib
+import itertools
+import logging
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from types import FrameType
+from typing import TypeVar
+
+from tokenmill import storage
+from tokenmill.backends.slurm.cluster.dependents import withdraw_dependents
+from tokenmill.backends.slurm.commands.client import run_client
+from tokenmill.backends.slurm.commands.queued import update_exclusions
+from tokenmill.backends.slurm.commands.states import reports_out_of_memory
+from tokenmill.backends.slurm.policy.maintenance import shorten_segment
+from tokenmill.backends.slurm.supervisor.allocation import (
+    OVERLAP,
+    Allocation,
+    find_first_exits,
+    is_terminating,
+    read_log,
+    size_of_log,
+)
+from tokenmill.backends.slurm.supervisor.host_watch import HostWatch
+from tokenmill.backends.slurm.supervisor.node_choice import NodeChooser
+from tokenmill.backends.slurm.supervisor.step_watch import StepWatch
+from tokenmill.environment import variable
+from tokenmill.errors import SubmissionError, TokenmillError
+from tokenmill.executors import worker
+from tokenmill.executors.attempt import TaskPosition, attempt_name
+from tokenmill.executors.launch import STOPPED_MARK
+from tokenmill.executors.nodes.blame import (
+    judge_attempt,
+    read_verdicts,
+    report_stop,
+)
+from tokenmill.executors.nodes.exclusions import excluded_nodes
+from tokenmill.executors.nodes.judge import Verdict
+from tokenmill.executors.nodes.suspects import StepEnd
+from tokenmill.executors.stop import find_seconds_left
+from tokenmill.object_store.retries import Backoff
+from tokenmill.run_folder.evidence.failures import is_outage
+from tokenmill.run_folder.evidence.records import (
+    AttemptRecord,
+    since_progress,
+)
+from tokenmill.run_folder.ledger import JobFolder
+
+__all__ = ["main"]
+
+MAX_PAUSE_SECONDS = 300.0
+MAX_STARTS_WITHOUT_RANKS = 2
+"""Steps in a row in which no rank began, after which the driver has to find out why."""
+_RETRY_SECONDS = 2.0
+_TERMINATION_SECONDS = 5.0
+"""Time that a failed step has to end before its nodes are checked."""
+_log = logging.getLogger("tokenmill.worker")
+Result = TypeVar("Result")
+
+
+class _EndingError(Exception):
+    """The job ends while the supervisor waits."""
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Entry of a gang's batch script; returns the exit code of a worker."""
+    parser = argparse.ArgumentParser(prog="tokenmill.backends.slurm.supervisor")
+    parser.add_argument("--job-folder", required=True)
+    parser.add_argument("--launch", required=True)
+    parser.add_argument("--segment", type=int, default=0)
+    parser.add_argument("--signal-seconds", type=float, default=0.0)
+    parser.add_argument("--notice", default="USR1", help="signal that makes the ranks save and stop")
+    parser.add_argument("--poll-seconds", type=float, default=10.0)
+    parser.add_argument("--spare-nodes", type=int, default=0)
+    parser.add_argument("srun", nargs="+", help="the command that starts the ranks, after --")
+    options = parser.parse_args(arguments)
+    worker.log_to_stdout()
+    is_job = bool(variable("SLURM_JOB_ID"))
+    if not is_job or shutil.which("squeue") is None:
+        if is_job:
+            _log.warning("squeue is not on PATH here, so the ranks are not restarted in the allocation")
+        os.execvp(options.srun[0], options.srun)  # noqa: S606 - the batch script's own command
+    try:
+        return _Supervisor(options).run()
+    except _EndingError:
+        return worker.EXIT_STOPPED
+    except TokenmillError as error:
+        print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)
+        return worker.EXIT_FAILED
+
+
+class _Supervisor:
+    def __init__(self, options: argparse.Namespace) -> None:
+        self._options = options
+        self._folder = JobFolder(options.job_folder)
+        self._url = self._folder.at("submissions", options.launch)
+        self._began = time.monotonic()
+        self._deadline = float("inf")
+        self._is_signalled = False
+        self._has_saved = False
+        self._process: subprocess.Popen[bytes] | None = None
+        self._allocation = Allocation(variable("SLURM_JOB_ID"), lambda: self._is_signalled)
+        self._output = Path(
+            storage.local_path(self._url), f"chunk{options.segment}.{self._allocation.job_id}.out"
+        )
+        self._watch = StepWatch(self._folder, options.launch, options.poll_seconds)
+        self._chooser = NodeChooser(self._folder, options.launch, options.spare_nodes, self._pause)
+        self._host_watch = HostWatch(variable("SLURMD_NODENAME"), options.poll_seconds)
+        self._passed_on: set[str] = set()
+        """Excluded nodes that the queued segments have been asked to avoid."""
+        self._next_check = float("inf")
+        self._attempt = ""
+        self._nodes: list[str] = []
+
+    def run(self) -> int:
+        for number in (signal.SIGTERM, signal.SIGUSR1):
+            signal.signal(number, self._on_signal)
+        try:
+            if self._options.spare_nodes:
+                self._host_watch.move_to(self._allocation.nodes())
+            self._patiently(self._take_over)
+            step = 0
+            while (code := self._start_step(step)) is None:
+                step += 1
+        finally:
+            self._watch.finish()
+            self._host_watch.close()
+        return worker.EXIT_DONE if self._has_saved and self._may_end_well() else code
+
+    def _may_end_well(self) -> bool:
+        """Prepare for exit code 0 after an orderly stop, which would else be FAILED; False if that fails."""
+        if self._is_signalled or self._options.launch not in variable("SLURM_JOB_NAME"):
+            return False  # SLURM is ending the job, or the allocation is not this launch's own
+        mark_url = "" if self._later_segments() else storage.join(self._url, STOPPED_MARK)
+        return withdraw_dependents(self._allocation.job_id, mark_url)
+
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        self._is_signalled = True
+        if self._process is not None and number == signal.SIGUSR1:  # SLURM sends SIGTERM to srun itself
+            self._process.send_signal(number)
+
+    def _is_ending(self) -> bool:
+        return self._is_signalled or self._watch.is_superseded or time.monotonic() > self._deadline
+
+    def _pause(self, seconds: float) -> None:
+        """Sleep; raises ``_EndingError`` if the job ends meanwhile."""
+        end = time.monotonic() + seconds
+        while not self._is_ending():
+            if (left := end - time.monotonic()) <= 0:
+                return
+            time.sleep(min(left, _RETRY_SECONDS))
+        raise _EndingError
+
+    def _patiently(self, action: Callable[[], Result]) -> Result:
+        """Repeat an action while the run folder is away or full: the allocation is worth waiting for."""
+        while True:
+            try:
+                return action()
+            except (OSError, TokenmillError) as error:
+                if not is_outage(error):
+                    raise
+                self._watch.note_outage(error)
+            self._chooser.check_own_node(self._allocation.nodes())
+            self._pause(min(_RETRY_SECONDS, self._options.poll_seconds))
+
+    def _take_over(self) -> None:
+        """Read the time limit, and judge an attempt that was killed together with its supervisor."""
+        folder, options = self._folder, self._options
+        limit = float(folder.intent(options.launch).get("time_seconds", folder.job.resources.time_seconds))
+        granted = 60 * -(-limit // 60)  # SLURM counts whole minutes
+        granted = min(granted, time.monotonic() - self._began + find_seconds_left(self._url))
+        if granted > options.signal_seconds:
+            self._deadline = self._began + granted - options.signal_seconds
+        self._passed_on = set(folder.intent(options.launch).get("exclude", ()))
+        self._watch.claim()
+        attempt = self._watch.last_attempt()
+        records = folder.rank_records(attempt) if attempt and not folder.done() else []
+        if _has_failed(records):
+            self._judge(attempt, StepEnd(is_interrupted=True), records)
+        elif records:
+            report_stop(folder, attempt)
+
+    def _start_step(self, step: int) -> int | None:
+        """Start the ranks once and wait for them; return an exit code, or None if they are to restart."""
+        if (code := self._patiently(self._settled_code)) is not None:
+            return code
+        options = self._options
+        restart = int(variable("SLURM_RESTART_COUNT") or 0)
+        place = TaskPosition(launch=options.launch, segment=options.segment, restart=restart, step=step)
+        attempt = attempt_name(place, "gang")
+        nodes = self._patiently(
+            lambda: self._chooser.choose(self._allocation.nodes, attempt, lambda: self._watch.saw_outage)
+        )
+        self._patiently(self._update_segments)
+        if nodes is None:
+            return self._give_up("too few good nodes are left in the allocation")
+        self._attempt, self._nodes = attempt, nodes
+        self._patiently(lambda: self._watch.begin(attempt, nodes, self._chooser.spares))
+        _log.info("attempt %s starts on %s", attempt, ",".join(nodes))
+        log_start = size_of_log(self._output)
+        if options.spare_nodes:
+            # Once the batch host has all the ranks, a node that is excluded can still watch it.
+            is_alone = nodes == [variable("SLURMD_NODENAME")]
+            self._host_watch.move_to(self._allocation.nodes() if is_alone else nodes)
+        code, dead = self._run_ranks(step, log_start)
+        if code == 0:
+            return worker.EXIT_DONE
+        remaining = self._allocation.nodes()
+        if not remaining or self._watch.is_superseded:  # the job is over, which is no failure of the attempt
+            return worker.EXIT_STOPPED
+        log = read_log(self._output, log_start)
+        first_nodes, first_exit = find_first_exits(log)
+        end = StepEnd(
+            nodes=tuple(nodes),
+            failed_nodes=tuple(node for node in nodes if node not in remaining or node in dead),
+            has_spare=bool(self._chooser.spares),
+            first_nodes=first_nodes,
+            first_exit=first_exit,
+            is_out_of_memory=reports_out_of_memory(log.encode()),
+        )
+        return self._patiently(lambda: self._after_step(code, end))
+
+    def _run_ranks(self, step: int, log_start: int) -> tuple[int, list[str]]:
+        """Run srun and stop the ranks if there is a reason; return its exit code, and nodes found dead."""
+        command = _step_command(self._options.srun, step, self._nodes if self._options.spare_nodes else ())
+        is_asked = False
+        self._next_check = float("inf")
+        with subprocess.Popen(command) as self._process:
+            while True:
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    return self._process.wait(self._options.poll_seconds), []
+                # SLURM's own notice is lost if it came between two steps.
+                should_stop = self._watch.poll() or (step > 0 and time.monotonic() > self._deadline)
+                if self._watch.is_superseded:
+                    self._process.kill()
+                elif should_stop and not is_asked:
+                    is_asked = self._allocation.signal_steps(self._options.notice)
+                if dead := self._find_dead(log_start):
+                    self._process.kill()
+                    return worker.EXIT_FAILED, dead
+
+    def _find_dead(self, log_start: int) -> list[str]:
+        """Return the nodes that an ending srun waits for in vain, until SlurmdTimeout: five minutes."""
+        if self._next_check == float("inf") and is_terminating(read_log(self._output, log_start)):
+            self._next_check = time.monotonic() + _TERMINATION_SECONDS
+        if time.monotonic() < self._next_check or self._is_signalled or self._watch.is_superseded:
+            return []
+        dead = []
+        with contextlib.suppress(OSError, TokenmillError):  # the next poll checks again
+            dead = self._chooser.find_dead(self._nodes, self._attempt)
+        self._next_check = time.monotonic() + _TERMINATION_SECONDS
+        return dead
+
+    def _after_step(self, code: int, end: StepEnd) -> int | None:
+        """Decide what follows an attempt that did not succeed; as ``_start_step``."""
+        self._watch.check_storage()
+        if (settled := self._settled_code()) is not None:
+            return settled
+        records = self._folder.rank_records(self._attempt)
+        has_stopped = code == worker.EXIT_STOPPED or any(record["outcome"] == "stopped" for record in records)
+        if has_stopped and not _has_failed(records) and not end.failed_nodes:
+            return self._after_stop()
+        verdict = self._judge(self._attempt, replace(end, is_outage=self._watch.saw_outage), records)
+        if (settled := self._settled_code()) is not None:
+            return settled
+        if verdict.kind == "oom":
+            self._cancel_segments()  # they ask for the same memory
+            return self._give_up("the ranks need more memory")
+        streak = since_progress(read_verdicts(self._folder))
+        if _starts_nowhere(streak, self._folder.job.resources.max_lost):
+            return self._give_up("no rank begins")
+        self._watch.report("restarting", f"the last attempt ended {verdict.text}")
+        self._watch.send_alerts()
+        self._pause(_backoff(streak, self._options.poll_seconds))
+        return None
+
+    def _after_stop(self) -> int | None:
+        """Report ranks that saved and stopped; they restart here only if a node was to be replaced."""
+        if self._watch.replaced_nodes and not self._is_ending():
+            report_stop(
+                self._folder, self._attempt, f"to replace {self._watch.replaced_nodes} with a spare node"
+            )
+            return None
+        report_stop(self._folder, self._attempt)
+        self._has_saved = True
+        for name in self._later_segments()[:1]:
+            shorten_segment(self._url, name)
+        return worker.EXIT_STOPPED
+
+    def _judge(self, attempt: str, end: StepEnd, records: Sequence[dict[str, object]]) -> Verdict:
+        """Judge a failed attempt, and quarantine the job if that was its last."""
+        folder = self._folder
+        verdict = judge_attempt(folder, attempt, end, records=records)
+        _log.warning("attempt %s ended %s", attempt, verdict.text)
+        folder.quarantine_if_due(0)
+        return verdict
+
+    def _settled_code(self) -> int | None:
+        """Return the exit code for a job that needs no more attempts; None if it does."""
+        folder = self._folder
+        if folder.done():
+            folder.publish_manifest()
+            return worker.EXIT_DONE
+        is_cancelled = folder.is_cancelled()
+        if not (is_cancelled or folder.quarantined()):
+            return None
+        self._cancel_segments()
+        return worker.EXIT_STOPPED if is_cancelled else worker.EXIT_FAILED
+
+    def _later_segments(self) -> list[str]:
+        """Return the names of the queued segments that follow this one."""
+        numbers = range(self._options.segment + 1, self._folder.job.resources.segments)
+        urls = [storage.join(self._url, f"receipt{number}.json") for number in numbers]
+        return [storage.read_json(url)["name"] for url in urls if storage.exists(url)]
+
+    def _update_segments(self) -> None:
+        excluded = excluded_nodes(self._folder.run_url)
+        if excluded or self._passed_on:
+            num_nodes = int(variable("SLURM_JOB_NUM_NODES") or 1)
+            segments = dict.fromkeys(self._later_segments(), num_nodes)
+            update_exclusions(segments, excluded, sorted(self._passed_on - set(excluded)))
+            self._passed_on.update(excluded)
+
+    def _cancel_segments(self) -> None:
+        for name in reversed(self._later_segments()):  # else each would release the next
+            with contextlib.suppress(SubmissionError):  # a segment that stays finds the same and ends
+                run_client(["scancel", "--me", f"--name={name}"])
+
+    def _give_up(self, reason: str) -> int:
+        _log.warning("this submission ends: %s", reason)
+        return worker.EXIT_FAILED
+
+
+def _starts_nowhere(streak: Sequence[Verdict], max_lost: int) -> bool:
+    """Whether steps keep ending before any rank begins, so that no retry limit counts them."""
+    empty = list(itertools.takewhile(lambda verdict: verdict.progress is None, reversed(streak)))
+    unexplained = [verdict for verdict in empty if not verdict.excluded and verdict.kind != "storage"]
+    return len(unexplained) >= MAX_STARTS_WITHOUT_RANKS or len(empty) >= max_lost
+
+
+def _has_failed(records: Sequence[dict[str, object]]) -> bool:
+    return any(record.has_failed or record.is_silent for record in map(AttemptRecord.from_json, records))
+
+
+def _step_command(srun: Sequence[str], step: int, nodes: Sequence[str]) -> list[str]:
+    """Return the srun command of a step, on these nodes if some are given."""
+    has_memory = any(word.startswith("--mem") and not word.startswith("--mem-bind") for word in srun)
+    overlap = OVERLAP[:1] if has_memory else OVERLAP  # srun refuses two flags for memory
+    command: list[str] = []
+    for word in srun:
+        if word in ("srun", ":") and (not command or word == ":"):
+            command += [word, *(overlap if step or nodes else ())]
+        elif word == "--segment":  # every component of a heterogeneous job has a worker's command
+            command += ["--step", str(step), word]
+        else:
+            command.append(word)
+    if nodes:
+        command[1:1] = [f"--nodes={len(nodes)}", f"--nodelist={','.join(nodes)}"]
+    return command
+
+
+def _backoff(streak: Sequence[Verdict], poll_seconds: float) -> float:
+    """Return the pause before a restart: none at first, then growing while the storage keeps failing."""
+    num_waits = sum(verdict.kind in ("storage", "disk", "network") for verdict in streak) - 1
+    if num_waits < 1 or streak[-1].kind not in ("storage", "disk", "network"):
+        return 0.0
+    backoff = Backoff(first_seconds=2 * poll_seconds, max_seconds=MAX_PAUSE_SECONDS, jitter=(1.0, 1.0))
+    return backoff.pause_seconds(num_waits)

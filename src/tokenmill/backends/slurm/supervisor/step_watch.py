@@ -1,0 +1,164 @@
+"""The supervisor's work while the ranks run: it watches the run folder, and reports its own state.
+
+submissions/<launch>/supervisor.json   its state, for ``status``
+submissions/<launch>/supervised.json   the token of the newest supervisor of the launch
+"""
+
+import contextlib
+import logging
+import os
+import subprocess
+import time
+from collections.abc import Sequence
+
+from tokenmill import storage
+from tokenmill.backends.slurm.supervisor.driver_watch import DriverWatch
+from tokenmill.child_python import python_command
+from tokenmill.errors import TokenmillError
+from tokenmill.executors.control.outage import outage_event
+from tokenmill.executors.nodes.blame import exclude_faulty
+from tokenmill.executors.nodes.exclusions import excluded_nodes
+from tokenmill.run_folder.evidence.failures import is_outage
+from tokenmill.run_folder.files.events import Event, read_events, record_event
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import driver_of
+
+__all__ = ["StepWatch"]
+
+OBSERVE_POLLS = 30
+"""Polls between two runs of ``tokenmill alerts`` without a new event; it also finds stalls and full disks."""
+_SEND_SECONDS = 20.0
+_log = logging.getLogger("tokenmill.worker")
+
+
+class StepWatch:
+    """Watches the steps of one submission of a gang.
+
+    Attributes:
+        replaced_nodes: the excluded nodes that the current step is stopped for; empty if there are none.
+        is_superseded: whether a later supervisor has taken over, while this one's node was cut off.
+    """
+
+    def __init__(self, folder: JobFolder, launch: str, poll_seconds: float) -> None:
+        self._folder = folder
+        self._url = folder.at("submissions", launch, "supervisor.json")
+        self._claim_url = folder.at("submissions", launch, "supervised.json")
+        self._token = os.urandom(8).hex()
+        self.is_superseded = False
+        self._poll_seconds = poll_seconds
+        self._state: dict[str, object] = {"state": "starting", "attempt": "", "nodes": [], "spares": []}
+        self._nodes: Sequence[str] = ()
+        self._spares: Sequence[str] = ()
+        self._known: set[str] = set()
+        self._num_sent = 0
+        self._num_polls = 0
+        self._sender: subprocess.Popen[bytes] | None = None
+        self._driver_watch = DriverWatch(folder.run_url)
+        self._outage: Event | None = None
+        self._last_outage = float("-inf")
+        self.replaced_nodes = ""
+
+    @property
+    def saw_outage(self) -> bool:
+        """Whether the run folder was away or full so recently that this explains the end of a step."""
+        return time.monotonic() - self._last_outage < max(60.0, 3 * self._poll_seconds)
+
+    def claim(self) -> None:
+        """Take over from earlier supervisors. Without a claim, the driver blames the batch host."""
+        storage.write_atomic(self._claim_url, storage.dump_json(self._token))
+
+    def last_attempt(self) -> str:
+        """Return the attempt that a supervisor of this launch started last; empty if there was none."""
+        return str(storage.read_json(self._url)["attempt"]) if storage.exists(self._url) else ""
+
+    def begin(self, attempt: str, nodes: Sequence[str], spares: Sequence[str]) -> None:
+        """Record that a step starts; raises if the run folder cannot be written."""
+        self._nodes, self._spares = nodes, spares
+        self.replaced_nodes = ""
+        self._state = {
+            "state": "running",
+            "attempt": attempt,
+            "nodes": nodes,
+            "spares": spares,
+            "message": "",
+        }
+        self.check_storage()
+        self._last_outage = float("-inf")
+
+    def report(self, state: str, message: str = "") -> None:
+        """Record the supervisor's state for ``status``, if the run folder can be written."""
+        if self._state["attempt"]:  # else the record of the last supervisor is worth more
+            self._state |= {"state": state, "message": message}
+            with contextlib.suppress(OSError, TokenmillError):
+                self.check_storage()
+
+    def check_storage(self) -> None:
+        """Write the state, which raises while the run folder is away or full; then report a past outage."""
+        self.is_superseded = storage.read_json(self._claim_url) != self._token
+        if self.is_superseded:
+            return
+        # Only fsync shows an error on NFS, and on file systems that allocate blocks late.
+        storage.write_atomic(self._url, storage.dump_json(self._state))
+        if self._outage is not None and record_event(self._folder.run_url, self._outage):
+            self._outage = None
+
+    def note_outage(self, error: BaseException) -> None:
+        """Remember that the run folder is away or full, to record the event when that is possible again."""
+        self._last_outage = time.monotonic()
+        self._driver_watch.reset()
+        if self._outage is None:
+            self._outage = outage_event(error)
+            _log.warning("%s", self._outage.text)
+
+    def poll(self) -> bool:
+        """Return whether the ranks should save and stop, for a cancellation or to replace a node."""
+        try:
+            self.check_storage()
+            if self._folder.is_cancelled():
+                return True
+            self._find_slow_node()
+            self._driver_watch.poll()
+            self._num_polls += 1
+            self.send_alerts()
+            return bool(self.replaced_nodes)
+        except (OSError, TokenmillError) as error:
+            if is_outage(error):
+                self.note_outage(error)
+            else:  # the ranks must not lose their supervisor to a file that it cannot read
+                _log.warning("the supervisor cannot read the run folder: %s", error)
+            return False
+
+    def finish(self) -> None:
+        """Record the supervisor's end, see to it that the run has a driver, and send the last alerts."""
+        self.report("ended")
+        with contextlib.suppress(OSError, TokenmillError):
+            self._driver_watch.finish()
+        self.send_alerts(wait=True)
+
+    def send_alerts(self, *, wait: bool = False) -> None:
+        """Deliver new events if the run has no driver to do so, as far as this node reaches the targets."""
+        run_url = self._folder.run_url
+        with contextlib.suppress(OSError, TokenmillError, subprocess.TimeoutExpired):
+            num_events = len(storage.list_names(storage.join(run_url, "events")))
+            is_due = num_events > self._num_sent or self._num_polls >= OBSERVE_POLLS
+            is_free = self._sender is None or self._sender.poll() is not None
+            if is_due and is_free and driver_of(run_url) is None:
+                self._num_sent, self._num_polls = num_events, 0
+                command = python_command("-m", "tokenmill.cli", "alerts", run_url, "--send", "--quiet")
+                self._sender = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
+            if wait and self._sender is not None:
+                self._sender.wait(_SEND_SECONDS)
+
+    def _find_slow_node(self) -> None:
+        """Exclude a node that the training found to be slow for long; replace it now if there is a spare."""
+        run_url, attempt = self._folder.run_url, self._state["attempt"]
+        for name, event in read_events(run_url, self._known, _log.debug).items():
+            node = event.details.get("host")
+            is_lasting = event.kind == "straggler" and event.details.get("replace")
+            if is_lasting and event.details.get("attempt") == attempt and node in self._nodes:
+                exclude_faulty(self._folder, {str(node): event.text}, str(attempt))
+            self._known.add(name)
+        excluded = set(excluded_nodes(run_url))  # an operator may have excluded one too
+        unwanted = [node for node in self._nodes if node in excluded]
+        if unwanted and len(unwanted) <= len(set(self._spares) - excluded):
+            self.replaced_nodes = ", ".join(unwanted)

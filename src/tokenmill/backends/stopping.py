@@ -1,0 +1,145 @@
+"""Stopping the tasks of this machine: a training gets the time to finish its step and to save."""
+
+import contextlib
+import functools
+import logging
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from types import FrameType
+
+from tokenmill import storage
+from tokenmill.errors import TokenmillError
+from tokenmill.executors.launch import Launch
+from tokenmill.executors.stop import Stop
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.system import is_main_thread
+
+__all__: list[str] = []
+
+SAVE_SECONDS = 600.0
+"""Time for a training's step and checkpoint after a stop request; one that takes longer counts as hung."""
+REPEAT_SECONDS = 0.5
+"""Signals within this time are one request: wrappers such as ``timeout`` deliver a signal twice."""
+_POLL_SECONDS = 0.05
+_SECOND_CTRL_C = "a second Ctrl-C ends it at once, and loses the steps since its last checkpoint"
+_log = logging.getLogger(__name__)
+
+
+def _has_steps(folder: JobFolder, token: str) -> bool:
+    """Return whether a launch is an unfinished training that has reported a step."""
+    if folder.job.layout != "gang":
+        return False
+    try:
+        names = storage.list_names(folder.at("status"))
+        return any(name.startswith(token) for name in names) and not folder.done()
+    except (OSError, TokenmillError):  # then it cannot save either
+        return False
+
+
+def _describe_wait(folder: JobFolder, advice: str = _SECOND_CTRL_C) -> str:
+    return (
+        f"waiting up to {SAVE_SECONDS / 60:g} min for the job {folder.job.name} to finish its step "
+        f"and save a checkpoint; {advice}"
+    )
+
+
+def wait_for_stop(launch: Launch, is_working: Callable[[], bool], deadline: float) -> None:
+    """Wait for tasks that were asked to stop: until a monotonic ``deadline``, a training for longer.
+
+    Only a second interrupt ends the wait. The first may come during it, since ``cancel`` marks the jobs
+    before it signals the driver.
+    """
+    was_interrupted = isinstance(sys.exc_info()[1], KeyboardInterrupt)
+    try:
+        _wait(launch, is_working, deadline)
+    except KeyboardInterrupt:
+        if not was_interrupted:
+            _wait(launch, is_working, deadline)
+        raise
+
+
+def _wait(launch: Launch, is_working: Callable[[], bool], deadline: float) -> None:
+    is_extended = False
+    while is_working():
+        if not is_extended and _has_steps(launch.folder, launch.token):
+            is_extended = True
+            deadline = time.monotonic() + SAVE_SECONDS
+            _log.warning("%s", _describe_wait(launch.folder))
+        if time.monotonic() > deadline:
+            return
+        time.sleep(_POLL_SECONDS)
+
+
+def record_killed(launch: Launch) -> None:
+    """Record for how long the killed ranks of a gang have run; they send no heartbeats that would show it."""
+    if launch.folder.job.layout != "gang":
+        return
+    with contextlib.suppress(OSError, TokenmillError):  # it must not hide the reason for the stop
+        for record in launch.folder.attempts(launch.token):
+            if record["outcome"] == "running" and "killed_after_seconds" not in record:
+                seconds = time.time() - record["started"]
+                launch.folder.write_attempt({**record, "killed_after_seconds": seconds})
+
+
+@contextlib.contextmanager
+def saving_on_signals(
+    folder: JobFolder, token: str, stop: Stop, numbers: Sequence[int], advice: str = _SECOND_CTRL_C
+) -> Iterator[None]:
+    """Turn the first of these signals into a stop request, if this process is a training with steps to save.
+
+    Any other signal goes to the handler that was there, and so does the first after ``SAVE_SECONDS``.
+    ``advice`` ends the line that announces the wait; without it nothing is printed.
+    """
+    is_main = is_main_thread()
+    handlers = {number: old for number in numbers if is_main and callable(old := signal.getsignal(number))}
+    timers: list[tuple[float, threading.Timer]] = []
+
+    def on_signal(number: int, frame: FrameType | None) -> None:
+        if timers and time.monotonic() < timers[0][0] + REPEAT_SECONDS:
+            return
+        if timers or not _has_steps(folder, token):
+            handlers[number](number, frame)
+            return
+        timer = threading.Timer(SAVE_SECONDS, signal.pthread_kill, (threading.get_ident(), number))
+        timers.append((time.monotonic(), timer))
+        timer.start()
+        stop.request()
+        if advice:
+            os.write(2, f"stopping: {_describe_wait(folder, advice)}\n".encode())  # print is not reentrant
+
+    for number in handlers:
+        signal.signal(number, on_signal)
+    try:
+        yield
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+        for _, timer in timers:
+            timer.cancel()
+
+
+@contextlib.contextmanager
+def interruptible() -> Iterator[None]:
+    """Let Ctrl-C and ``cancel`` stop the driver; only the main thread gets signals."""
+    signals = [signal.SIGTERM] + [signal.SIGINT] * (signal.getsignal(signal.SIGINT) != signal.SIG_IGN)
+    handler = functools.partial(_on_interrupt, [])
+    old_handlers = {number: signal.signal(number, handler) for number in signals if is_main_thread()}
+    try:
+        yield
+    finally:
+        for number, old in old_handlers.items():
+            signal.signal(number, signal.SIG_DFL if old is None else old)  # None: it was set in C
+
+
+def _on_interrupt(times: list[float], number: int, frame: FrameType | None) -> None:
+    """Acknowledge Ctrl-C or ``cancel`` at once, as tasks take time to stop; ``times`` has earlier ones."""
+    if times and time.monotonic() < times[0] + REPEAT_SECONDS:
+        return
+    text = b"stopping at once\n" if times else b"stopping: finished shards and checkpoints stay\n"
+    times.append(time.monotonic())
+    os.write(2, text)  # print is not reentrant
+    signal.default_int_handler(number, frame)

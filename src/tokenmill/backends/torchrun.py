@@ -1,0 +1,237 @@
+"""Ranks that torchrun has started: rank 0 drives the run, and all of them are the ranks of its gangs.
+
+    torchrun --nproc-per-node 4 --no-python tokenmill run RECIPE --run-dir DIR --executor torchrun
+
+    rank r   hello-R-NONCE.json ──> rank 0   driver
+             session.json       <──
+    rank r   SESSION/000000.json <── a launch: work as rank r, then wait for the next, or for the end
+
+Ranks meet in the run folder, as with every executor, so all nodes must share it. Nonces distinguish the
+files of earlier starts. Rank 0 runs array jobs alone.
+"""
+
+import os
+import signal
+import time
+from collections.abc import Mapping
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.backends.stopping import SAVE_SECONDS, saving_on_signals
+from tokenmill.environment import variable
+from tokenmill.errors import GangError, WorldError
+from tokenmill.executors.attempt import TaskPosition
+from tokenmill.executors.gangs.roll_call import START_SECONDS
+from tokenmill.executors.launch import BlockingExecutor, Launch, record_intent
+from tokenmill.executors.machine_gpus import visible_gpus, warn_of_shortage
+from tokenmill.executors.stop import Stop
+from tokenmill.executors.worker import (
+    EXIT_DONE,
+    EXIT_FAILED,
+    TorchrunRank,
+    install_secrets,
+    torchrun_rank,
+    watch_parent,
+    work,
+)
+from tokenmill.run_folder.files.removal import Remover
+from tokenmill.run_folder.ledger import JobFolder
+
+__all__ = ["TorchrunExecutor", "serve_if_rank"]
+
+_POLL_SECONDS = 0.1
+_HELLO_SECONDS = 1.0
+_OWN_LIMIT = "torchrun itself kills it after its --shutdown-timeout, by default 30 s"
+_FOLDER = "torchrun"
+
+
+def _stop_on_signals() -> Stop:
+    """Stop on TERM, which torchrun forwards, and on USR1, which schedulers send to every process."""
+    stop = Stop()
+    stop.install_handlers()
+    return stop
+
+
+def _save_and_end() -> None:
+    """End a rank whose torchrun is gone, with time to save: by default USR1 kills torchrun itself."""
+    os.kill(os.getpid(), signal.SIGTERM)
+    time.sleep(SAVE_SECONDS)
+    os._exit(EXIT_FAILED)
+
+
+def _position(launch: str, rank: TorchrunRank) -> TaskPosition:
+    return TaskPosition(
+        launch=launch,
+        rank=rank.rank,
+        world_size=rank.world_size,
+        local_rank=rank.local_rank,
+        scheduler_id=str(os.getpid()),
+    )
+
+
+class TorchrunExecutor(BlockingExecutor):
+    """Gangs on the ranks that torchrun has started. As a context manager this process is rank 0."""
+
+    name = "torchrun"
+
+    def __init__(self, run_url: str) -> None:
+        self._run_url, self._number, self._session = run_url, 0, ""
+        self._rank: TorchrunRank | None = None
+
+    def __enter__(self) -> "TorchrunExecutor":
+        """Wait until all ranks are there.
+
+        Raises:
+            GangError: timeout, or torchrun has not started this process.
+        """
+        self._rank = torchrun_rank()
+        if self._rank.world_size > 1:
+            self._session = _open_session(self._run_url, self._rank.world_size)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        """Let the other ranks end."""
+        if self._session:
+            self._order({})
+
+    def launch(self, launch: Launch) -> None:
+        """Work on the job until it is done, with the other ranks if it is a gang.
+
+        Raises:
+            WorldError: torchrun has started another number of ranks than the gang asks for.
+            KeyboardInterrupt: a stop was requested; progress is saved.
+        """
+        assert self._rank is not None
+        ranks = launch.num_tasks if launch.folder.job.layout == "gang" else 1
+        if ranks not in (1, self._rank.world_size):
+            raise WorldError(
+                "torchrun has started a gang of the wrong size",
+                where=f"job {launch.folder.job.name}",
+                expected=f"{ranks} ranks, resources.tasks of the job",
+                got=f"{self._rank.world_size} ranks",
+                fix=f"start torchrun with {ranks} processes over all nodes, or change resources.tasks",
+            )
+        if launch.asked.mean_gpus:
+            local_ranks = min(ranks, int(variable("LOCAL_WORLD_SIZE") or 1))
+            warn_of_shortage(launch.folder.job, local_ranks, visible_gpus())
+        record_intent(launch, self.name)
+        before = signal.getsignal(signal.SIGTERM)
+        stop = _stop_on_signals()
+        try:
+            install_secrets(launch.folder, streams=False)
+            position = TaskPosition(launch=launch.token, in_driver=True)
+            if ranks != 1:
+                self._order({"job": launch.folder.url, "launch": launch.token})
+                position = _position(launch.token, self._rank)
+            with saving_on_signals(launch.folder, launch.token, stop, (signal.SIGINT,), _OWN_LIMIT):
+                work(launch.folder, position, stop)
+        finally:
+            signal.signal(signal.SIGTERM, before)
+        if stop.requested():
+            raise KeyboardInterrupt
+
+    def preview(self, launch: Launch) -> list[str]:
+        """One line: no script is needed."""
+        ranks = launch.num_tasks if launch.folder.job.layout == "gang" else 1
+        return [f"{ranks} of the ranks that torchrun has started"]
+
+    def _order(self, order: Mapping[str, Any]) -> None:
+        url = _order_url(self._run_url, self._session, self._number)
+        storage.publish_once(url, storage.dump_json(dict(order)))
+        self._number += 1
+
+
+def _order_url(run_url: str, session: str, number: int) -> str:
+    return storage.join(run_url, _FOLDER, session, f"{number:06d}.json")
+
+
+def _open_session(run_url: str, world_size: int) -> str:
+    """Wait for the hello of every rank; returns the session's name."""
+    folder = storage.join(run_url, _FOLDER)
+    old = [f"{_FOLDER}/{name}" for name in storage.list_names(folder) if name.startswith("hello-")]
+    Remover(run_url, rf"{_FOLDER}/hello-\d+-\w+\.json").remove_all(old)  # live ranks write theirs again
+    deadline = time.monotonic() + START_SECONDS
+    while True:
+        hellos = [name.split("-") for name in storage.list_names(folder) if name.startswith("hello-")]
+        nonces = {int(rank): nonce.removesuffix(".json") for _, rank, nonce in hellos}
+        missing = sorted(set(range(1, world_size)) - set(nonces))
+        if not missing:
+            break
+        if time.monotonic() > deadline:
+            raise GangError(
+                "ranks of torchrun are not there",
+                where=folder,
+                expected=f"{world_size} ranks within {START_SECONDS:g} s",
+                got=f"missing: rank {', '.join(map(str, missing))}",
+                fix="the run folder must be one folder on all nodes",
+            )
+        time.sleep(_POLL_SECONDS)
+    session = os.urandom(4).hex()
+    value = {"session": session, "nonces": sorted(nonces.values())}
+    storage.write_atomic(storage.join(folder, "session.json"), storage.dump_json(value))
+    return session
+
+
+def serve_if_rank(run_url: str) -> int | None:
+    """Work as this rank until the run is over; returns the exit code, or None on rank 0, the driver.
+
+    Raises:
+        GangError: torchrun has not started this process, or rank 0 does not open a session in time.
+    """
+    rank = torchrun_rank()
+    if rank.rank:
+        return serve(run_url, rank)
+    watch_parent(os.getppid(), _save_and_end)
+    return None
+
+
+def serve(run_url: str, mine: TorchrunRank) -> int:
+    """Work as a rank other than 0 until rank 0 ends the session; returns the exit code.
+
+    Raises:
+        GangError: rank 0 does not open a session in time.
+    """
+    stop, number = _stop_on_signals(), 0
+    watch_parent(os.getppid(), _save_and_end)
+    session = _join_session(run_url, mine, stop)
+    while session:
+        url = _order_url(run_url, session, number)
+        if not storage.exists(url):
+            if stop.requested():
+                break
+            time.sleep(_POLL_SECONDS)
+            continue
+        order = storage.read_json(url)
+        if not order:
+            break
+        folder = JobFolder(order["job"])
+        install_secrets(folder, streams=False)
+        with saving_on_signals(folder, order["launch"], stop, (signal.SIGINT,), advice=""):
+            work(folder, _position(order["launch"], mine), stop)  # rank 0 handles the outcome
+        number += 1
+    return EXIT_DONE
+
+
+def _join_session(run_url: str, rank: TorchrunRank, stop: Stop) -> str:
+    """Send hellos until rank 0 acknowledges one; returns the session, or empty after a stop request."""
+    folder, nonce = storage.join(run_url, _FOLDER), os.urandom(8).hex()
+    hello, session = (
+        storage.join(folder, name) for name in (f"hello-{rank.rank}-{nonce}.json", "session.json")
+    )
+    deadline, last_hello = time.monotonic() + START_SECONDS, float("-inf")
+    while not stop.requested():
+        value = storage.read_json(session) if storage.exists(session) else {"nonces": []}
+        if nonce in value["nonces"]:
+            return str(value["session"])
+        if time.monotonic() > deadline:
+            raise GangError(
+                "rank 0 of torchrun does not begin",
+                where=f"rank {rank.rank} of {rank.world_size}, {folder}",
+                expected=f"a session within {START_SECONDS:g} s",
+                fix="read what rank 0 printed; the run folder must be one folder on all nodes",
+            )
+        if time.monotonic() > last_hello + _HELLO_SECONDS:
+            storage.write_atomic(hello, b"{}", durable=False)
+            last_hello = time.monotonic()
+        time.sleep(_POLL_SECONDS)
+    return ""

@@ -1,0 +1,195 @@
+"""Capabilities of executors beyond ``launch.Executor``; callers ask for these, never for a class.
+
+An executor has a capability if it has its attributes, without inheriting anything. ``launch`` has two more,
+``Scheduler`` and ``ChoosesNodes``; ``backends.gpus`` has ``SharesGpus``, and ``backends.queues`` has
+``ReachesQueue``.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Protocol, runtime_checkable
+
+from tokenmill.executors.launch import Launch
+from tokenmill.executors.sites.billing import Quote
+from tokenmill.executors.waiting.submissions import QueueAnswer
+from tokenmill.run_folder.jobs.job import Job, Resources
+from tokenmill.values import Place
+
+if TYPE_CHECKING:
+    from tokenmill.executors.launch_code import LaunchCode
+    from tokenmill.executors.sites.site import Site
+
+__all__ = [
+    "ChecksMachine",
+    "ChecksRequests",
+    "DescribesQueue",
+    "FreezesCode",
+    "HasSite",
+    "KeepsQueueView",
+    "RunsControllers",
+]
+
+
+@runtime_checkable
+class ChecksMachine(Protocol):
+    """An executor that needs programs or libraries on the machine of the driver."""
+
+    def check(self) -> None:
+        """Raise a ``TokenmillError`` if one is missing; it is called before anything is written."""
+
+
+@runtime_checkable
+class ChecksRequests(Protocol):
+    """An executor that knows before a submission which requests are beyond its cluster's limits."""
+
+    def check_requests(self, jobs: Sequence[Job]) -> list[str]:
+        """Return a sentence with a fix for each limit that would keep some of the jobs from starting."""
+
+
+@runtime_checkable
+class QuotesScripts(Protocol):
+    """An executor whose scheduler may allocate, and bill, more than the tasks ask for."""
+
+    def quote(self, script: str, resources: Resources | None) -> list[Quote]:
+        """Return what the script of a job with these resources is allocated; None: that of a controller."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class TaskCeiling:
+    """The most that one task of an array can get; what is not known is infinite."""
+
+    memory_bytes: float = math.inf
+    is_memory_fixed: bool = False
+    """Whether the user has chosen that memory, by a flag of the site."""
+    seconds: float = math.inf
+    time_source: str = ""
+    """The limit behind ``seconds``, such as "partition cpu"."""
+
+
+class LimitPolicy(Protocol):
+    """Keeps a run and its controllers within what the scheduler allows the user."""
+
+    site_file: Place
+    """The lines of the site's keys, for messages."""
+    keeps_slot: bool
+    """Whether submissions leave room for a controller; it is set for a driver that will detach."""
+    partner_slots: dict[str, int]
+    """Trainer or sampler that launched jobs still lack -> its slots in the queue; set before a launch."""
+    leaves_rest_to_gate: bool
+    """Whether the queue is as full as it may be, so that a driver which detaches need not wait for room."""
+    is_in_the_way: bool
+    """Whether this process is a controller that keeps a job waiting, and must hand over to a gate."""
+
+    def describe_problems(self, jobs: Sequence[Job]) -> list[str]:
+        """Return a sentence with a fix for each limit on resources, jobs or hours that the jobs exceed."""
+
+    def admit(self, jobs: Sequence[Job]) -> list[str]:
+        """Return those sentences, or raise ``SubmissionError`` if a job can never start."""
+
+    def choose_cores(self, job: Job) -> int:
+        """Return the cores for each task of a job with GPUs whose recipe names none."""
+
+    def find_ceiling(self, job: Job) -> TaskCeiling:
+        """Return the most time and memory that a task of an array can get."""
+
+    def should_check_hours(self, jobs: Sequence[Job]) -> bool:
+        """Return whether a user is starting jobs whose hours are limited, so that an estimate is of use."""
+
+    def check_hours(self, uses: Sequence[tuple[Job, str, float]]) -> list[str]:
+        """Return a warning for each grant of hours that does not cover the run.
+
+        Args:
+            uses: each job, its script, and the expected seconds of all its allocations together.
+        """
+
+    def check_controller(self, kind: str) -> None:
+        """Raise ``SubmissionError`` if no controller can work; only warn of the gate behind a "process"."""
+
+    def choose_controller(self, kind: str, jobs: Sequence[Job]) -> str:
+        """Return "job" or "gate": the kind of controller that leaves these jobs what they need."""
+
+    def poll(self, launches: Sequence[Launch], queue: QueueAnswer) -> None:
+        """Act on the launches that wait in the queue; the driver calls this at every tick."""
+
+
+@runtime_checkable
+class HasLimitPolicy(Protocol):
+    """An executor whose scheduler limits the resources, jobs and hours of a user."""
+
+    last_queue: QueueAnswer
+
+    @property
+    def limit_policy(self) -> LimitPolicy:
+        """The policy of this executor's run."""
+
+
+@runtime_checkable
+class DividesCores(Protocol):
+    """An executor that has its nodes already, and divides their cores among the jobs."""
+
+    def choose_cores(self, job: Job, partners: Sequence[Job]) -> int:
+        """As ``LimitPolicy.choose_cores``; the ``partners`` must run at the same time."""
+
+
+@runtime_checkable
+class CountsNodes(Protocol):
+    """An executor that knows before a launch how it will spread a gang."""
+
+    def count_nodes(self, job: Job) -> int:
+        """Return the nodes on which a gang's ranks will run at least; 0 if that is unknown."""
+
+
+@runtime_checkable
+class HasSite(Protocol):
+    """An executor with a site's file, whose prices, secrets and notification targets apply to its runs."""
+
+    site: "Site"
+
+
+@runtime_checkable
+class FreezesCode(HasSite, Protocol):
+    """An executor whose tasks import from the run's snapshot of the code."""
+
+    code: "LaunchCode"
+
+
+@runtime_checkable
+class DescribesQueue(Protocol):
+    """An executor that explains its queue, for ``plan``, ``status --watch`` and ``explain``."""
+
+    def limits(self) -> list[str]:
+        """Return a sentence for each limit on submissions."""
+
+    def pending(self, launches: Sequence[Launch]) -> Mapping[tuple[str, str], int] | None:
+        """Return the numbers of queued tasks by launch token and reason; None if that is unknown now."""
+
+
+@runtime_checkable
+class KeepsQueueView(Protocol):
+    """An executor that keeps the scheduler's last answer, so that the driver's progress costs no query."""
+
+    last_queue: QueueAnswer
+
+
+@runtime_checkable
+class SpansClusters(Protocol):
+    """An executor with several queues, whose jobs cannot wait for those of another queue."""
+
+    def can_queue_behind(self, job: Job, parent: Launch) -> bool:
+        """Return whether a job can be queued before this launch of its parent has ended."""
+
+
+@runtime_checkable
+class RunsControllers(Protocol):
+    """An executor that can submit ``tokenmill drive RUN --controller KIND`` as a job."""
+
+    def hand_over(self, run_url: str, kind: str) -> str:
+        """Submit the next controller; return its job id, or nothing if the run needs none."""
+
+    def leave_gate(self, run_url: str) -> str:
+        """Queue a gate behind a detached run; return a sentence that says what the user can expect."""
+
+    def standby(self, run_url: str, kind: str, job_id: str) -> AbstractContextManager[None]:
+        """Keep a controller queued that replaces the one with this job id if that dies inside the block."""

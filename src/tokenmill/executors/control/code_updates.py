@@ -1,0 +1,194 @@
+"""The choice between a run's frozen code and today's, and the messages when they differ.
+
+    run, resume --update-code   freeze today's code for new launches
+    resume, drive               keep the snapshot; a run without one gets its first
+    another executor            has no queue, and runs today's code
+
+Tasks that are queued or running always keep the snapshot that their script names.
+"""
+
+import itertools
+import logging
+import os
+import shlex
+import sys
+from collections.abc import Callable, Mapping, Sequence
+
+from tokenmill import storage
+from tokenmill.child_python import python_command
+from tokenmill.environment import variable
+from tokenmill.errors import TokenmillError
+from tokenmill.executors import worker
+from tokenmill.executors.capabilities import FreezesCode
+from tokenmill.executors.control.trust import CONFIRMED_VARIABLE, TRUST_OPTION, confirm_run
+from tokenmill.executors.frozen.archives import PACKAGE, archive_name, tokenmill_files
+from tokenmill.executors.frozen.loader import active_snapshot
+from tokenmill.executors.frozen.modules import UserModules
+from tokenmill.executors.frozen.packages import check_packages
+from tokenmill.executors.frozen.snapshot import (
+    FrozenCode,
+    Snapshot,
+    can_freeze,
+    current_url,
+    read_frozen,
+    site_folders,
+    snapshot_path,
+)
+from tokenmill.executors.frozen.software import record_software
+from tokenmill.executors.launch import Executor
+from tokenmill.run_folder.changes import describe_changes, record_modules, warn_of_changed_modules
+from tokenmill.run_folder.files.events import Event, record_event
+from tokenmill.run_folder.files.paths import has_manifest, is_run
+from tokenmill.run_folder.graph import Node
+
+__all__ = ["prepare_code", "restart_frozen", "resume_command", "with_source_checks"]
+
+_POLLS_PER_CHECK = 5
+_log = logging.getLogger("tokenmill.driver")
+
+
+def prepare_code(run_url: str, nodes: Mapping[str, Node], executor: Executor, *, is_successor: bool) -> None:
+    """Settle and record the code of new launches, and warn of finished work that other code has made.
+
+    Args:
+        run_url: the run folder, whose driver lock the caller holds.
+        nodes: all jobs of the run.
+        executor: only one with the capability freezes code.
+        is_successor: this driver takes over from another, so it keeps the snapshot.
+    """
+    frozen = read_frozen(run_url)
+    jobs = [node.job for node in nodes.values()]
+    folders = site_folders(executor.site) if isinstance(executor, FreezesCode) else []
+    is_todays_code = True
+    if not isinstance(executor, FreezesCode) or not can_freeze(run_url):
+        _leave_snapshot(run_url, frozen, executor)
+        frozen = None
+    elif frozen is None or not (is_successor or executor.code.keeps_snapshot):
+        frozen = _freeze(run_url, Snapshot(jobs, executor.site), frozen)
+    else:
+        is_todays_code = False
+        if os.path.exists(path := snapshot_path(run_url, frozen)):  # else the scripts report it
+            check_packages(path, "driver" if is_successor and variable("SLURM_JOB_ID") else "submitter")
+    modules = UserModules(folders)
+    for name, node in nodes.items():
+        digests = frozen.jobs.get(name, {}) if frozen else modules.digests(node.job, jobs)
+        if not frozen:  # else each launch records them, since queued tasks keep their snapshot
+            record_modules(node.folder, digests)
+        if not is_successor:
+            warn_of_changed_modules(name, nodes, digests)
+    has_work = not all(has_manifest(node.folder.url) for node in nodes.values())
+    if is_todays_code and has_work and is_run(run_url):
+        record_software(run_url, jobs, modules, executor.name, frozen.snapshot if frozen else "")
+
+
+def _freeze(run_url: str, snapshot: Snapshot, before: FrozenCode | None) -> FrozenCode:
+    snapshot.store(run_url)
+    for name, reason in snapshot.skipped.items():
+        _log.warning(
+            "the package %s is not frozen, so edits of it change queued tasks: %s. "
+            "Install it without --editable",
+            name,
+            reason,
+        )
+    now = snapshot.record
+    if before is None or before.snapshot == now.snapshot:
+        return now
+    changes = [path for path, row in before.files.items() if now.files.get(path, row)[2] != row[2]]
+    if not changes and before.tokenmill != now.tokenmill:
+        changes = [str(PACKAGE)]
+    folder = shlex.quote(run_url)
+    text = (
+        f"the run takes today's code ({describe_changes(changes) or 'other modules or installed packages'}). "
+        "Tasks that are queued or running keep the earlier code; to replace them: "
+        f"tokenmill cancel {folder}; tokenmill resume {folder}"
+    )
+    _log.warning("%s", text)
+    record_event(run_url, Event(kind="code_changed", text=text, details={"snapshot": now.snapshot}))
+    return now
+
+
+def _leave_snapshot(run_url: str, before: FrozenCode | None, executor: Executor) -> None:
+    """Stop using a snapshot, so that a later return to SLURM does not go back to older code."""
+    if isinstance(executor, FreezesCode) and storage.is_local(run_url):  # it refuses other folders
+        _log.warning(
+            "the code is not frozen, so edits change queued tasks: PYTHONPATH cannot name %s. "
+            "Choose a --run-dir without a colon",
+            run_url,
+        )
+    if before is None:
+        return
+    if changes := list(before.changed_files()):
+        text = f"the run takes today's code ({describe_changes(changes)}): only SLURM runs frozen code"
+        _log.warning("%s", text)
+        record_event(run_url, Event(kind="code_changed", text=text))
+    storage.remove(current_url(run_url))
+
+
+def with_source_checks(tick: Callable[[], bool], run_url: str) -> Callable[[], bool]:
+    """Return a driver's tick that also reports, once for each change, sources that differ from the snapshot.
+
+    It checks before the first poll, and then before every few.
+    """
+    frozen = read_frozen(run_url)
+    if frozen is None:
+        return tick
+    polls = itertools.count()
+    reported: dict[str, str] = {}
+
+    def check_and_tick() -> bool:
+        nonlocal reported
+        changed = frozen.changed_files() if next(polls) % _POLLS_PER_CHECK == 0 else {}
+        if changed and changed != reported and _report_sources(run_url, frozen, changed):
+            reported = changed
+        return tick()
+
+    return check_and_tick
+
+
+def _report_sources(run_url: str, frozen: FrozenCode, changed: Mapping[str, str]) -> bool:
+    text = (
+        f"source files have changed ({describe_changes(list(changed))}), and the run continues with the "
+        f"frozen code. For today's code, cancel the run; then "
+        f"tokenmill resume {shlex.quote(run_url)} --update-code"
+    )
+    _log.warning("%s", text)
+    key = f"{frozen.snapshot} {sorted(changed.items())}"
+    details = {"num_files": len(changed)}
+    return record_event(run_url, Event(kind="code_changed", text=text, key=key, details=details))
+
+
+def resume_command(run_url: str) -> str:
+    """The command that continues a failed run: with today's code if that has changed, perhaps by a fix."""
+    command = f"tokenmill resume {shlex.quote(run_url)}"
+    try:
+        frozen = read_frozen(run_url)
+    except (TokenmillError, OSError):  # the failure of the run matters more
+        return command
+    return f"{command} --update-code" if frozen and frozen.changed_files() else command
+
+
+def restart_frozen(run_url: str, command: str, options: Sequence[str] = ()) -> None:
+    """Replace this process by the same command, with some more options, under the run's snapshot.
+
+    The driver imports the entries, and writes the scripts and records that frozen workers read.
+    Nothing happens unless the process was started as ``tokenmill COMMAND``.
+    """
+    frozen = read_frozen(run_url)
+    path = snapshot_path(run_url, frozen)
+    if frozen is None or sys.argv[1:2] != [command] or path == active_snapshot() or not os.path.exists(path):
+        return
+    is_reported = bool(active_snapshot() or frozen.changed_files())  # by the driver
+    if not is_reported and archive_name("tokenmill", tokenmill_files()) != frozen.tokenmill:
+        print(
+            f"the tokenmill in {PACKAGE} differs from the run's, and the run continues with the frozen code. "
+            f"For today's code: tokenmill resume {shlex.quote(run_url)} --update-code",
+            file=sys.stderr,
+        )
+    confirm_run(run_url)
+    sys.stdout.flush()
+    sys.stderr.flush()
+    variables = worker.variables() | {"PYTHONPATH": worker.python_path(path)}
+    variables[CONFIRMED_VARIABLE] = os.path.realpath(storage.absolute(run_url))
+    arguments = [word for word in sys.argv[1:] if word != TRUST_OPTION]  # earlier releases do not know it
+    words = python_command("-u", "-m", "tokenmill.cli", *arguments, *options)
+    os.execve(sys.executable, words, variables)  # noqa: S606

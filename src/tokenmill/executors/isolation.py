@@ -1,0 +1,219 @@
+"""An attempt in a child process, after an earlier attempt at its shard has died.
+
+The child keeps its current document in memory that it shares with the task. So the task outlives a crash,
+knows the document, and can end a stall in any code. A preemption or a lost node ends both, and blames no
+document. Shards without such a history need no child, and pay for none.
+"""
+
+import contextlib
+import faulthandler
+import json
+import multiprocessing
+import os
+import resource
+import signal
+import sys
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from multiprocessing.process import BaseProcess
+from typing import Any
+
+from tokenmill import storage, system
+from tokenmill.errors import TokenmillError
+from tokenmill.executors.attempt import TaskPosition, run_watched
+from tokenmill.executors.documents.attempts import record_search_step
+from tokenmill.executors.documents.stalls import StallTimer
+from tokenmill.executors.main_module import names_in_main, start_process, without_main_module
+from tokenmill.executors.stop import Stop
+from tokenmill.run_folder.evidence.records import (
+    AttemptFailure,
+    as_lost,
+)
+from tokenmill.run_folder.jobs.job import Job, Shard
+from tokenmill.run_folder.leases import HEARTBEATS_PER_LEASE
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.secrets import Redactor
+from tokenmill.run_folder.task.document_faults import DocumentFault, FaultSearch
+from tokenmill.run_folder.task.document_watch import DocumentWatch, SearchStep, Work, describe_work
+from tokenmill.telemetry import Throttle
+
+__all__: list[str] = []
+
+_MARKER_BYTES = 1 << 14
+_GRACE_SECONDS = 2.0
+_NEAR_MEMORY = 0.8
+"""Share of the task's memory from which a SIGKILL is taken for the kernel's; not all memory is resident."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Inherited:
+    """State of the task's process that a spawned child would lose."""
+
+    redactor: Redactor
+    start_method: str
+    """That of ``multiprocessing``; a block's own pool may depend on ``fork``."""
+
+
+class _Marker:
+    """The child's current work, in shared memory."""
+
+    def __init__(self) -> None:
+        self._memory: Any = multiprocessing.get_context("spawn").RawArray("c", _MARKER_BYTES)
+        self._number = 0
+        self._last_read = b""
+
+    def write(self, work: Work | None) -> None:
+        self._number += 1
+        self._memory.value = json.dumps([self._number, vars(describe_work(work))]).encode() if work else b""
+
+    def read(self) -> DocumentFault | None:
+        try:
+            return DocumentFault(**json.loads(self._memory.value)[1])
+        except (ValueError, TypeError):  # it is empty, or half written
+            return None
+
+    def read_if_unchanged(self) -> DocumentFault | None:
+        before = self._last_read
+        work = self.read()
+        self._last_read = self._memory.value
+        return work if self._last_read == before else None
+
+
+def can_isolate(job: Job, place: TaskPosition) -> bool:
+    """Return whether a child can run the job; it cannot import the driver's script or notebook."""
+    return not (place.in_driver and any(names_in_main([job.entry, job.config])))
+
+
+def run_isolated(
+    folder: JobFolder,
+    shard: Shard,
+    place: TaskPosition,
+    stop: Stop,
+    *,
+    record: dict[str, Any],
+    watch: DocumentWatch,
+) -> str:
+    """Attempt a shard in a child process; returns the outcome, as ``run_watched`` does."""
+    marker = _Marker()
+    inherited = _Inherited(redactor=folder.redactor, start_method=multiprocessing.get_start_method())
+    child = multiprocessing.get_context("spawn").Process(
+        target=_child_main,
+        args=(folder.url, inherited, shard, replace(place, world=None), record, watch, marker),
+    )
+    with without_main_module() if place.in_driver else contextlib.nullcontext():
+        start_process(child)
+    try:
+        stall = _wait(folder, shard.index, child, marker, watch.search, stop)
+    finally:
+        child.kill()
+        child.join()
+    own = [each for each in folder.attempts(f"{shard.index:05d}.") if each["attempt"] == record["attempt"]]
+    record = own[0] if own else record
+    if record["outcome"] != "running":
+        return "search" if record["class"] == "document" else str(record["outcome"])
+    record |= {"ended": time.time(), "seconds": time.time() - record["started"]}
+    if folder.is_settled(shard.index):
+        has_won = (
+            folder.is_done(shard.index) and folder.committed(shard.index)["attempt"] == record["attempt"]
+        )
+        outcome = "done" if has_won else "late"
+        folder.write_attempt(record | {"outcome": outcome})
+        return outcome
+    if stall is not None:
+        record_search_step(folder, record, watch.search, SearchStep([stall]), has_died=True)
+        return "search"
+    return _record_death(
+        folder, record, child.exitcode or 0, None if stop.requested() else marker.read(), watch
+    )
+
+
+def _wait(
+    folder: JobFolder, shard: int, child: BaseProcess, marker: _Marker, search: FaultSearch, stop: Stop
+) -> DocumentFault | None:
+    """Wait until the child has ended, has stalled or is no longer needed; returns the stall."""
+    timer = StallTimer(folder, shard, search)
+    check = Throttle(folder.job.resources.lease_seconds / HEARTBEATS_PER_LEASE)
+    stall = None
+    while stall is None and child.is_alive():
+        if stop.requested():
+            child.terminate()  # which it takes for a stop request too
+        if check.is_due():
+            check.restart()
+            if _is_settled(folder, shard):
+                break
+        child.join(timer.poll_seconds)
+        stall = timer.poll(marker.read_if_unchanged())
+    if stall is not None and child.pid and child.is_alive():
+        os.kill(child.pid, signal.SIGABRT)  # faulthandler then logs the stack
+    child.join(_GRACE_SECONDS)
+    timer.reset()
+    return stall
+
+
+def _is_settled(folder: JobFolder, shard: int) -> bool:
+    try:
+        return folder.is_settled(shard)
+    except (TokenmillError, OSError):  # an outage is no reason to give up work
+        return False
+
+
+def _record_death(
+    folder: JobFolder, record: Mapping[str, Any], code: int, work: DocumentFault | None, watch: DocumentWatch
+) -> str:
+    """Record that the child has died with an exit code during some ``work``; returns the outcome."""
+    cause = f"signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exit code {code}"
+    used_bytes = system.peak_rss_bytes() + system.max_rss_bytes(resource.RUSAGE_CHILDREN)
+    is_oom = code == -signal.SIGKILL and 0 < _NEAR_MEMORY * record["memory_bytes"] <= used_bytes
+    message = f"the process ended with {cause}" + (", probably out of memory" if is_oom else "")
+    if work is not None:
+        fault = replace(work, kind="crashed", detail=message)
+        if watch.search.may_blame(work.block, "crashed") and (watch.is_at_memory_cap or not is_oom):
+            record_search_step(folder, record, watch.search, SearchStep([fault]), has_died=True)
+            return "search"
+        message = folder.redactor.text(str(fault))
+    if is_oom:
+        ended = as_lost(record, "oom", message)
+    elif work is not None:
+        # The block crashes whatever it is given, which is as much the entry's error as an exception is.
+        message += "; it also crashes on other documents, so none is skipped"
+        ended = {**record, "outcome": "error", "class": "error", **AttemptFailure(message=message).to_json()}
+    else:
+        ended = as_lost(record, "killed", message)
+    folder.write_attempt(ended)
+    return "error"
+
+
+def _child_main(
+    job_url: str,
+    inherited: _Inherited,
+    shard: Shard,
+    place: TaskPosition,
+    record: Mapping[str, Any],
+    watch: DocumentWatch,
+    marker: _Marker,
+) -> None:
+    system.end_with_parent(record["pid"])
+    multiprocessing.set_start_method(inherited.start_method, force=True)
+    for number in (signal.SIGINT, signal.SIGUSR2):  # they reach all processes of a task; the parent decides
+        signal.signal(number, signal.SIG_IGN)
+    stop = Stop()
+    stop.install_handlers()
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # the first death has left a core, if any is wanted
+    folder = JobFolder(job_url)
+    folder.redactor = inherited.redactor
+    sys.stdout = folder.redactor.stream(sys.stdout)
+    sys.stderr = folder.redactor.stream(sys.stderr)
+    _log_fatal_stacks(folder.log_url(shard.index, record["attempt"]))
+    watch.on_work = marker.write
+    run_watched(folder, shard, place, stop.requested, record=record, watch=watch)
+
+
+def _log_fatal_stacks(log_url: str) -> None:
+    """Let a crash write its stack to the attempt's log, or to the task's output if that is no local file."""
+    descriptor = 2
+    flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW
+    if storage.is_local(log_url):
+        with contextlib.suppress(OSError):
+            descriptor = os.open(storage.local_path(log_url), flags, 0o666)
+    faulthandler.enable(descriptor)

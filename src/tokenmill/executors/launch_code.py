@@ -1,0 +1,46 @@
+"""The frozen code of the launches of a SLURM executor."""
+
+from tokenmill.executors.frozen.snapshot import FrozenCode, Snapshot, read_frozen, snapshot_path
+from tokenmill.executors.launch import Launch
+from tokenmill.executors.sites.site import Site
+from tokenmill.moved import current_name
+from tokenmill.run_folder.changes import record_modules
+from tokenmill.run_folder.jobs.job import Recipe
+
+__all__ = ["LaunchCode"]
+
+
+class LaunchCode:
+    """Finds the snapshot of a launch: the run's, or in a dry run the one that would be made.
+
+    Attributes:
+        keeps_snapshot: a driver continues with the snapshot that a run has; by default it takes today's code.
+    """
+
+    def __init__(self, site: Site) -> None:
+        self.keeps_snapshot = False
+        self._site = site
+        self._previewed: tuple[Recipe, FrozenCode] | None = None
+
+    def snapshot(self, launch: Launch) -> str:
+        """Return the path of a launch's snapshot, or nothing if it has none; nothing is written."""
+        run_url = launch.folder.run_url
+        if launch.recipe is None:
+            return snapshot_path(run_url, read_frozen(run_url))
+        if self._previewed is None or self._previewed[0] is not launch.recipe:
+            self._previewed = (launch.recipe, Snapshot(launch.recipe.in_order(), self._site).record)
+        return snapshot_path(run_url, self._previewed[1])
+
+    def has_module(self, launch: Launch, module: str) -> bool:
+        """Return whether the tasks of a launch can import a module of tokenmill, which old code may lack."""
+        run_url = launch.folder.run_url
+        frozen = read_frozen(run_url) if launch.recipe is None else None
+        if frozen is None:
+            return True
+        suffixes = tuple(f"/{name.replace('.', '/')}.py" for name in (module, current_name(module)))
+        return any(path.endswith(suffixes) for path in frozen.files)
+
+    def record(self, launch: Launch) -> None:
+        """Record in the job's folder with which of the user's modules it begins."""
+        if frozen := read_frozen(launch.folder.run_url):
+            record_modules(launch.folder, frozen.jobs.get(launch.folder.job.name, {}))

@@ -1,0 +1,18 @@
+"""Inputs of recipes: from what a user typed to the files, models and results that a run reads.
+
+    finder          checks the inputs when a recipe is loaded
+    other_runs      ``RUN:job.port``, the result of another run
+    model_names     decides whether ``OWNER/NAME`` is a path or a model of the Hub
+    downloads       fetches such models for nodes without internet
+    weights_origin  names the job or revision of a model
+    edits           notices that a small local input was edited
+    task_limit      spares Common Crawl's server
+    robots_records  finds the robots.txt files of a dump
+    named_files     finds recipes, sites and hardware by name
+
+>>> from tokenmill.inputs.named_files import is_path
+>>> is_path("sft"), is_path("mine/sft.yaml")
+(False, True)
+"""
+
+__all__: list[str] = []

@@ -1,0 +1,77 @@
+"""Downloads of a recipe's models, tokenizers and encoders where it is submitted: nodes may have no internet.
+
+The inputs keep their ``hf://`` URLs, and so the jobs their identities; see ``object_store.hub_cache``.
+"""
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from tokenmill import storage
+from tokenmill.inputs.model_names import describe_commit, open_hub_model
+from tokenmill.listing.locations import list_input, read_pin
+from tokenmill.listing.options import split_options
+from tokenmill.run_folder.files.paths import has_manifest
+from tokenmill.run_folder.graph import lay_out
+from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.jobs.ports import MODEL_INPUTS
+
+__all__ = ["NAMED_INPUTS", "TOKENIZER_INPUTS", "describe_models", "download_models"]
+
+TOKENIZER_INPUTS = ("tokenizer", "reward_tokenizer")
+NAMED_INPUTS = (*MODEL_INPUTS, *TOKENIZER_INPUTS, "adapter")
+"""Inputs of a job that may be given by their name on the Hub."""
+
+
+def download_models(recipe: Recipe, run_dir: str) -> None:
+    """Fill the Hub's cache with what the recipe's incomplete jobs read of models.
+
+    Raises:
+        InputError: the Hub refuses.
+        StorageError: a transfer fails, or the disk is full.
+    """
+    readers = [reader for reader in _find_readers(recipe) if storage.is_hub_model(reader[2])]
+    if not readers:
+        return
+    run_url = storage.absolute(run_dir)
+    nodes = lay_out(recipe, run_url)
+    needed = [
+        (text, key not in TOKENIZER_INPUTS)
+        for job, key, text in readers
+        if not has_manifest(nodes[job].folder.url)
+    ]
+    for text, has_weights in dict.fromkeys(needed):
+        url = _at_commit_of(text, read_pin(run_url, text))
+        open_hub_model(url).download(has_weights=has_weights)
+
+
+def describe_models(recipe: Recipe, run_dir: str) -> list[str]:
+    """Return a line for each recipe input that is on the Hub or in its cache, with the commit in use."""
+    run_url = storage.absolute(run_dir)
+    lines: dict[str, None] = {}
+    for job, key, text in _find_readers(recipe):
+        if storage.is_hub_model(text):
+            url = _at_commit_of(text, read_pin(run_url, text) or list_input(text))
+        else:
+            url = describe_commit(text) if storage.is_local(text) else ""
+        if storage.is_hub(url):
+            name = next(each.inputs[key] for each in recipe.jobs if each.name == job)
+            # A tokenizer is given as several files, which share one line.
+            shown = "/".join(url.split("/")[:4]) if key in TOKENIZER_INPUTS else url
+            lines[f"inputs.{name}: {shown}"] = None
+    return list(lines)
+
+
+def _find_readers(recipe: Recipe) -> Iterator[tuple[str, str, str]]:
+    """Yield the job, the job's input and the path, for each model, tokenizer or adapter that is given."""
+    for job in recipe.jobs:
+        for key, reference in job.inputs.items():
+            if key in NAMED_INPUTS:
+                yield from ((job.name, key, text) for text in recipe.inputs.get(reference, ()))
+
+
+def _at_commit_of(text: str, files: list[storage.FileInfo]) -> str:
+    """Return the URL of an input at the commit of its listed files, or as it is if there are none."""
+    from tokenmill.object_store.hub import HubPath  # deferred: it needs fsspec and urllib
+
+    place = HubPath.of(split_options(text)[0])
+    return replace(place, revision=HubPath.of(files[0].url).revision).url if files else place.url

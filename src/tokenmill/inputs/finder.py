@@ -1,0 +1,235 @@
+"""Checks of a recipe's inputs when it is loaded, so that a wrong one stops the run before its first job."""
+
+import contextlib
+import dataclasses
+import functools
+import os
+import re
+import shlex
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextvars import ContextVar
+from pathlib import Path
+from typing import Any
+
+import tokenmill
+from tokenmill import storage
+from tokenmill.config import Place
+from tokenmill.errors import ConfigError, InputError, NetworkError
+from tokenmill.inputs.other_runs import FormatOption, find_result, refuse_mixed, result_named
+from tokenmill.listing.crawl import SCHEME, is_paths_file
+from tokenmill.listing.locations import list_input
+from tokenmill.listing.options import split_options
+from tokenmill.run_folder.files.latest import pinned
+from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.jobs.job import Result
+from tokenmill.run_folder.reading import folders_of
+
+__all__ = [
+    "FETCH_RUN",
+    "HOME",
+    "InputFinder",
+    "check_files",
+    "input_home",
+    "input_url",
+    "is_bare_name",
+    "use_input_home",
+]
+
+HOME = (Path(tokenmill.__file__).parent / "configs").resolve().parent
+"""Holds ``configs`` and ``slurm``: the checkout, reached through symlinks, or the installed package."""
+FETCH_RUN = ".fetch"
+"""Run folder of ``tokenmill fetch``, within the folder that it fills."""
+_JOB_OUTPUT_PREFIX = "input:"
+"""Prefix of a path that another job of the recipe will write."""
+_input_home = ContextVar("input_home", default=HOME)
+
+
+def check_files(value: Any, place: Place) -> None:
+    """Check that the local files in a config's ``…_path`` fields exist, and call its ``check_files``."""
+    if isinstance(value, Mapping):
+        for key, item in value.items():
+            check_files(item, place.at(key))
+    if isinstance(value, list | tuple):
+        for index, item in enumerate(value):
+            check_files(item, place.at(index))
+    if not dataclasses.is_dataclass(value) or isinstance(value, type):
+        return
+    for item in dataclasses.fields(value):
+        inner = getattr(value, item.name)
+        is_path = (
+            item.name.endswith("_path")
+            and isinstance(inner, str)
+            and not inner.startswith(_JOB_OUTPUT_PREFIX)
+        )
+        if is_path and inner and storage.is_local(inner) and not storage.list_files(inner):
+            raise InputError("no such file", where=str(place.at(item.name)), got=inner, fix="check the path")
+        check_files(inner, place.at(item.name))
+    if (check := getattr(value, "check_files", None)) is not None:
+        check(place)
+
+
+def input_home() -> Path:
+    """Return the installation in which shipped inputs, such as blocklists, are searched."""
+    return _input_home.get()
+
+
+@contextlib.contextmanager
+def use_input_home(folder: Path) -> Iterator[None]:
+    """Search shipped inputs in another installation, if it still exists.
+
+    Under frozen code, ``HOME`` is a temporary folder of one node, which no job may refer to.
+    """
+    token = _input_home.set(folder if os.path.isdir(folder / "configs") else HOME)
+    try:
+        yield
+    finally:
+        _input_home.reset(token)
+
+
+def input_url(url: str) -> str:
+    """Absolute URL of a recipe input, relative to the working directory or else to the installation."""
+    here = storage.absolute(url)
+    if storage.is_local(url) and not Path(url).is_absolute() and not _has_files(here):
+        there = str(input_home() / url)
+        return there if _has_files(there) else here
+    return here
+
+
+def is_bare_name(text: str) -> bool:
+    """Whether a text is one word and no path that exists, so that it can only be a name."""
+    return re.fullmatch(r"[\w-]+", text) is not None and not storage.exists(input_url(text))
+
+
+def _has_files(url: str) -> bool:
+    return storage.exists(url) if is_paths_file(url) else bool(list_input(url))
+
+
+def _count_extensions(glob: str) -> str:
+    """Counts of file extensions in the folder of a glob, as text; empty without files."""
+    folder, _, _ = glob.rpartition("/")
+    files = storage.list_files(input_url(folder)) if folder and "*" not in folder else []
+    endings = Counter(Path(file.url).suffix or "no ending" for file in files)
+    return ", ".join(f"{count} {ending}" for ending, count in endings.most_common(6))
+
+
+def _files_of_result(result: Result, where: str) -> str:
+    """Glob of the committed files of a result, among which options can choose."""
+    run, _, folder = result.folder.rpartition("/jobs/")
+    link = storage.join(run, "latest", folder.rpartition("-")[0], result.port)
+    if not storage.is_local(link):
+        raise InputError(
+            "no part can be taken of the result of a run in an object store",
+            where=where,
+            fix=f"after tokenmill gc, name its files: {result.folder}/data/{result.port}#first=N",
+        )
+    return f"{link}/**"
+
+
+def _refuse_unfetched(url: str, where: str) -> None:
+    """Refuse a path at or below a folder that ``tokenmill fetch`` has not yet filled."""
+    folders = (storage.local_path(url), *storage.local_path(url).parents) if storage.is_local(url) else ()
+    for run in (str(folder / FETCH_RUN) for folder in folders):
+        if is_run(run) and folders_of(run)["fetch"].manifest() is None:
+            raise InputError(
+                "the folder is not completely fetched",
+                where=where,
+                got=url,
+                fix=f"tokenmill resume {shlex.quote(run)}",
+            )
+
+
+class InputFinder:
+    """Resolves the inputs of a recipe, which must exist if ``is_needed``.
+
+    ``imported`` names the inputs that take only an external model.
+
+    Attributes:
+        results: ``RUN:job.port`` -> result, for the inputs resolved so far.
+    """
+
+    def __init__(self, is_needed: bool, place: Place, imported: Collection[str] = ()) -> None:
+        self._imported = imported
+        self.results: dict[str, Result] = {}
+        self._is_needed, self._place = is_needed, place
+
+    def urls(self, name: str, value: str | Sequence[str] | None) -> tuple[str, ...]:
+        """Absolute URLs of a recipe input.
+
+        Raises:
+            ConfigError: it is needed and not given.
+            InputError: it is needed and not there, is empty, or mixes results.
+        """
+        where = str(self._place.at("inputs", name))
+        paths = [value] if isinstance(value, str) else value
+        if not self._is_needed:
+            return tuple(self._url_unchecked(text) for text in paths or ["not-given"])
+        if paths is None:
+            raise ConfigError(
+                f"the input {name!r} is not given",
+                where=where,
+                fix=f"--set inputs.{name}=PATH (a file, folder, glob, or the result of a run, RUN:job.port)",
+            )
+        if not paths:
+            raise InputError(
+                f"the input {name!r} is an empty list", where=where, expected="at least one path"
+            )
+        if "" in paths:  # as an unset shell variable gives; it would be read as the working directory
+            raise InputError(
+                f"the input {name!r} has an empty path", where=where, fix=f"--set inputs.{name}=PATH"
+            )
+
+        def spell(old: str, new: str) -> str:
+            texts = [new if text == old else text for text in paths]
+            listed = new if isinstance(value, str) else f"[{', '.join(texts)}]"
+            return f"--set {shlex.quote(f'inputs.{name}={listed}')}"
+
+        return tuple(self._url(name, text, where, functools.partial(spell, text)) for text in paths)
+
+    def _url_unchecked(self, text: str) -> str:
+        location = split_options(text)[0]
+        is_named = location.startswith(SCHEME) or is_paths_file(location)
+        if is_named or storage.is_web(location) or storage.is_hub(location):  # no run is there: ask no server
+            return input_url(location) + text.removeprefix(location)
+        with contextlib.suppress(InputError, NetworkError):
+            return self._url("", text, "", str)
+        return input_url(text)
+
+    def _url(self, name: str, text: str, where: str, spell: FormatOption) -> str:
+        location = split_options(text)[0]
+        options = text.removeprefix(location)
+        url = pinned(input_url(location)) + options
+        place = url.removesuffix(options)
+        files = list_input(url)
+        exists = bool(files) or (not storage.is_hub(place) and storage.exists(place))
+        if result := result_named(location, is_path=exists):
+            found = find_result(result, where, lambda new: spell(new + options), name)
+            if options:
+                return self._url(name, _files_of_result(found, where) + options, where, spell)
+            self.results[storage.absolute(result)] = found
+            return storage.absolute(result)
+        _refuse_unfetched(place, where)
+        if not files:
+            if "*" in text and (others := _count_extensions(location)):
+                raise InputError(
+                    f"no file matches the input {name!r}",
+                    where=where,
+                    expected=text,
+                    got=others,
+                    fix=f"{spell(location.rpartition('/')[0] + options)}, which takes all of them",
+                )
+            raise InputError(
+                f"the input {name!r} is {'an empty folder' if exists else 'not there'}",
+                where=where,
+                expected="a folder with at least one file that is not hidden" if exists else "",
+                got=text if exists else url,
+                fix="put files there, or name another path" if exists else "check the path",
+            )
+        if not any(file.num_bytes for file in files):
+            raise InputError(
+                f"the input {name!r} is empty", where=where, got=f"{url}: {len(files)} files, 0 bytes"
+            )
+        refuse_mixed(
+            name, location, [file.url for file in files], where, spell, is_imported=name in self._imported
+        )
+        return url

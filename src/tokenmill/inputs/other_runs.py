@@ -1,0 +1,254 @@
+"""The result of a job of another run as the input of a recipe: ``RUN:job.port``.
+
+A job's folder is ``jobs/NAME-IDENTITY``, and those of earlier configs stay beside it. So a glob over
+``jobs/NAME-*`` reads old results with the new ones. ``RUN:job.port`` means only the job's output under the
+run's current config.
+"""
+
+import difflib
+import re
+import shlex
+from collections.abc import Callable, Iterable, Sequence
+
+from tokenmill import storage
+from tokenmill.errors import InputError
+from tokenmill.run_folder.files.marks import refuse_released
+from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.jobs.job import Result
+from tokenmill.run_folder.jobs.ports import MODEL_INPUTS
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import driver_of, folders_of
+
+__all__ = ["merge_command", "merge_command_of_run", "results_of"]
+
+FormatOption = Callable[[str], str]
+"""Returns the command-line option that replaces the given path by another one."""
+_RESULT = re.compile(r"(.+):([\w-]+)(?:\.([^/.*?]*))?")
+_LATEST = re.compile(r"(.+)/latest/([\w-]+)/([^/*?\[]+)/*")
+_JOB_FOLDER = re.compile(r"(.+)/jobs/([\w-]{1,64})-[0-9a-f]{10}(?=/|$)")
+_MAX_CANDIDATES = 5
+_INPUTS_WITH_TOKENIZER = ("model", "checkpoint")
+"""Inputs whose checkpoint needs the recipe's input ``tokenizer`` too."""
+_SIDE_PORTS = ("metrics", "adapter")
+
+
+def result_named(text: str, *, is_path: bool) -> str:
+    """The result that a text names, as ``RUN:job.port``; empty if it names files.
+
+    Args:
+        text: as it was given; the folder ``RUN/latest/job/port`` also names the result.
+        is_path: whether there is a file or folder of this name.
+    """
+    if (match := _LATEST.fullmatch(storage.absolute(text))) and is_run(match[1]):
+        return f"{match[1]}:{match[2]}.{match[3]}"
+    return text if not is_path and _RESULT.fullmatch(text) else ""
+
+
+def find_result(text: str, where: str, spell: FormatOption, name: str = "") -> Result:
+    """The current result of ``RUN:job.port``.
+
+    Args:
+        text: returned by ``result_named``.
+        where: the input of the recipe.
+        spell: option for another path, for fixes.
+        name: the name of the input, by which a fix chooses a missing port.
+
+    Raises:
+        InputError: there is no such run, job or port, or the job is not complete.
+    """
+    match = _RESULT.fullmatch(text)
+    assert match is not None, "result_named checks the form"
+    run, job, port = match[1], match[2], match[3] or ""
+    base = storage.absolute(run)
+    if not is_run(base):
+        near = _run_beside(run)
+        raise InputError(
+            "no such input: neither a path nor the result of a run",
+            where=where,
+            expected="a file, a folder, a glob, or RUN:job.port",
+            got=f"{text}, but there is no run in {run}",
+            fix=spell(f"{near}:{job}.{port or 'PORT'}") if near else "check the path",
+        )
+    folders = folders_of(base)
+    ports = _ports(folders[job]) if job in folders else []
+    if ports is None:
+        raise _incomplete(text, run, folders[job], where)
+    if port in ports:
+        folder = folders[job]
+        refuse_released(folder.url, port, where)
+        return Result(folder=folder.url, identity=str(folder.record["identity"]), port=port)
+    known = [f"{job}.{each}" for each in ports] or results_of(folders.values())
+    fitting = _find_fitting(name, known) if ports and not port else ""
+    wrong = f"job {job!r} that wrote to a port {port!r}" if job in folders else f"job {job!r}"
+    raise InputError(
+        f"the run has no {wrong}" if port else "the port is missing",
+        where=f"{where}, run {run}",
+        expected=", ".join(known) or "a job that is complete",
+        got=text,
+        fix=spell(f"{run}:{fitting or _closest(f'{job}.{port}', known)}") if known else "",
+    )
+
+
+def results_of(folders: Iterable[JobFolder]) -> list[str]:
+    """``job.port`` of all outputs of complete jobs, in order of the jobs."""
+    return [f"{folder.job.name}.{port}" for folder in folders for port in _ports(folder) or ()]
+
+
+def refuse_mixed(
+    name: str, path: str, urls: Iterable[str], where: str, spell: FormatOption, *, is_imported: bool = False
+) -> None:
+    """Refuse files of two identities of one job, and the folder of a run as a whole.
+
+    Args:
+        name: the input of the recipe.
+        path: a path or glob, as it was given.
+        urls: its files.
+        where: where it was given.
+        spell: option for another path, for fixes.
+        is_imported: the input takes only an external model, not a checkpoint.
+
+    Raises:
+        InputError: results of several configs or jobs are mixed.
+    """
+    parents = {url.rpartition("/")[0] for url in urls}
+    matches = {match[0]: match for match in map(_JOB_FOLDER.match, sorted(parents)) if match}
+    asked = storage.absolute(path)
+    here = storage.absolute(".") + "/"  # for short paths in fixes
+    run = asked.removesuffix("/jobs").removesuffix("/latest")
+    if (run != asked or any(match[1] == run for match in matches.values())) and is_run(run):
+        of_run = folders_of(run)
+        known = results_of(of_run.values())
+        run = run.removeprefix(here)
+        fix = _suggest_result(name, run, known, spell) if known else f"tokenmill resume {shlex.quote(run)}"
+        if known and is_imported:
+            fix = f"tokenmill export {shlex.quote(run)} FOLDER; then {spell('FOLDER')}"
+        raise InputError(
+            "the folder of a run mixes the results and records of all its jobs",
+            where=where,
+            expected=f"the result of one job: {', '.join(known) or 'none is complete'}",
+            got=path,
+            fix=fix,
+        )
+    jobs: dict[tuple[str, str], list[str]] = {}
+    for folder, match in matches.items():
+        jobs.setdefault((match[1], match[2]), []).append(folder)
+    for (run, job), folders in jobs.items():
+        if len(folders) > 1:
+            current = f"{run.removeprefix(here)}:{job}.{_port_of(parents, folders, name)}"
+            raise InputError(
+                f"old and new results of the job {job!r} are mixed",
+                where=where,
+                expected="files of one config of a job",
+                got="\n       ".join([f"{path}, which has files of", *folders]),
+                fix=f"{spell(current)} for the current result, or name one folder",
+            )
+
+
+def merge_command(model: str, adapter: str, tokenizer: str = "") -> str:
+    """Return the command that merges an adapter into a model, in the run ``runs/merged``."""
+    words = ["tokenmill", "run", "merge-adapter", "--run-dir", "runs/merged"]
+    for name, value in {"model": model, "adapter": adapter, "tokenizer": tokenizer}.items():
+        if value:
+            words += ["--set", f"inputs.{name}={value}"]
+    return shlex.join(words)
+
+
+def merge_command_of_run(run: str, results: Sequence[str]) -> str:
+    """Return the command that merges a run's adapter; empty unless its last training wrote only that.
+
+    Args:
+        run: the folder of the run.
+        results: its ``job.port``, in order of the jobs.
+    """
+    adapter = _last_with_port(results, "adapter")
+    model = _last_with_port(results, "checkpoint")
+    jobs = [result.partition(".")[0] for result in results]
+    if not adapter or (
+        model and jobs.index(model.partition(".")[0]) >= jobs.index(adapter.partition(".")[0])
+    ):
+        return ""
+    tokenizer = _last_with_port(results, "tokenizer")
+    return merge_command(
+        f"{run}:{model}" if model else "BASE_MODEL",
+        f"{run}:{adapter}",
+        f"{run}:{tokenizer}" if tokenizer else "",
+    )
+
+
+def _suggest_result(name: str, run: str, results: Sequence[str], spell: FormatOption) -> str:
+    """Return the fix for a run's folder that was given as the input ``name``."""
+    wants_checkpoint = _fitting_ports(name)[0] == "checkpoint"
+    if wants_checkpoint and (merge := merge_command_of_run(run, results)):
+        return f"its training wrote only an adapter: {merge}; then {spell('runs/merged:merge.checkpoint')}"
+    fitting = _find_fitting(name, results)
+    if not fitting:
+        return "name a run that has written a model" if wants_checkpoint else spell(f"{run}:JOB.PORT")
+    fix = spell(f"{run}:{fitting}")
+    tokenizer = _last_with_port(results, "tokenizer")
+    if name in _INPUTS_WITH_TOKENIZER and fitting.endswith(".checkpoint") and tokenizer:
+        fix += f" --set {shlex.quote(f'inputs.tokenizer={run}:{tokenizer}')}"
+    return fix
+
+
+def _fitting_ports(name: str) -> tuple[str, ...]:
+    """Return the ports that an input of this name can read, in order of preference."""
+    if name in MODEL_INPUTS and name != "reward_model":
+        return ("checkpoint", "model")
+    return (name, "tokenizer") if name.endswith("_tokenizer") else (name,)
+
+
+def _find_fitting(name: str, results: Sequence[str]) -> str:
+    """Return the last of some ``job.port`` that fits the input ``name``; empty if none does."""
+    for port in _fitting_ports(name):
+        if result := _last_with_port(results, port):
+            return result
+    # Data goes by many names, but these ports fit only an input of their own name.
+    others = [result for result in results if result.partition(".")[2] not in _SIDE_PORTS]
+    if name in MODEL_INPUTS or not others:
+        return ""
+    return _closest(f"{others[-1].partition('.')[0]}.{name}", others)
+
+
+def _last_with_port(results: Sequence[str], port: str) -> str:
+    return next((result for result in reversed(results) if result.partition(".")[2] == port), "")
+
+
+def _port_of(parents: Iterable[str], folders: Sequence[str], name: str) -> str:
+    """Port of a job that the given files belong to, else the one with the name nearest to the input's."""
+    ports = {port for folder in folders for port in _ports(JobFolder(folder)) or ()}
+    read = [port for port in sorted(ports) if any(f"/data/{port}/" in f"{place}/" for place in parents)]
+    return read[0] if read else _closest(name, sorted(ports)) if ports else "PORT"
+
+
+def _ports(folder: JobFolder) -> list[str] | None:
+    """Output ports of a job; None if it is not complete."""
+    manifest = folder.manifest()
+    if manifest is None:
+        return None
+    return sorted({output["name"].partition("/")[0] for output in manifest["outputs"]})
+
+
+def _closest(word: str, known: Sequence[str]) -> str:
+    return difflib.get_close_matches(word, known, n=1, cutoff=0.0)[0]
+
+
+def _run_beside(run: str) -> str:
+    """The run in the same folder with the nearest name; empty if there is none."""
+    parent, slash, name = run.rpartition("/")
+    near = difflib.get_close_matches(name, storage.list_names(parent or "."), n=_MAX_CANDIDATES, cutoff=0.0)
+    return next((url for other in near if is_run(url := f"{parent}{slash}{other}")), "")
+
+
+def _incomplete(text: str, run: str, folder: JobFolder, where: str) -> InputError:
+    num_shards = folder.num_shards()
+    done = f"{len(folder.done())} of {num_shards} shards are done" if num_shards else "it has not begun"
+    follow = (
+        f"tokenmill status {shlex.quote(run)}" if driver_of(run) else f"tokenmill resume {shlex.quote(run)}"
+    )
+    return InputError(
+        f"the job {folder.job.name!r} is not complete yet",
+        where=f"{where}, run {run}",
+        expected="a complete job",
+        got=f"{text}: {done}",
+        fix=f"{follow}; when the job is complete, give the same command again",
+    )

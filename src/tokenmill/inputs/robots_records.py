@@ -1,0 +1,36 @@
+"""Finds the robots.txt records that Common Crawl stores beside the pages of a dump, since August 2016."""
+
+import re
+
+from tokenmill import storage
+from tokenmill.listing import crawl
+from tokenmill.listing.locations import list_input
+from tokenmill.listing.options import split_options
+
+__all__ = ["find_robots_records"]
+
+_MIN_SHARE = 0.01
+"""The record of a site may be in any file. For a smaller share of a dump, reading all of them would be a
+large part of the download."""
+_PATHS_FILE = re.compile(r"(.*)/(?:warc|wet)\.paths\.gz")
+_IN_SEGMENT = re.compile(r"(.*/segments/[^/]+)/(?:warc|wet)/[^/]+")
+
+
+def find_robots_records(text: str) -> list[str]:
+    """Return inputs with the records for a dump, its paths file or a copy of its folders; else none."""
+    location = split_options(text)[0]
+    is_named = location.startswith(crawl.SCHEME)
+    if dump := _PATHS_FILE.fullmatch(crawl.dump_paths_url(location) if is_named else location):
+        url = f"{dump[1]}/robotstxt.paths.gz"
+        if not storage.exists(url):
+            return []
+        listed = crawl.listed_urls(url)
+        # A mirror may have the list and not its files.
+        if len(list_input(text)) < _MIN_SHARE * len(listed) or not storage.exists(listed[0]):
+            return []
+        return [f"{crawl.SCHEME}{dump[1].rpartition('/')[2]}/robotstxt" if is_named else url]
+    if storage.is_hub(location):
+        return []
+    segments = {match[1] for file in list_input(text) if (match := _IN_SEGMENT.fullmatch(file.url))}
+    folders = (f"{segment}/robotstxt" for segment in sorted(segments) if not storage.is_web(segment))
+    return [folder for folder in folders if list_input(folder)]

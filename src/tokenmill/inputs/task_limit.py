@@ -1,0 +1,77 @@
+"""The number of tasks that read from Common Crawl's web server at once.
+
+It answers too many requests with 403, and may block a client; its own downloader opens ten connections
+(commoncrawl/cc-downloader). Mirrors and S3 have no such limit.
+"""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from tokenmill.executors.control.preview import JobPreview
+from tokenmill.html import units
+from tokenmill.listing import crawl
+from tokenmill.listing.locations import list_input, needs_pin
+from tokenmill.run_folder.jobs.job import Job, Recipe
+
+__all__ = ["MAX_CRAWL_TASKS", "describe_reading_times", "describe_task_limits", "with_task_limits"]
+
+MAX_CRAWL_TASKS = 10
+
+
+def with_task_limits(recipe: Recipe) -> Recipe:
+    """Recipe whose jobs that read from that server have few tasks, unless it names their number."""
+    limits = _find_limits(recipe)
+    jobs = [
+        replace(job, resources=replace(job.resources, tasks=job.resources.tasks or limits[job.name]))
+        if job.name in limits
+        else job
+        for job in recipe.jobs
+    ]
+    return replace(recipe, jobs=tuple(jobs))
+
+
+def describe_task_limits(recipe: Recipe) -> list[str]:
+    """A line for each job of a loaded recipe that is at the limit."""
+    limits = _find_limits(recipe)
+    return [
+        f"{job.name}: at most {units.counted(job.resources.tasks, 'task')}, since data.commoncrawl.org "
+        "refuses clients that send many requests; FSSPEC_COMMONCRAWL_MIRROR=s3://commoncrawl has no limit, "
+        f"and --set jobs.{job.name}.resources.tasks=N sets another"
+        for job in recipe.jobs
+        if job.resources.tasks == limits.get(job.name)
+    ]
+
+
+def describe_reading_times(recipe: Recipe, previews: Sequence[JobPreview]) -> list[str]:
+    """A line for each job that has yet to read from that server, with the time that its few tasks take."""
+    limits = _find_limits(recipe)
+    lines = []
+    for job in previews:
+        if job.name in limits and job.state != "complete" and (seconds := job.size.seconds / job.tasks):
+            days = seconds / 86400
+            time = f"{days:,.0f} days" if days >= 2 else units.rough_duration(seconds)
+            lines.append(
+                f"{job.name}: {units.size(job.size.input_bytes)} over "
+                f"{units.counted(job.tasks, 'connection')} take about {time}, and longer if the server "
+                f"sends less than {units.size(job.size.input_bytes / seconds)}/s"
+            )
+    return lines
+
+
+def _find_limits(recipe: Recipe) -> dict[str, int]:
+    """Tasks of each job that reads from the server; jobs that can run at the same time share the limit."""
+    readers = [job.name for job in recipe.jobs if job.layout == "array" and _reads_server(job, recipe)]
+    before: dict[str, set[str]] = {}
+    for job in recipe.in_order() if readers else ():
+        before[job.name] = {name for parent in recipe.parents(job) for name in (parent, *before[parent])}
+    limits = {}
+    for name in readers:
+        num_concurrent = sum(other not in before[name] and name not in before[other] for other in readers)
+        limits[name] = max(1, MAX_CRAWL_TASKS // num_concurrent)
+    return limits
+
+
+def _reads_server(job: Job, recipe: Recipe) -> bool:
+    texts = (text for reference in job.inputs.values() for text in recipe.inputs.get(reference, ()))
+    remote = (text for text in texts if needs_pin(text) and text not in recipe.results)
+    return any(crawl.is_on_public_server(file.url) for text in remote for file in list_input(text))

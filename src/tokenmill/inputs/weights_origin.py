@@ -1,0 +1,126 @@
+"""The job, folder or revision that a command takes its weights from, and the weights that it passes over."""
+
+import re
+import shlex
+from dataclasses import dataclass
+
+from tokenmill import storage
+from tokenmill.errors import InputError
+from tokenmill.inputs.model_names import describe_commit
+from tokenmill.inputs.other_runs import merge_command, results_of
+from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.reading import folders_of
+
+__all__ = ["WeightsOrigin", "find_origin", "refuse_adapter"]
+
+_SAVED_STEP = re.compile(r"/progress/(?:step|merged)-(\d+)$")
+_ADAPTER_CONFIG = "adapter_config.json"
+_WHOLE_WEIGHTS = (
+    "model.safetensors",
+    "model.safetensors.index.json",
+    "pytorch_model.bin",
+    "pytorch_model.bin.index.json",
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class WeightsOrigin:
+    """The source of a model's weights, in words for the user."""
+
+    description: str
+    caveat: str = ""
+    """The reason why these may not be the weights that the user means; empty if there is none."""
+    fix: str = ""
+    """A command that resolves the caveat."""
+
+    @property
+    def warning(self) -> str:
+        """The caveat with its fix, as one line; empty if there is no caveat."""
+        return (
+            f"{self.caveat}, and the weights are those of {self.description}: {self.fix}"
+            if self.caveat
+            else ""
+        )
+
+
+def find_origin(place: str, url: str, port: str = "checkpoint") -> WeightsOrigin:
+    """Return the origin of a model's weights.
+
+    A result that is named with its job has no caveat, because the choice is the user's.
+
+    Args:
+        place: the model as the user named it.
+        url: the file or folder that the name was resolved to; of a run, any place in the job's folder.
+        port: the output of a run that is used.
+    """
+    if (commit := describe_commit(url)).startswith("hf://"):
+        return WeightsOrigin(description=commit)
+    run = place if _is_run(place) else place.rpartition(":")[0]
+    folders = folders_of(storage.absolute(run)) if run and _is_run(run) else {}
+    job = next((name for name, folder in folders.items() if f"{url}/".startswith(f"{folder.url}/")), "")
+    if not job:
+        return WeightsOrigin(description=url)
+    description = f"the job {job} of {run}"
+    step = _SAVED_STEP.search(url)
+    if step and folders[job].manifest() is None:
+        return WeightsOrigin(
+            description=f"step {int(step[1]):,} of {description}",
+            caveat="the training is not finished",
+            fix=f"tokenmill resume {shlex.quote(run)}",
+        )
+    if run != place:
+        if place.endswith(".ema"):
+            description = f"the moving average of {description}"
+        return WeightsOrigin(description=description)
+    return _find_origin_in_run(run, job, port, description)
+
+
+def _find_origin_in_run(run: str, job: str, port: str, description: str) -> WeightsOrigin:
+    """Return the origin of a run's last result, with a caveat if a later one is missing or an adapter."""
+    folders = folders_of(storage.absolute(run))
+    if incomplete := [name for name, folder in folders.items() if folder.manifest() is None]:
+        return WeightsOrigin(
+            description=description,
+            caveat=f"the run is not finished (not complete: {', '.join(incomplete)})",
+            fix=f"tokenmill resume {shlex.quote(run)}; or name {shlex.quote(f'{run}:{job}.{port}')}",
+        )
+    later = list(folders.values())[list(folders).index(job) + 1 :]
+    if adapters := [result for result in results_of(later) if result.endswith(".adapter")]:
+        return WeightsOrigin(
+            description=description,
+            caveat=f"the later job {adapters[-1].partition('.')[0]} has written only an adapter",
+            fix=merge_command(f"{run}:{job}.{port}", f"{run}:{adapters[-1]}", _last_tokenizer(run)),
+        )
+    return WeightsOrigin(description=description)
+
+
+def refuse_adapter(url: str, place: str) -> None:
+    """Raise ``InputError`` if the folder ``url``, which a user named ``place``, holds only a LoRA adapter."""
+    names = [] if url.endswith(".gguf") else storage.list_names(url)
+    if _ADAPTER_CONFIG not in names or any(
+        name in _WHOLE_WEIGHTS or name.endswith(".gguf") for name in names
+    ):
+        return
+    config = storage.read_json(storage.join(url, _ADAPTER_CONFIG))
+    base = config.get("base_model_name_or_path") if isinstance(config, dict) else None
+    if base and config.get("revision") and not storage.exists(storage.absolute(str(base))):
+        base = f"{base}@{config['revision']}"
+    is_typed = storage.is_hub(url) or storage.absolute(place).rstrip("/") == url.rstrip("/")
+    command = merge_command(str(base or "BASE_MODEL"), place if is_typed else url)
+    raise InputError(
+        "an adapter is no whole model",
+        where=place,
+        expected="a model with all its weights",
+        got=f"a LoRA adapter of {base}" if base else "a LoRA adapter",
+        fix=f"{command}; then name runs/merged as the model",
+    )
+
+
+def _last_tokenizer(run: str) -> str:
+    """Return ``RUN:job.tokenizer`` of the last job that wrote a tokenizer; empty if none did."""
+    results = results_of(folders_of(storage.absolute(run)).values())
+    return next((f"{run}:{result}" for result in reversed(results) if result.endswith(".tokenizer")), "")
+
+
+def _is_run(path: str) -> bool:
+    return is_run(storage.absolute(path))

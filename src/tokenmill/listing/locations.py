@@ -1,0 +1,192 @@
+"""The files of one path, URL or name of a recipe input, with their sizes and versions.
+
+A paths file has no sizes, and a request for each of 90,000 archives is more than their server allows. So of
+many remote files only a sample is asked for, and the others get its mean. Readers correct that: see
+``data.readers.open_piece``.
+"""
+
+import hashlib
+import logging
+import os
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+from tokenmill import paths, storage
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.listing import crawl
+from tokenmill.listing.cache import listings
+from tokenmill.listing.input_files import InputFile, short_names
+from tokenmill.listing.options import InputOptions, split_options
+from tokenmill.listing.repositories import list_repositories
+from tokenmill.object_store.versions import version_until
+from tokenmill.storage import FileInfo
+
+__all__ = [
+    "current_file",
+    "files_of_paths",
+    "list_input",
+    "needs_pin",
+    "read_pin",
+    "write_pin",
+]
+
+_MAX_EXACT_SIZES = 500
+_NUM_SAMPLED = 32
+_NUM_THREADS = 8
+_MAX_SHOWN = 3
+_FORMAT = 1
+_log = logging.getLogger("tokenmill.driver")
+
+
+def list_input(text: str) -> list[FileInfo]:
+    """Files that a text names now, sorted by URL, each with a version; none if nothing is there.
+
+    Raises:
+        ConfigError: an option is wrong.
+        InputError: a dump or a data set is unknown or forbidden, or a paths file names missing files.
+        NetworkError: a server does not answer.
+    """
+    cache = listings()
+    if text in cache:
+        return cache[text]
+    files = sorted(map(_with_version, _list(text)), key=lambda file: file.url)
+    if not all(file.has_ranges for file in files):
+        _log.warning(
+            "%s: the server cannot send parts of files, so every shard downloads its file from the start. "
+            "To download it once: tokenmill fetch SOURCE FOLDER",
+            text,
+        )
+    cache[text] = files
+    return files
+
+
+def current_file(url: str) -> FileInfo | None:
+    """One file as it is now; None if it is missing."""
+    if storage.is_local(url):
+        is_file = os.path.isfile(url)
+        return _with_version(FileInfo(url=url, num_bytes=os.path.getsize(url))) if is_file else None
+    return next((_with_version(file) for file in storage.list_files(url) if file.url == url), None)
+
+
+def _with_version(file: FileInfo) -> FileInfo:
+    return file if file.version else replace(file, version=str(file.num_bytes))
+
+
+def _list(text: str) -> list[FileInfo]:
+    location, options = split_options(text)
+    if (options.config or options.split) and not location.startswith("hf://datasets/"):
+        raise ConfigError(
+            "only a data set of the Hub has configurations and splits",
+            where=text,
+            expected="hf://datasets/OWNER/NAME#config=NAME#split=NAME",
+            fix="name the files by a folder or a glob",
+        )
+    if location.startswith(crawl.SCHEME):
+        location = crawl.dump_paths_url(location)
+    elif not (crawl.is_paths_file(location) and current_file(location)):
+        files = {file.url: file for file in _stored_files(location, options)}
+        return [files[url] for url in _choose(sorted(files), options)]
+    return _sized(_choose(crawl.listed_urls(location), options), location)
+
+
+def _stored_files(location: str, options: InputOptions) -> list[FileInfo]:
+    if options.unit and storage.is_local(location):
+        return list_repositories(location)
+    if not storage.is_hub(location):
+        return storage.list_files(location)
+    from tokenmill.listing.hub_dataset import hub_files  # deferred: it needs fsspec and urllib
+
+    return hub_files(location, options)
+
+
+def _choose(urls: list[str], options: InputOptions) -> list[str]:
+    """The share and the first ones of sorted URLs; the choice depends on their names, not their location."""
+    if options.share == 1 and not options.first:
+        return urls
+    urls = [url for url in urls if not paths.is_description(url)]
+    if options.share < 1 and urls:
+        names = _names_of(urls)
+        ranked = sorted(urls, key=lambda url: _rank(options.seed, names[url]))
+        urls = sorted(ranked[: max(1, round(options.share * len(urls)))])
+    return urls[: options.first or None]
+
+
+def _rank(seed: int, name: str) -> bytes:
+    return hashlib.sha256(f"{seed} {name}".encode(errors="surrogateescape")).digest()
+
+
+def _sized(urls: Sequence[str], where: str) -> list[FileInfo]:
+    """The files of a paths file."""
+    remote = [url for url in urls if not storage.is_local(url)]
+    if len(remote) > _MAX_EXACT_SIZES:
+        remote = sorted(remote, key=lambda url: _rank(0, url.rpartition("/")[2]))[:_NUM_SAMPLED]
+    version = version_until(time.time())
+    known = {url: current_file(url) for url in urls if storage.is_local(url)}
+    with ThreadPoolExecutor(_NUM_THREADS) as pool:
+        sample = dict(zip(remote, pool.map(current_file, remote), strict=True))
+    known |= sample
+    if missing := sorted(url for url, file in known.items() if file is None):
+        raise InputError(
+            "a paths file names files that are not there",
+            where=where,
+            got=f"{len(missing):,} of {len(known):,} checked: {', '.join(missing[:_MAX_SHOWN])}",
+            fix="obtain them, or remove their lines; #first=N takes only the first files",
+        )
+    mean = max(1, sum(file.num_bytes for file in sample.values() if file) // max(1, len(sample)))
+    return [known.get(url) or FileInfo(url=url, num_bytes=mean, version=version) for url in urls]
+
+
+def _names_of(urls: Sequence[str]) -> dict[str, str]:
+    """Logical names of sorted URLs; they hold the query of a URL only where nothing else differs."""
+    plain = [paths.plain_url(url) for url in urls]
+    if len(set(plain)) < len(plain):
+        return short_names(urls)
+    names = short_names(plain)
+    return {url: names[each] for url, each in zip(urls, plain, strict=True)}
+
+
+def files_of_paths(texts: Sequence[str], name: str, run_url: str = "") -> list[InputFile]:
+    """Files of the paths of a recipe input, in order of logical names; as the run has pinned them, if it has.
+
+    Raises:
+        InputError: a path names no file.
+    """
+    by_url: dict[str, FileInfo] = {}
+    for text in texts:
+        infos = read_pin(run_url, text) or list_input(text)
+        if not infos:
+            raise InputError("no such input", where=f"input {name}", got=text, fix="check the path")
+        by_url |= {info.url: info for info in infos}
+    names = _names_of(sorted(by_url))
+    files = [
+        InputFile(url=url, name=names[url], num_bytes=info.num_bytes, version=info.version)
+        for url, info in by_url.items()
+    ]
+    return sorted(files, key=lambda file: file.name)
+
+
+def needs_pin(text: str) -> bool:
+    """Whether a run records the listing of a path: it is remote, or may name remote files."""
+    return not storage.is_local(text) or crawl.is_paths_file(split_options(text)[0])
+
+
+def read_pin(run_url: str, text: str) -> list[FileInfo]:
+    """Files of a path as a run has recorded them; none if it has not."""
+    url = _pin_url(run_url, text)
+    if not (run_url and needs_pin(text) and storage.exists(url)):
+        return []
+    rows = storage.read_json(url)["files"]
+    return [FileInfo(url=file, num_bytes=size, version=version) for file, size, version in rows]
+
+
+def write_pin(run_url: str, text: str, files: Sequence[FileInfo]) -> None:
+    """Record the files of a path in a run's folder."""
+    rows = [[file.url, file.num_bytes, file.version] for file in files]
+    record = {"format": _FORMAT, "input": text, "files": rows}
+    storage.write_atomic(_pin_url(run_url, text), storage.dump_json(record))
+
+
+def _pin_url(run_url: str, text: str) -> str:
+    return storage.join(run_url, "inputs", f"{_rank(0, text).hex()[:16]}.json")

@@ -1,0 +1,259 @@
+"""The curves of a training while it runs: a row of numbers for every step, restart, rollback and checkpoint.
+
+    <job>/curves/<number of the attempt>-<attempt>-<number of the file>.rows
+
+Version 1 is a line of JSON, ``{"format": 1, "metrics": [NAME, ...]}``, and then rows, little endian:
+
+    step, time, consumed_tokens, first_sample    float64 each; the time in seconds since the epoch
+    kind                                         int32, a ``RowKind``
+    values                                       float32 for each metric
+
+NaN is a value that was not measured, and infinity one that was not finite. Rows are binary because a page
+must draw a million steps in less time than JSON takes to parse. An object store cannot append, so rank 0
+replaces the newest file by a longer one, of which a reader needs only the end. ``metrics.jsonl`` remains the
+exact record of the logged steps that count.
+"""
+
+import enum
+import json
+import math
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from tokenmill import storage
+from tokenmill.errors import FormatError, VersionError
+from tokenmill.operations.curves.logged_steps import on_usual_sample
+
+__all__ = [
+    "AXES",
+    "CurveRows",
+    "CurveWriter",
+    "RowKind",
+    "copy_curve_files",
+    "list_curve_files",
+    "read_curve_file",
+    "rows_of_records",
+]
+
+FORMAT_VERSION = 1
+AXES = ("step", "time", "consumed_tokens", "first_sample")
+"""The columns that say where a row is; they are exact, unlike the metrics."""
+_MAX_ROWS = 4096
+"""More rows in a file would make every replacement slower, and fewer would make more files."""
+_MAX_FILE_BYTES = 1 << 28
+_MAX_HEADER_BYTES = 1 << 16
+_TAIL_BYTES = 1 << 21
+"""The end of a file that is searched for a last value: some ten thousand steps."""
+_NUM_TAIL_FILES = 4
+HELDOUT_SAMPLE = "heldout_sequences"
+"""The size of the sample behind ``heldout_loss``. It is stored like a metric, but has no curve."""
+_SETTINGS = frozenset({"seq_len", "usual_heldout_sequences", "heldout_examples", "peak_learning_rate"})
+"""Numbers of a record that are options, and so have no curve."""
+
+
+class RowKind(enum.IntEnum):
+    """The meaning of a row. ``START`` and ``ROLLBACK`` discard all earlier rows of higher steps."""
+
+    STEP = 0
+    START = 1
+    ROLLBACK = 2
+    CHECKPOINT = 3
+
+
+@dataclass(frozen=True)
+class CurveRows:
+    """Consecutive rows that have the same metrics."""
+
+    metrics: tuple[str, ...]
+    rows: NDArray[Any]
+    """A structured array with the fields of the format."""
+
+    @property
+    def header(self) -> bytes:
+        """The first line of a file of these rows."""
+        return storage.dump_json({"format": FORMAT_VERSION, "metrics": self.metrics})
+
+    def column(self, name: str) -> NDArray[Any]:
+        """Return an axis or a metric; NaN if these rows do not have it."""
+        if name in AXES:
+            return self.rows[name]
+        if name in self.metrics:
+            return self.rows["values"][:, self.metrics.index(name)]
+        return np.full(len(self.rows), np.nan, np.float32)
+
+
+def _row_dtype(num_metrics: int) -> np.dtype[Any]:
+    return np.dtype([*((name, "<f8") for name in AXES), ("kind", "<i4"), ("values", "<f4", (num_metrics,))])
+
+
+def rows_of_records(records: Sequence[Mapping[str, Any]], metrics: Iterable[str] = ()) -> CurveRows:
+    """Return a step's row for each record, with these metrics and all others that are numbers."""
+    records = [on_usual_sample(record) for record in records]
+    columns = {name: _numbers_of(records, name) for name in set().union(*records) - _SETTINGS}
+    measured = {name for name, values in columns.items() if not np.isnan(values).all()}
+    names = tuple(sorted(measured.union(metrics) - set(AXES)))
+    rows = np.zeros(len(records), _row_dtype(len(names)))
+    for name in AXES:
+        rows[name] = columns.get(name, np.nan)
+    with np.errstate(over="ignore"):
+        for index, name in enumerate(names):
+            rows["values"][:, index] = columns.get(name, np.nan)
+    return CurveRows(names, rows)
+
+
+def _numbers_of(records: Sequence[Mapping[str, Any]], name: str) -> NDArray[np.float64]:
+    values = [record.get(name) for record in records]
+    try:
+        return np.fromiter(values, np.float64, len(values))  # None becomes NaN
+    except (TypeError, ValueError):  # such as an MFU that is "unknown", or samples
+        return np.array([value if isinstance(value, int | float) else None for value in values], np.float64)
+
+
+def list_curve_files(job_url: str) -> list[str]:
+    """Return the URLs of a job's curve files, oldest first."""
+    folder = storage.join(job_url, "curves")
+    return [storage.join(folder, name) for name in storage.list_names(folder) if name.endswith(".rows")]
+
+
+def copy_curve_files(source_url: str, job_url: str) -> None:
+    """Give a job the curves of the one that it continues, as far as it lacks them."""
+    own = set(list_curve_files(job_url))
+    for url in list_curve_files(source_url):
+        if (copy := storage.join(job_url, "curves", url.rpartition("/")[2])) not in own:
+            storage.write_atomic(copy, storage.read_bytes(url), durable=False)
+
+
+def read_curve_file(url: str, known: CurveRows | None = None) -> CurveRows:
+    """Return the rows of a file; those that are ``known`` from an earlier call are not read again.
+
+    Raises:
+        InputError: the file cannot be read.
+        FormatError: it is damaged, as by the crash of its node.
+        VersionError: a later release has written it.
+    """
+    if known is not None:
+        # The range begins with the last known byte, since S3 refuses one that begins at the end.
+        data = storage.read_range(url, len(known.header) + known.rows.nbytes - 1, _MAX_FILE_BYTES).data[1:]
+        new = np.frombuffer(data, known.rows.dtype, len(data) // known.rows.itemsize)
+        return CurveRows(known.metrics, np.concatenate([known.rows, new])) if len(new) else known
+    data = storage.read_bytes(url)
+    try:
+        start = data.index(b"\n") + 1
+        header = json.loads(data[:start])
+        if header["format"] <= FORMAT_VERSION:
+            metrics = tuple(header["metrics"])
+            return CurveRows(metrics, np.frombuffer(data, _row_dtype(len(metrics)), offset=start))
+    except (ValueError, KeyError, TypeError) as error:
+        raise FormatError("a file of curves is damaged", where=url, got=f"{len(data):,} bytes") from error
+    raise VersionError(
+        "a file of curves is of a later release",
+        where=url,
+        expected=f"version {FORMAT_VERSION}",
+        got=str(header["format"]),
+        fix="upgrade tokenmill",
+    )
+
+
+def read_last_value(job_url: str, metric: str) -> float | None:
+    """Return a metric's last value from the ends of a job's newest files; None if it is not among them."""
+    for url in reversed(list_curve_files(job_url)[-_NUM_TAIL_FILES:]):
+        head = storage.read_range(url, 0, _MAX_HEADER_BYTES)
+        line, newline, _ = head.data.partition(b"\n")
+        if not newline:  # a new file may still be empty
+            continue
+        header = json.loads(line)
+        if metric not in header["metrics"] or header["format"] > FORMAT_VERSION:
+            continue
+        dtype = _row_dtype(len(header["metrics"]))
+        num_skipped = max(0, head.num_bytes - len(line) - 1 - _TAIL_BYTES) // dtype.itemsize
+        # The range begins a byte early, since S3 refuses one that begins at the end.
+        data = storage.read_range(url, len(line) + num_skipped * dtype.itemsize, 2 * _TAIL_BYTES).data[1:]
+        rows = CurveRows(tuple(header["metrics"]), np.frombuffer(data, dtype, len(data) // dtype.itemsize))
+        values = rows.column(metric)
+        if len(measured := values[np.isfinite(values)]):
+            return float(measured[-1])
+    return None
+
+
+class CurveWriter:
+    """Collects the rows of an attempt, and writes them when asked. It is not safe for threads.
+
+    Args:
+        job_url: the job's folder.
+        attempt: the attempt's name.
+        first_step: steps that are done when it begins.
+        records: the logged steps so far. They fill in what the files lack: the steps of a lost file, or
+            of a release that wrote no curves.
+    """
+
+    def __init__(
+        self, job_url: str, attempt: str, first_step: int, records: Sequence[Mapping[str, Any]] = ()
+    ) -> None:
+        self._job_url = job_url
+        self._attempt = attempt
+        self._first_step = first_step
+        self._records = list(records)
+        self._prefix = ""
+        self._pending: list[tuple[RowKind, Mapping[str, Any]]] = []
+        self._file_number = 0
+        self._written = rows_of_records([])
+        self.add(RowKind.START, first_step, {})
+
+    def add(self, kind: RowKind, step: int, values: Mapping[str, Any]) -> None:
+        """Note a row; it gets the present time unless ``values`` has one."""
+        numbers = {
+            name: value if math.isfinite(value) else math.inf
+            for name, value in values.items()
+            if isinstance(value, int | float)
+        }
+        self._pending.append((kind, {"time": time.time(), **numbers, "step": step}))
+
+    def write(self) -> None:
+        """Store the new rows; after an error of the storage they are kept for the next call."""
+        if not self._prefix:
+            self._follow_earlier_files()
+        while self._pending:
+            kinds, records = zip(*self._pending[:_MAX_ROWS], strict=True)
+            new = rows_of_records(records, self._written.metrics)
+            new.rows["kind"] = kinds
+            self._append(new)
+            del self._pending[:_MAX_ROWS]
+
+    def _append(self, new: CurveRows) -> None:
+        old = self._written
+        fits = new.metrics == old.metrics and len(old.rows) + len(new.rows) <= _MAX_ROWS
+        number = self._file_number if fits or not len(old.rows) else self._file_number + 1
+        whole = CurveRows(new.metrics, np.concatenate([old.rows, new.rows])) if fits else new
+        url = f"{self._prefix}-{number:06d}.rows"
+        storage.write_atomic(url, whole.header + whole.rows.tobytes(), durable=False)
+        self._file_number = number
+        self._written = whole
+
+    def _follow_earlier_files(self) -> None:
+        """Choose names that sort after those of earlier attempts, and add the records that these lack."""
+        urls = list_curve_files(self._job_url)
+        saved_step = _find_checkpoint(urls, self._first_step)
+        if saved_step < self._first_step:  # the steps since then were made elsewhere, or their rows are lost
+            self._pending[:0] = [(RowKind.STEP, each) for each in self._records if each["step"] > saved_step]
+            if urls:
+                self._pending.insert(0, (RowKind.START, {"step": saved_step}))
+        self._records = []
+        number = int(urls[-1].rpartition("/")[2].partition("-")[0]) + 1 if urls else 0
+        self._prefix = storage.join(self._job_url, "curves", f"{number:05d}-{self._attempt}")
+
+
+def _find_checkpoint(urls: Sequence[str], max_step: int) -> float:
+    """Return the latest step up to ``max_step`` that the readable files have as saved, or as loaded."""
+    for url in reversed(urls):
+        try:
+            rows = read_curve_file(url).rows
+        except FormatError:
+            continue
+        if len(steps := rows["step"][(rows["kind"] != RowKind.STEP) & (rows["step"] <= max_step)]):
+            return float(steps[-1])
+    return 0.0

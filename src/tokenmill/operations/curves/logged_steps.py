@@ -1,0 +1,78 @@
+"""The logged steps of a training, a JSON line for each.
+
+metrics/metrics.jsonl       the output of a training that is complete
+progress/diverged.jsonl     written by one that has diverged, and so has no outputs
+"""
+
+import contextlib
+import json
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.errors import DivergenceError, StorageError
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.ledger import JobFolder
+
+__all__ = ["keeping_diverged_steps", "list_step_files", "read_logged_steps", "write_diverged_steps"]
+
+_DIVERGED = "diverged.jsonl"
+
+
+def on_usual_sample(record: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a step's record as a point of the curves.
+
+    The last step may be measured on a larger held-out sample, which would put a kink into the curve. It is
+    then measured on the usual sample too, and those values take the place of the others.
+
+    >>> on_usual_sample({"step": 9, "heldout_loss": 2.5, "usual_heldout_loss": 2.0})
+    {'step': 9, 'heldout_loss': 2.0}
+    """
+    if record.get("usual_heldout_loss") is None:
+        return record
+    point = dict(record)
+    for name in record:
+        if name.startswith("usual_heldout_"):
+            point[name.removeprefix("usual_")] = point.pop(name)
+    return point
+
+
+def write_diverged_steps(task: Task, records: Sequence[Mapping[str, Any]]) -> None:
+    """Keep the records of a training that has diverged, for its curve; only rank 0 has them."""
+    if task.rank:
+        return
+    data = b"".join(map(storage.dump_json, records))
+    with contextlib.suppress(StorageError, OSError):  # it must not hide the divergence
+        storage.write_atomic(storage.join(task.progress_url, _DIVERGED), data)
+
+
+@contextlib.contextmanager
+def keeping_diverged_steps(task: Task, records: Callable[[], Sequence[Mapping[str, Any]]]) -> Iterator[None]:
+    """Write what ``records`` then returns if the training in the block diverges."""
+    try:
+        yield
+    except DivergenceError:
+        write_diverged_steps(task, records())
+        raise
+
+
+def read_logged_steps(folder: JobFolder) -> list[dict[str, Any]]:
+    """Return the records of a job that is complete or has diverged; none if their port is released."""
+    urls = _list_final_files(folder)
+    return [json.loads(line) for url in urls for line in storage.read_bytes(url).splitlines()]
+
+
+def list_step_files(folder: JobFolder) -> list[str]:
+    """Return the files of a job's logged steps, oldest first; until it ends, those of its checkpoints."""
+    if (urls := _list_final_files(folder)) or folder.manifest() is not None:
+        return urls
+    names = storage.list_names(folder.at("progress", "metrics"))
+    return [folder.at("progress", "metrics", name) for name in sorted(names, key=lambda name: name.zfill(20))]
+
+
+def _list_final_files(folder: JobFolder) -> list[str]:
+    if (manifest := folder.manifest()) is not None:
+        paths = [one["path"] for one in manifest["outputs"] if one["name"] == "metrics/metrics.jsonl"]
+    else:  # a job that is tried again still has the file of its earlier attempt
+        paths = [f"progress/{_DIVERGED}"] if folder.quarantined() else []
+    return [url for path in paths if storage.exists(url := folder.at(path))]

@@ -1,0 +1,285 @@
+"""The folder of a run that repeats another: its modules, its first records, and the comparison of results."""
+
+import contextlib
+import importlib
+import logging
+import os
+import shlex
+import stat
+import sys
+import tempfile
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from tokenmill import storage
+from tokenmill.environment import use_variable, variable
+from tokenmill.errors import ConfigError, IdentityError
+from tokenmill.executors.frozen.modules import UserModules
+from tokenmill.executors.frozen.snapshot import write_private
+from tokenmill.executors.frozen.software import (
+    MAIN_PACKAGES,
+    describe_installation,
+    locate_archive,
+    restore_modules,
+)
+from tokenmill.run_folder.changes import describe_changes, read_last_modules, read_modules
+from tokenmill.run_folder.jobs.job import Job
+from tokenmill.run_folder.reading import folders_of
+from tokenmill.run_folder.record.fields import RunChoices, RunRecord, RunSoftware
+from tokenmill.run_folder.record.stored import read_record, write_record
+from tokenmill.run_folder.removals import copy_removals
+
+__all__: list[str] = []
+
+_SOURCES = "sources/unpacked"
+_log = logging.getLogger("tokenmill.driver")
+
+
+def choose_software(run_url: str) -> RunSoftware:
+    """Return the last software of a run that has the modules with which its jobs were completed.
+
+    A warning names all that is known to differ from it here.
+    """
+    folders = folders_of(run_url)
+    last_modules = {job: read_last_modules(folder) for job, folder in folders.items()}
+    entries = read_record(run_url).software or (RunSoftware(since=0, release=""),)
+    software = _match_software(entries, last_modules.values())
+    if not software.packages:
+        _log.warning("the run has recorded neither versions nor modules, so it is repeated with today's")
+        return software
+    for job, folder in folders.items():
+        if changed := _list_edited(read_modules(folder), last_modules[job]):
+            _log.warning(
+                "job %s began with other versions of %s than it ended with. All its work is repeated with "
+                "the later code, so results may differ",
+                job,
+                describe_changes(changed),
+            )
+    edited = sorted({name for each in last_modules.values() for name in _list_edited(each, software.modules)})
+    if edited:
+        _log.warning(
+            "the run's jobs had several versions of %s, and get the same now", describe_changes(edited)
+        )
+    elif len(entries) > 1:
+        _log.warning(
+            "the run was continued with %s, which `tokenmill record` lists", _describe_continuation(entries)
+        )
+    for name, reason in software.not_stored.items():
+        _log.warning("the run has no copy of %s, so it is taken from here: %s", name, reason)
+    if changes := _list_differences(software, describe_installation()):
+        _log.warning(
+            "results may differ, since %s; `tokenmill record` has the run's versions",
+            describe_changes(changes),
+        )
+    return software
+
+
+def list_changed_modules(entries: Sequence[RunSoftware]) -> list[str]:
+    """Return the modules that were edited, added or removed between some entries of a record."""
+    known = [each for each in entries if each.packages]  # releases before 0.5 recorded no modules
+    names = {name for each in known for name in each.modules}
+    return sorted(name for name in names if len({each.modules.get(name) for each in known}) > 1)
+
+
+def _describe_continuation(entries: Sequence[RunSoftware]) -> str:
+    """Return what differs between the entries of a record: the user's modules, other software, or both."""
+    changed = list_changed_modules(entries)
+    if not changed:
+        return "other software"
+    modules = f"changed modules ({describe_changes(changed)})"
+    rest = [replace(each, modules={}, archive="", snapshot="", not_stored={}) for each in entries]
+    return modules if all(each == rest[0] for each in rest) else f"{modules} and other software"
+
+
+def _match_software(entries: Sequence[RunSoftware], jobs: Collection[Mapping[str, str]]) -> RunSoftware:
+    """Return the last entry with the most of the jobs' modules, given the digests of each job.
+
+    It is never older than the modules of any job, since those may hold the fix that the job needed.
+    """
+    oldest = 0
+    for digests in jobs:
+        num_shared = [len(digests.items() & each.modules.items()) for each in entries]
+        oldest = max(oldest, num_shared.index(max(num_shared)))
+    used = {pair for digests in jobs for pair in digests.items()}
+    return max(reversed(entries[oldest:]), key=lambda each: len(used & each.modules.items()))
+
+
+def _list_edited(before: Mapping[str, str], after: Mapping[str, str]) -> list[str]:
+    """Return the modules that both have, with different digests."""
+    return sorted(name for name, digest in before.items() if after.get(name, digest) != digest)
+
+
+def _list_differences(before: RunSoftware, now: RunSoftware) -> list[str]:
+    pairs = {
+        "tokenmill": (before.release, now.release),
+        "its commit": (before.commit or "unknown", now.commit or "unknown"),
+        "the platform": (before.platform, now.platform),
+    }
+    for name in sorted(before.packages, key=lambda each: each not in MAIN_PACKAGES):
+        pairs[name] = (before.packages[name], now.packages.get(name, "not installed"))
+    return [f"{name} was {old}, is {new}" for name, (old, new) in pairs.items() if old != new]
+
+
+def refuse_used_folder(run_url: str, new_url: str) -> None:
+    """Raise IdentityError unless a folder is empty or repeats this run already."""
+    names = [name for name in storage.list_names(new_url) if name != "torchrun"]
+    if names and read_record(new_url).repeats != run_url:
+        raise IdentityError(
+            "the folder is not empty, and holds no repetition of this run",
+            where=new_url,
+            got=", ".join(names[:5]),
+            fix="choose another --run-dir",
+        )
+
+
+def begin_repetition(run_url: str, new_url: str) -> None:
+    """Give a new folder its record, and the versions of the remote inputs that the run has read."""
+    choices = read_record(run_url).choices
+    record = RunRecord(repeats=run_url, choices=choices and RunChoices(edition=choices.edition))
+    storage.share_with_group(new_url)
+    _limit_permissions(run_url, new_url)
+    write_record(new_url, record, is_first=True)
+    for name in storage.list_names(storage.join(run_url, "inputs")):
+        listing = storage.read_bytes(storage.join(run_url, "inputs", name))
+        storage.publish_once(storage.join(new_url, "inputs", name), listing)
+    copy_removals(run_url, new_url)
+
+
+def _limit_permissions(run_url: str, new_url: str) -> None:
+    """Limit other accounts' permissions on the new folder to those on the original."""
+    if not storage.is_local(run_url) or not storage.is_local(new_url) or read_record(new_url).repeats:
+        return
+    folder = storage.local_path(new_url)
+    mode = stat.S_IMODE(folder.stat().st_mode)
+    if excess := mode & 0o077 & ~storage.local_path(run_url).stat().st_mode:
+        try:
+            folder.chmod(mode & ~excess)
+        except OSError as error:
+            _log.warning("%s stays open to more accounts than %s: %s", new_url, run_url, error)
+
+
+def _add_local_data(software: RunSoftware, folder: Path) -> None:
+    """Copy the data files that a remote run lacks from the module path, since the stored modules hide it."""
+    for name in software.not_stored:
+        if os.path.isabs(name) or ".." in name.split("/"):
+            continue
+        for place in sys.path:
+            if os.path.isfile(path := Path(place, name)):
+                write_private(folder / name, path.read_bytes())
+                break
+
+
+@contextlib.contextmanager
+def use_stored_modules(run_url: str, software: RunSoftware, new_url: str) -> Iterator[None]:
+    """Put a run's copy of the user's modules first on the path of this process and of its children.
+
+    It is unpacked in the new run, which other nodes can read; without a local one, in a temporary folder.
+    """
+    with contextlib.ExitStack() as stack:
+        if software.archive:
+            if new_url and storage.is_local(new_url) and ":" not in new_url:  # PYTHONPATH has no escape
+                folder = storage.local_path(new_url) / _SOURCES
+            else:
+                folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+            restore_modules(run_url, software, folder)
+            if software.modules:
+                _add_local_data(software, folder)
+            stack.enter_context(_first_on_path(str(folder)))
+        yield
+
+
+@contextlib.contextmanager
+def use_repeated_modules(run_url: str) -> Iterator[None]:
+    """Put the modules that a repetition has unpacked first on the path again; other runs have none.
+
+    The error for a missing module names a local run's archive, if that holds the module.
+    """
+    url = storage.join(storage.absolute(run_url), _SOURCES)
+    with _first_on_path(url) if os.path.isdir(url) else contextlib.nullcontext():
+        try:
+            yield
+        except ConfigError as error:
+            # The modules of an object store are imported only after repeat has asked.
+            archive = _find_archive(storage.absolute(run_url), error) if storage.is_local(run_url) else ""
+            if archive:
+                advice = f"the run has a copy: {shlex.join(['unzip', archive, '-d', 'FOLDER'])}"
+                error.fill(error.fix, f"{error.fix}; {advice}")
+            raise
+
+
+def _find_archive(run_url: str, error: BaseException) -> str:
+    """Return the run's last archive with the module whose absence caused an error; empty if there is none."""
+    cause = error.__cause__
+    while cause is not None and not isinstance(cause, ModuleNotFoundError):
+        cause = cause.__cause__
+    if cause is None or not cause.name:
+        return ""
+    path = cause.name.replace(".", "/")
+    for software in reversed(read_record(run_url).software):
+        if any(name == f"{path}.py" or name.startswith(f"{path}/") for name in software.modules):
+            return locate_archive(run_url, software.archive)
+    return ""
+
+
+@contextlib.contextmanager
+def _first_on_path(folder: str) -> Iterator[None]:
+    sys.path.insert(0, folder)
+    importlib.invalidate_caches()
+    try:
+        with use_variable("PYTHONPATH", ":".join(filter(None, [folder, variable("PYTHONPATH")]))):
+            yield
+    finally:
+        sys.path.remove(folder)
+
+
+def refuse_hidden_modules(software: RunSoftware, jobs: Sequence[Job], site_folders: Sequence[str]) -> None:
+    """Raise ConfigError if tasks would import other files in place of the stored modules."""
+    found = UserModules(site_folders).collect_sources(jobs)
+    others = [
+        file.path for name, file in found.items() if software.modules.get(name, file.digest) != file.digest
+    ]
+    if others:
+        raise ConfigError(
+            "other versions of the run's modules precede its copies",
+            where="the site's PYTHONPATH",
+            got=describe_changes(others),
+            fix="take their folder out of the site's variables",
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class RepeatedPort:
+    """An output port of a job that is complete in a run and in its repetition."""
+
+    name: str
+    """``job.port``."""
+    num_files: int
+    has_weights: bool
+    different: tuple[str, ...]
+    """Files that have another checksum, or that only one run has."""
+
+
+def compare_results(run_url: str, new_url: str) -> list[RepeatedPort]:
+    """Compare the recorded checksums of two runs. Of a checkpoint only tensors count: its index has times."""
+    before = _read_checksums(run_url)
+    ports = []
+    for port, files in _read_checksums(new_url).items():
+        if port in before:
+            names = sorted({*files, *before[port]})
+            weights = [name for name in names if name.endswith(".safetensors")]
+            names = weights or names
+            different = tuple(name for name in names if files.get(name) != before[port].get(name))
+            ports.append(
+                RepeatedPort(name=port, num_files=len(names), different=different, has_weights=bool(weights))
+            )
+    return ports
+
+
+def _read_checksums(run_url: str) -> Mapping[str, Mapping[str, str]]:
+    checksums: dict[str, dict[str, str]] = {}
+    for job, folder in folders_of(run_url).items():
+        for output in (folder.manifest() or {}).get("outputs", ()):
+            port, _, name = output["name"].partition("/")
+            checksums.setdefault(f"{job}.{port}", {})[name] = output["sha256"]
+    return checksums

@@ -1,0 +1,113 @@
+"""The log file of an attempt."""
+
+import io
+import logging
+import os
+import typing
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.errors import TokenmillError
+from tokenmill.object_store.beneath import open_unless_link
+from tokenmill.run_folder.evidence.earlier import recover_device
+from tokenmill.run_folder.evidence.failures import error_class
+from tokenmill.run_folder.ledger import JobFolder
+
+__all__: list[str] = []
+
+
+@contextmanager
+def open_attempt_log(
+    folder: JobFolder, shard: int, attempt: str, rank: int
+) -> typing.Iterator[logging.Logger]:
+    """Logger whose lines go to the attempt's log file."""
+    url = folder.log_url(shard, attempt, rank)
+    buffer = io.StringIO()
+    # object stores cannot append, and a full disk may have room later: then the log is stored at the end
+    handler: logging.StreamHandler[Any] = _file_handler(url) or logging.StreamHandler(buffer)
+    handler.addFilter(_DeviceInFirstLine(folder, handler, rank))
+    handler.setFormatter(folder.redactor.formatter("%(asctime)s %(levelname)s %(message)s"))
+    root = logging.getLogger("tokenmill")
+    level = root.level
+    root.addHandler(handler)
+    root.setLevel(logging.INFO)
+    try:
+        yield logging.getLogger("tokenmill.task")
+    finally:
+        root.removeHandler(handler)
+        root.setLevel(level)
+        with suppress(OSError, TokenmillError):  # a log that cannot be written must not fail the shard
+            handler.close()
+            if buffer.getvalue():
+                storage.write_atomic(url, buffer.getvalue().encode())
+
+
+class _LogFile(logging.FileHandler):
+    def _open(self) -> io.TextIOWrapper:
+        return open(self.baseFilename, "a", encoding="utf-8", opener=open_unless_link)
+
+
+def _file_handler(url: str) -> logging.FileHandler | None:
+    """Handler that appends to a local file; None if there can be no such file."""
+    if not storage.is_local(url):
+        return None
+    path = url.removeprefix("file://")
+    try:
+        try:
+            return _LogFile(path)
+        except FileNotFoundError:  # the first log of its folder
+            storage.make_folders(os.path.dirname(path))
+            return _LogFile(path)
+    except OSError as error:
+        if error_class(error) != "disk":
+            raise
+        return None
+
+
+class _DeviceInFirstLine(logging.Filter):
+    """Moves an entry's first message about its device to the end of the log's first line.
+
+    That line is written before the entry is imported, so that an attempt which dies early has a log too.
+    The message is the one with ``extra={"device": ...}``.
+    """
+
+    def __init__(self, folder: JobFolder, handler: "logging.StreamHandler[Any]", rank: int) -> None:
+        super().__init__()
+        self._folder, self._handler, self._rank, self._is_moved = folder, handler, rank, False
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        if self._is_moved or record.name != "tokenmill.task":
+            return True
+        try:
+            text = record.getMessage()
+            device = str(getattr(record, "device", "")) or recover_device(text)
+            if not device:
+                return True
+            self._is_moved = True
+            self._extend_first_line(f", {self._folder.redactor.text(text)}")
+        except (OSError, TypeError, ValueError, KeyError):  # a bad format must not fail the shard either
+            return True
+        resources = self._folder.job.resources
+        gpus = [part.gpus for part in resources.parts for _ in range(part.ranks)]
+        if device.partition(":")[0] == "cpu" and (gpus[self._rank] if gpus else resources.gpus):
+            logging.getLogger(record.name).warning(
+                "this job asks for a GPU but computes on the CPU: its config says so, no GPU is visible, "
+                "or torch is a build without CUDA"
+            )
+        return False
+
+    def _extend_first_line(self, text: str) -> None:
+        handler = self._handler
+        with ExitStack() as stack:
+            handler.acquire()
+            stack.callback(handler.release)
+            stream = handler.stream
+            if isinstance(handler, logging.FileHandler):  # its own stream can only append
+                stream = stack.enter_context(
+                    open(handler.baseFilename, "r+", encoding="utf-8", newline="", opener=open_unless_link)
+                )
+            stream.seek(0)
+            first, _, rest = stream.read().partition("\n")
+            stream.seek(0)
+            stream.write(f"{first}{text}\n{rest}")

@@ -1,0 +1,213 @@
+"""Detection of recipe inputs, and of the user's modules, that changed after a job was planned.
+
+Edits of small local inputs make new jobs; see ``inputs.edits``. Work on any other input may have been
+expensive, so it is kept, and a warning lists the changes. A job that has no finished shard and no checkpoint
+is planned again.
+"""
+
+import itertools
+import logging
+import math
+import re
+import shlex
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+
+from tokenmill import storage
+from tokenmill.code_digests import MAIN
+from tokenmill.errors import InputError, StorageError
+from tokenmill.listing.locations import list_input, needs_pin, read_pin
+from tokenmill.listing.repositories import commit_of
+from tokenmill.object_store.versions import size_of
+from tokenmill.run_folder.graph import Node, content_key
+from tokenmill.run_folder.jobs.plan import load_header
+from tokenmill.run_folder.jobs.sources import Source
+from tokenmill.run_folder.ledger import JobFolder, input_files
+
+__all__ = [
+    "changed_inputs",
+    "describe_changes",
+    "is_fresh",
+    "is_outdated",
+    "record_modules",
+    "renew_plan",
+    "warn_of_changed_modules",
+    "warn_of_changes",
+]
+
+REWRITTEN = "was written again"
+_PLAN = "plan.jsonl"
+_MODULES = "modules.json"
+_LAST_MODULES = "last_modules.json"
+_MAX_SHOWN = 3
+_COMMIT = re.compile(r"^(hf://[^@]+)@[0-9a-f]{40}")
+"""Plans of earlier releases name no commit."""
+_log = logging.getLogger("tokenmill.driver")
+
+
+@dataclass(frozen=True)
+class InputChange:
+    """A file that is new or modified."""
+
+    url: str
+    predicate: str
+    """The change, as the rest of a sentence."""
+
+    def __str__(self) -> str:
+        return f"{self.url} {self.predicate}"
+
+
+def changed_inputs(folder: JobFolder) -> list[str]:
+    """One line for each file of a job's recipe inputs that is new or modified since the job was planned.
+
+    Missing files are not listed: a job that still needs them reports them itself.
+    """
+    return [str(change) for change in find_input_changes(folder)]
+
+
+def find_input_changes(folder: JobFolder, verified: Collection[str] = ()) -> list[InputChange]:
+    """As ``changed_inputs``, with typed changes; without the inputs whose content is ``verified``."""
+    url = folder.at(_PLAN)
+    if not storage.exists(url):
+        return []
+    try:
+        header = load_header(url)
+    except StorageError:  # `verify` reports it
+        return []
+    changes = []
+    for name, source in folder.sources.items():
+        if content_key(source.paths) in verified:
+            continue
+        rows = itertools.zip_longest(header["files"].get(name, ()), header.get("versions", {}).get(name, ()))
+        planned = {row[0]: version or str(row[2]) for row, version in rows}
+        changes += _changed(source, planned, folder)
+    return changes
+
+
+def _changed(source: Source, planned: dict[str, str], folder: JobFolder) -> list[InputChange]:
+    """Changes of one input, given URL -> version; outputs of the run's jobs change only by repairs."""
+    if source.folder:
+        return []
+    if source.parts:
+        return _changed_parts(source, planned, folder.run_url)
+    changes = []
+    planned_at = storage.written_at(folder.at(_PLAN))
+    for info in (info for path in source.paths for info in _files_of(path, folder.run_url)):
+        version = planned.get(info.url) or planned.get(_COMMIT.sub(r"\1", info.url))
+        size, written_at = size_of(version or ""), storage.written_at(info.url)
+        if version is None:
+            changes.append(InputChange(info.url, "is new"))
+        elif commit_of(version):  # neither size nor time tells what a checkout gives
+            changes += [InputChange(info.url, "has another commit")] if version != info.version else []
+        elif size is not None and size_of(info.version) not in (size, None):
+            changes.append(InputChange(info.url, f"had {size:,} bytes, has {info.num_bytes:,}"))
+        elif (" " in version and version != info.version) or (written_at or 0) > (planned_at or math.inf):
+            changes.append(InputChange(info.url, REWRITTEN))
+    return changes
+
+
+def _files_of(path: str, run_url: str) -> list[storage.FileInfo]:
+    """Files of a path; no server is asked, since ``pins`` compares its listings with theirs."""
+    return read_pin(run_url, path) if needs_pin(path) else list_input(path)
+
+
+def _changed_parts(source: Source, planned: dict[str, str], run_url: str) -> list[InputChange]:
+    """Changes of an input with results of other runs: their files never change, but may be replaced."""
+    try:
+        files = input_files(source, "", run_url)
+    except InputError:  # the job reports it if it still needs them
+        return []
+    return [InputChange(file.url, "is new") for file in files if file.url not in planned]
+
+
+def warn_of_changes(folder: JobFolder, verified: Collection[str] = ()) -> None:
+    """Warn if a job's finished work is based on inputs that have changed."""
+    if is_fresh(folder) or not (changes := find_input_changes(folder, verified)):
+        return
+    _log.warning(
+        "job %s: inputs have changed since it was planned, and finished work is kept as it is: %s. "
+        "For the new inputs choose another --run-dir",
+        folder.job.name,
+        describe_changes(list(map(str, changes))),
+    )
+
+
+def record_modules(folder: JobFolder, digests: Mapping[str, str]) -> None:
+    """Record the digests of the user's modules with which a job begins or continues, unless it is done."""
+    if not digests:
+        return
+    content = storage.dump_json(digests, indent=1)
+    if is_fresh(folder):
+        if storage.exists(folder.at(_LAST_MODULES)):  # the work of those modules was removed
+            storage.remove(folder.at(_LAST_MODULES))
+        storage.write_atomic(folder.at(_MODULES), content)
+    elif len(folder.done()) != folder.num_shards() and digests != read_last_modules(folder):
+        storage.write_atomic(folder.at(_LAST_MODULES), content)
+
+
+def read_modules(folder: JobFolder) -> dict[str, str]:
+    """Return the digests of the user's modules with which a job began."""
+    url = folder.at(_MODULES)
+    return dict(storage.read_json(url)) if storage.exists(url) else {}
+
+
+def read_last_modules(folder: JobFolder) -> dict[str, str]:
+    """Return the digests of the user's modules with which a job was completed, or last continued."""
+    url = folder.at(_LAST_MODULES)
+    return dict(storage.read_json(url)) if storage.exists(url) else read_modules(folder)
+
+
+def warn_of_changed_modules(name: str, nodes: Mapping[str, Node], digests: Mapping[str, str]) -> None:
+    """Warn if a job's finished work was made by other modules than those with these digests.
+
+    Args:
+        name: of the job.
+        nodes: all jobs, in order of the graph.
+        digests: path below ``PYTHONPATH`` -> digest of the file that the job would import now.
+    """
+    folder = nodes[name].folder
+    if not digests or is_fresh(folder):
+        return
+    recorded = read_modules(folder)
+    changes = [file for file in sorted(digests) if recorded.get(file, digests[file]) != digests[file]]
+    if not changes:
+        return
+    affected = [name]
+    for other, node in nodes.items():
+        if set(node.parents) & set(affected):
+            affected.append(other)
+    urls = [nodes[other].folder.url for other in affected]
+    remove = f"rm -r {shlex.join(urls)}"
+    again = f"{remove} && tokenmill resume {shlex.quote(folder.run_url)} --update-code"
+    if any(name.startswith(f"{MAIN}.") for name in digests):  # no command can import it
+        again = f"{remove}; then this call"
+    _log.warning(
+        "job %s: its code has changed since it began, and finished work is kept as it is: %s. For the new "
+        "code choose another --run-dir; or, once no task runs, delete the results of %s and run again: %s",
+        name,
+        describe_changes(changes),
+        ", ".join(affected),
+        again if storage.is_local(folder.url) else f"remove {', '.join(urls)}; then this command",
+    )
+
+
+def describe_changes(changes: Sequence[str]) -> str:
+    """The first few changes, and the number of the others."""
+    more = f", and {len(changes) - _MAX_SHOWN:,} more" if len(changes) > _MAX_SHOWN else ""
+    return "; ".join(changes[:_MAX_SHOWN]) + more
+
+
+def is_outdated(folder: JobFolder) -> bool:
+    """Whether the plan was made from other inputs and no work is based on it yet."""
+    return folder.num_shards() is not None and is_fresh(folder) and bool(changed_inputs(folder))
+
+
+def renew_plan(folder: JobFolder) -> None:
+    """Withdraw an outdated plan; no task may be running."""
+    if is_outdated(folder):
+        folder.withdraw(_PLAN)
+
+
+def is_fresh(folder: JobFolder) -> bool:
+    """Whether the job has neither finished shards nor checkpoints."""
+    return not folder.done() and not storage.list_names(folder.at("progress"))

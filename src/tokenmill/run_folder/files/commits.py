@@ -1,0 +1,255 @@
+"""Commit records: a file each, folded into one file per thousand shards once all of them are done.
+
+    done/00003/03017.json    the commit record of one shard
+    done/00003.jsonl         those of shards 3000 to 3999, in order; takes precedence over single files
+    done/00004.jsonl         the last of a complete job; if it has fewer, its first line counts them
+
+So resuming a job of a hundred thousand shards reads a hundred files. A task that wakes up late may publish
+the record of a folded shard again; that record is ignored.
+"""
+
+import itertools
+import json
+from collections.abc import Iterable, Iterator, Mapping, Set
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.errors import InputError, StorageError
+from tokenmill.run_folder.files.layout import PER_GROUP, parse_numbers
+from tokenmill.run_folder.files.removal import Remover
+from tokenmill.run_folder.files.versions import read_driver_version
+from tokenmill.telemetry import Counters, Report
+
+__all__ = ["PER_SEGMENT", "Commits", "merge_commits"]
+
+PER_SEGMENT = PER_GROUP
+"""Shards whose records share a folder, and later a file."""
+_ENDING = ".jsonl"
+_SHORT = b'{"num_records": '
+
+
+class Commits:
+    """Commit records in ``url``, the folder ``done/`` of a job."""
+
+    def __init__(self, url: str) -> None:
+        self.url = url
+        self._parsed: dict[tuple[str, float | None], list[dict[str, Any]]] = {}
+        """The segment that was read last, by URL and time."""
+
+    def url_of(self, shard: int) -> str:
+        """URL of a shard's own record."""
+        return storage.join(self.url, f"{shard // PER_SEGMENT:05d}", f"{shard:05d}.json")
+
+    def segment_url(self, shard: int) -> str:
+        """URL of the segment that holds a shard's record after folding."""
+        return storage.join(self.url, f"{shard // PER_SEGMENT:05d}{_ENDING}")
+
+    def publish(self, record: Mapping[str, Any]) -> bool:
+        """Publish a record; False if another attempt was first.
+
+        Until ``sync``, a machine crash may lose the whole record. The shard is then done again, which is
+        safe because other jobs read only manifests.
+        """
+        url, data = self.url_of(record["shard"]), storage.dump_json(dict(record))
+        is_first = storage.publish_once(url, data, sync_name=False)
+        if is_first and storage.is_local(url) and storage.exists(self.segment_url(record["shard"])):
+            storage.remove(url)  # the winner's own file is gone, since tasks fold as they work
+            return bool(self.read(record["shard"])["attempt"] == record["attempt"])
+        return is_first
+
+    def sync(self) -> None:
+        """Make all records durable."""
+        _, loose = self._layout()
+        for prefix in loose:
+            storage.sync_names(storage.join(self.url, f"{prefix:05d}"))
+
+    def has(self, shard: int) -> bool:
+        """True if a shard is done."""
+        return storage.exists(self.url_of(shard)) or storage.exists(self.segment_url(shard))
+
+    def indices(self) -> set[int]:
+        """Shards that are done."""
+        folded, loose = self._layout()
+        done = {shard for prefix in loose for shard in self._loose_shards(prefix)}
+        if loose and (storage.is_local(self.url) or len(folded) + len(loose) > 1):
+            folded, _ = self._layout()  # single files may have been folded meanwhile
+        last = max(folded, default=0)
+        for prefix in folded:
+            size = _size_of(self.segment_url(prefix * PER_SEGMENT)) if prefix == last else PER_SEGMENT
+            done.update(range(prefix * PER_SEGMENT, prefix * PER_SEGMENT + size))
+        return done
+
+    def indices_of(self, prefix: int) -> set[int]:
+        """Shards of one thousand that are done."""
+        loose, first = self._loose_shards(prefix), prefix * PER_SEGMENT
+        url = self.segment_url(first)
+        return set(range(first, first + _size_of(url))) if storage.exists(url) else set(loose)
+
+    def _layout(self) -> tuple[set[int], list[int]]:
+        """Indices of the folded segments, and of the others."""
+        names = storage.list_names(self.url)
+        folded = set(parse_numbers(names, _ENDING))
+        return folded, [int(name) for name in names if name.isdigit() and int(name) not in folded]
+
+    def read(self, shard: int) -> dict[str, Any]:
+        """The record of a shard that is done.
+
+        Raises:
+            InputError: the shard is not done.
+            StorageError: the record is damaged.
+        """
+        url = self.segment_url(shard)
+        if not storage.exists(url):
+            return self._read_loose(shard)
+        key = url, storage.written_at(url)
+        if key not in self._parsed:
+            self._parsed = {key: _parse(url)}
+        records = self._parsed[key]
+        if shard % PER_SEGMENT >= len(records):
+            raise InputError("a shard is not done", where=url, got=f"shard {shard}")
+        return records[shard % PER_SEGMENT]
+
+    def _read_loose(self, shard: int) -> dict[str, Any]:
+        try:
+            return dict(storage.read_json(self.url_of(shard)))
+        except InputError:
+            if not storage.exists(self.segment_url(shard)):
+                raise
+        return self.read(shard)  # it was folded a moment ago
+
+    def __iter__(self) -> Iterator[dict[str, Any]]:
+        """Records in order of shards; only a thousand are held at a time."""
+        folded, _ = self._layout()
+        for prefix, shards in itertools.groupby(sorted(self.indices()), lambda shard: shard // PER_SEGMENT):
+            if prefix in folded:
+                yield from _parse(self.segment_url(prefix * PER_SEGMENT))
+            else:
+                yield from map(self._read_loose, shards)
+
+    def fold(self, num_shards: int = 0) -> int:
+        """Fold every complete segment; returns their number.
+
+        Args:
+            num_shards: of a complete job, whose last segment is folded too, however short it is.
+        """
+        folded, loose = self._layout()
+        last, size = divmod(num_shards, PER_SEGMENT)
+        sizes = {prefix: size if size and prefix == last else PER_SEGMENT for prefix in {*folded, *loose}}
+        return sum(self.fold_segment(prefix, size) for prefix, size in sorted(sizes.items()))
+
+    def fold_segment(self, prefix: int, size: int = PER_SEGMENT) -> bool:
+        """Fold one segment if its ``size`` shards are done; True if this call has done it."""
+        loose, first = self._loose_shards(prefix), prefix * PER_SEGMENT
+        url, is_new = self.segment_url(first), False
+        remover = Remover(self.url, r"\d+/\d+\.json")
+        if not loose or not remover.is_inside(f"{prefix:05d}"):
+            return False
+        if not storage.exists(url):
+            if sorted(loose) != list(range(first, first + size)):
+                return False
+            lines = [storage.dump_json(self._read_loose(shard)) for shard in range(first, first + size)]
+            head = [storage.dump_json({"num_records": size})] if size < PER_SEGMENT else []
+            is_new = storage.publish_once(url, b"".join(head + lines))
+        for shard in loose:  # including files left by an interrupted fold
+            remover.remove(f"{prefix:05d}/{shard:05d}.json")
+        return is_new
+
+    def _loose_shards(self, prefix: int) -> list[int]:
+        names = storage.list_names(storage.join(self.url, f"{prefix:05d}"))
+        return parse_numbers(names, ".json")
+
+    def unfold(self, shard: int, without: Set[int] = frozenset()) -> None:
+        """Split a shard's segment into single records again, so that one can be withdrawn."""
+        url = self.segment_url(shard)
+        if not storage.exists(url):
+            return
+        for record in _parse(url):
+            if record["shard"] not in without:
+                storage.write_atomic(self.url_of(record["shard"]), storage.dump_json(record))
+        storage.remove(url)
+        self._parsed = {}
+
+    def remove(self, shards: Set[int]) -> None:
+        """Remove records, so that their shards are not done."""
+        for prefix in {shard // PER_SEGMENT for shard in shards}:
+            self.unfold(prefix * PER_SEGMENT, without=shards)
+        for shard in shards:
+            storage.remove(self.url_of(shard))
+
+
+def _size_of(url: str) -> int:
+    """Number of records that a segment should have."""
+    with storage.open_input(url) as file:
+        return _size_in(file.read(len(_SHORT) + 4))
+
+
+def _size_in(head: bytes) -> int:
+    digits = head.removeprefix(_SHORT).partition(b"}")[0]
+    return int(digits) if head.startswith(_SHORT) and digits.isdigit() else PER_SEGMENT
+
+
+def _parse(url: str) -> list[dict[str, Any]]:
+    lines = storage.read_bytes(url).splitlines()
+    size = _size_in(lines[0]) if lines else PER_SEGMENT
+    try:
+        records = [dict(json.loads(line)) for line in lines[size < PER_SEGMENT :]]
+    except (ValueError, TypeError) as error:
+        raise StorageError(
+            "a segment of commit records is damaged", where=url, got=str(error), fix="remove it and resume"
+        ) from error
+    if len(records) != size:
+        raise StorageError(
+            "a segment of commit records is damaged",
+            where=url,
+            expected=f"{size} records",
+            got=str(len(records)),
+            fix="remove it and resume",
+        )
+    return records
+
+
+def merge_commits(record: Mapping[str, Any], commits: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
+    """Manifest of a job: outputs by logical name, counters and figures merged in order of shards.
+
+    Commits are read one after the other and not kept: a job may have a hundred thousand.
+
+    Args:
+        record: content of job.yaml.
+        commits: commit records in order of shards.
+
+    Raises:
+        StorageError: two shards wrote the same logical name.
+    """
+    counters, times, report = Counters(), Counters(), Report()
+    outputs: list[dict[str, Any]] = []
+    num_shards = 0
+    for commit in commits:
+        num_shards += 1
+        times.merge({"seconds": commit["seconds"], "cpu_seconds": commit["cpu_seconds"]})
+        times.merge({"started_min": commit["started"], "ended_max": commit["ended"]})
+        outputs.extend(commit["outputs"])
+        counters.merge(commit["counters"])
+        report.merge(commit["figures"])
+    outputs.sort(key=lambda output: output["name"])
+    for left, right in itertools.pairwise(outputs):
+        if left["name"] == right["name"]:
+            raise StorageError(
+                "two shards wrote an output of the same name",
+                where=f"job {record['job']['name']}",
+                got=left["name"],
+                fix="put task.shard_name into the name",
+            )
+    return {
+        "format": record["format"],
+        "tokenmill": read_driver_version(record),
+        "identity": record["identity"],
+        "name": record["job"]["name"],
+        "num_shards": num_shards,
+        "outputs": outputs,
+        "counters": counters.values,
+        "figures": report.figures,
+        "seconds": times.values.get("seconds", 0.0),
+        "cpu_seconds": times.values.get("cpu_seconds", 0.0),
+        "started": times.values.get("started_min", 0.0),
+        "ended": times.values.get("ended_max", 0.0),
+    }

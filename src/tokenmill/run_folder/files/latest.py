@@ -1,0 +1,219 @@
+"""``RUN/latest/JOB/PORT``: links to the current outputs of a run's complete jobs.
+
+    latest/dedup/documents -> ../../jobs/dedup-1a2b3c4d5e/data/documents
+
+The folder can be removed; the next ``run`` or ``resume`` makes it again. Where a port's folder also holds
+files of attempts that did not commit, a folder with a link for each output takes its place; in a large job
+that holds for each thousand shards. Released ports have no link. Object stores have no links, and so no such
+folder.
+"""
+
+import contextlib
+import logging
+import os
+import re
+from collections.abc import Iterator, Sequence
+
+from tokenmill import storage
+from tokenmill.object_store.names import MANIFEST_JSON
+from tokenmill.run_folder.files.layout import MAX_ENTRIES, locate_job, subfolder_of
+from tokenmill.run_folder.files.marks import released_ports
+from tokenmill.run_folder.files.paths import has_manifest, locate_run_file
+from tokenmill.run_folder.files.removal import Remover
+
+__all__ = ["pinned", "refresh_latest", "show_latest"]
+
+_MARK = ".folder"
+"""File with the name of the job folder to which the links of a job lead."""
+_BELOW_PORT = re.compile(r"(.+/latest/[\w-]+/[^/*?\[]+)(/.+)")
+_log = logging.getLogger("tokenmill.driver")
+
+
+def pinned(url: str) -> str:
+    """Resolve the link in a path or glob below ``latest/JOB/PORT``; others stay as they are.
+
+    Otherwise a job that has read half of its input could continue with the output of another config.
+    """
+    match = _BELOW_PORT.fullmatch(url)
+    if match is None or not storage.is_local(url) or not os.path.islink(match[1]):
+        return url
+    return os.path.realpath(match[1]) + match[2]
+
+
+def refresh_latest(run_url: str) -> set[str]:
+    """Add missing links of complete jobs and remove all others; returns the names of complete jobs."""
+    if not storage.is_local(run_url):
+        return set()
+    current = _current_folders(run_url)
+    complete = {name for name, url in current.items() if has_manifest(url)}
+    latest = os.path.join(storage.local_path(run_url), "latest")
+    with _log_os_errors(latest):
+        for name in os.listdir(latest) if storage.exists(latest) else ():
+            if name not in complete:  # or hidden: left by a process that died
+                _remove_links(os.path.join(latest, name))
+    for name in complete:
+        if _linked_folder(os.path.join(latest, name)) != current[name].rpartition("/")[2]:
+            show_latest(current[name])
+    return complete
+
+
+def show_latest(job_url: str) -> None:
+    """Link the outputs of a job if it is complete and belongs to the current config of its run."""
+    run_url, _, job_folder = job_url.removesuffix("/").rpartition("/jobs/")
+    name = job_folder.rpartition("-")[0]
+    if not storage.is_local(job_url) or _current_folders(run_url).get(name) != job_url:
+        return
+    if not has_manifest(job_url):
+        return
+    if not Remover(run_url).is_inside(f"latest/{name}"):
+        return
+    job_path, latest = (str(storage.local_path(url)) for url in (job_url, storage.join(run_url, "latest")))
+    folder, new = os.path.join(latest, name), os.path.join(latest, f".{name}.{os.urandom(6).hex()}")
+    ports: dict[str, list[tuple[str, str]]] = {}
+    released = released_ports(job_url)
+    for output in storage.read_json(storage.join(job_url, MANIFEST_JSON))["outputs"]:
+        port, _, rest = output["name"].partition("/")
+        if port not in released and not {"", ".."} & set(output["name"].split("/")):
+            ports.setdefault(port, []).append((rest, output["path"]))
+    with _log_os_errors(latest):
+        storage.make_folders(new)
+        try:
+            for port, outputs in ports.items():
+                _link_port(os.path.join(new, port), job_path, outputs)
+            storage.write_atomic(os.path.join(new, _MARK), job_folder.encode(), durable=False)
+            if _links(folder) != _links(new):
+                _replace(folder, new)
+        finally:
+            _remove_links(new)
+
+
+def hide_latest(job_url: str) -> None:
+    """Remove the links to the outputs of a job."""
+    run_url, _, job_folder = job_url.removesuffix("/").rpartition("/jobs/")
+    if run_url and storage.is_local(job_url):
+        folder = os.path.join(storage.local_path(run_url), "latest", job_folder.rpartition("-")[0])
+        if _linked_folder(folder) == job_folder:
+            with _log_os_errors(folder):
+                _remove_links(folder)
+
+
+def _remove_links(folder: str) -> None:
+    """Remove a job's folder of links; files that a user has put into it stay."""
+    run, _, name = folder.rpartition("/latest/")
+    remover = Remover(run, rf"latest/[^/]+/{re.escape(_MARK)}")
+    remover.remove_tree(f"latest/{name}", with_links=True)
+
+
+def _current_folders(run_url: str) -> dict[str, str]:
+    """Job -> URL of its current folder; empty if there is no run."""
+    url = locate_run_file(run_url)
+    if not run_url or not storage.exists(url):
+        return {}
+    return {row["name"]: locate_job(run_url, row["folder"]) for row in storage.read_json(url)["jobs"]}
+
+
+def _linked_folder(folder: str) -> str:
+    """Name of the job folder to which the links lead; empty if there are none."""
+    path = os.path.join(folder, _MARK)
+    return storage.read_text(path) if storage.exists(path) else ""
+
+
+def _links(folder: str) -> dict[str, str]:
+    """Port -> target of its link; empty for a folder of links, which depends on the job folder alone."""
+    names = os.listdir(folder) if storage.exists(folder) else []
+    paths = {name: os.path.join(folder, name) for name in names}
+    return {_MARK: _linked_folder(folder)} | {
+        name: os.readlink(path) if os.path.islink(path) else ""
+        for name, path in paths.items()
+        if name != _MARK
+    }
+
+
+def _replace(folder: str, new: str) -> None:
+    """Replace a folder by a new one; a process that does so at the same time makes the same links."""
+    if _has_files(folder):  # a user's files keep their place
+        _remove_links(folder)
+        for name in sorted(os.listdir(new), key=lambda name: name == _MARK):
+            if os.path.lexists(os.path.join(folder, name)):
+                raise FileExistsError(f"move your own files out of {folder}/{name}")
+            os.rename(os.path.join(new, name), os.path.join(folder, name))
+        return
+    if storage.exists(folder):
+        os.rename(folder, f"{new}.old")
+    try:
+        os.rename(new, folder)
+    except OSError:
+        if not storage.exists(folder):
+            raise
+    finally:
+        _remove_links(f"{new}.old")
+
+
+def _has_files(folder: str) -> bool:
+    paths = (
+        os.path.join(above, name) for above, _, names in os.walk(folder) for name in names if name != _MARK
+    )
+    return not all(map(os.path.islink, paths))
+
+
+def _link_port(path: str, job_path: str, outputs: Sequence[tuple[str, str]]) -> None:
+    """Link the folder of a port if it holds nothing but the outputs, else each output by its logical name."""
+    up = os.path.join("..", "..", "jobs", os.path.basename(job_path))
+    subfolders = [subfolder_of(rest, output) for rest, output in outputs]
+    if not all(subfolders) and len(outputs) <= MAX_ENTRIES:  # one glob must find all
+        subfolders = [""] * len(outputs)
+    folders: dict[tuple[str, str], list[tuple[str, str]]] = {}
+    for (rest, output), subfolder in zip(outputs, subfolders, strict=True):
+        inner, slash, name = rest.rpartition("/")
+        folders.setdefault((inner + slash, subfolder), []).append((name, output))
+    placed = [("".join(key) + name, output) for key, files in folders.items() for name, output in files]
+    if folder := _folder_of(job_path, placed):
+        os.symlink(os.path.join(up, folder), path)
+        return
+    for (inner, subfolder), files in folders.items():
+        whole = _folder_of(job_path, files) if subfolder else ""
+        links = [(inner + subfolder[:-1], whole)] if whole else [(inner + subfolder + n, f) for n, f in files]
+        storage.make_folders(os.path.dirname(os.path.join(path, links[0][0])))
+        for rest, target in links:
+            os.symlink(f"{'../' * (rest.count('/') + 1)}{up}/{target}", os.path.join(path, rest))
+
+
+def _folder_of(job_path: str, outputs: Sequence[tuple[str, str]]) -> str:
+    """Folder below the job's that holds these outputs and nothing else; empty if there is none."""
+    folders = {_root_of(rest, path) for rest, path in outputs}
+    folder = folders.pop()
+    if folders or not folder:
+        return ""
+    present = set(_files_below(os.path.join(job_path, folder), folder))
+    return folder if present == {path for _, path in outputs} else ""
+
+
+def _root_of(rest: str, path: str) -> str:
+    """Folder below which a file has the logical name ``rest``, the attempt aside; empty if there is none.
+
+    >>> _root_of("en/00003.jsonl.zst", "data/documents/en/00003.1a2b-0.jsonl.zst")
+    'data/documents'
+    """
+    inner, _, name = rest.rpartition("/")
+    outer, _, own_name = path.rpartition("/")
+    stem, dot, extension = name.partition(".")
+    is_named_so = own_name == name or (own_name.startswith(f"{stem}.") and own_name.endswith(dot + extension))
+    if not is_named_so or not outer.endswith(f"/{inner}" if inner else ""):
+        return ""
+    return outer.removesuffix(f"/{inner}")
+
+
+def _files_below(path: str, name: str) -> Iterator[str]:
+    """Paths of files below a folder, which is called ``name`` in them; without the hidden ones of writers."""
+    for folder, _, files in os.walk(path):
+        prefix = name + folder.removeprefix(path)
+        yield from (f"{prefix}/{file}" for file in files if not file.startswith("."))
+
+
+@contextlib.contextmanager
+def _log_os_errors(path: str) -> Iterator[None]:
+    """Log errors of the file system: a run must not fail because it cannot make links."""
+    try:
+        yield
+    except OSError as error:
+        _log.warning("%s is not up to date: %s", path, error)

@@ -1,0 +1,273 @@
+"""A recipe laid out in a run folder: every job gets its identity, its folder and its sources."""
+
+import hashlib
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import Any
+
+import tokenmill
+from tokenmill import moved, storage
+from tokenmill.errors import ConfigError, IdentityError
+from tokenmill.object_store.names import RECORD_JSON, RUN_JSON
+from tokenmill.run_folder.files.paths import is_job, is_run, locate_run_file
+from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.jobs.sources import Source
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import read_run
+from tokenmill.run_folder.record.fields import EarlierJob
+from tokenmill.run_folder.record.stored import read_record
+
+__all__ = ["Node", "lay_out", "refuse_foreign", "source_of", "write_run"]
+
+DIAGNOSTIC_OPTIONS = ("plain", "check_first_step")
+"""Options that are no part of an alignment job's identity. It resumes only from the checkpoints in its own
+folder, whereas a pretraining also finds those of its other folders."""
+_FORMAT = 1
+_RUN_STORES = ("s3", "s3a", "gs", "gcs", "memory")
+_OWN = ("driver.json", "drivers", "jobs", "torchrun")
+"""Names that a driver or a torchrun rank creates before run.json; it may have died in between."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Node:
+    """A job of a run and its folder."""
+
+    job: Job
+    identity: str
+    """Digest of everything that determines its output."""
+    folder: JobFolder
+    sources: Mapping[str, Source]
+    parents: tuple[str, ...]
+    """Jobs it waits for."""
+
+    @property
+    def folder_name(self) -> str:
+        """The name of its folder, which stays the same in a copy of the run."""
+        return _name_folder(self.job, self.identity)
+
+
+def lay_out(recipe: Recipe, run_url: str) -> dict[str, Node]:
+    """Nodes of a recipe in order of the graph; nothing is written."""
+    nodes: dict[str, Node] = {}
+    earlier = read_record(run_url).earlier_jobs
+    for job in recipe.in_order():
+        sources: dict[str, Source] = {}
+        identities: dict[str, str] = {}
+        for name, reference in job.inputs.items():
+            parent, _, port = reference.partition(".")
+            if parent in nodes:
+                sources[name] = Source(folder=nodes[parent].folder.url, port=port)
+                identities[name] = f"{nodes[parent].identity}.{port}"
+            else:
+                # an optional input that was not given has no source
+                sources |= {name: source} if (source := source_of(recipe, reference)) else {}
+                identities[name] = "\n".join(_identities(recipe, reference))
+        begun = _with_earlier_values(job, identities, earlier)
+        identity = identity_of(begun, identities)
+        folder = JobFolder(storage.join(run_url, "jobs", _name_folder(job, identity)))
+        nodes[job.name] = Node(
+            job=begun, identity=identity, folder=folder, sources=sources, parents=recipe.parents(job)
+        )
+    return nodes
+
+
+def _name_folder(job: Job, identity: str) -> str:
+    return f"{job.name}-{identity[:10]}"
+
+
+def _with_earlier_values(
+    job: Job, input_identities: Mapping[str, str], earlier: Mapping[str, EarlierJob]
+) -> Job:
+    """Return the job with the values that the run's record has for it, if nothing else has changed."""
+    own = {name: values for name, values in earlier.items() if name.rpartition("-")[0] == job.name}
+    if not own:
+        return job
+    has_todays_sizes = _name_folder(job, identity_of(job, input_identities)) in own
+    for name, values in own.items():
+        sizes: dict[str, Any] = {
+            key: size for key, size in values.shard_sizes.items() if not getattr(job.sharding, key)
+        }
+        cut = job
+        if sizes and not has_todays_sizes:
+            cut = replace(job, sharding=replace(job.sharding, **sizes), workload=None, sized=())
+        for former in (_with_former_defaults(cut, values), cut):
+            if former is not job and _name_folder(job, identity_of(former, input_identities)) == name:
+                return former
+    return job
+
+
+def _with_former_defaults(job: Job, values: EarlierJob) -> Job:
+    if not job.former_config or values.former_defaults == "none":
+        return job
+    has_only_new_options = all(job.config.get(key) == value for key, value in job.former_config.items())
+    if values.former_defaults == "all" or has_only_new_options:
+        return replace(job, config=job.former_config)
+    return job
+
+
+def source_of(recipe: Recipe, name: str) -> Source | None:
+    """Source of a recipe input; None if the input was not given."""
+    values = recipe.inputs[name]
+    results = list(dict.fromkeys(recipe.results[path] for path in values if path in recipe.results))
+    paths = tuple(storage.absolute(path) for path in values if path not in recipe.results)
+    path_source = Source(paths=paths) if paths else None
+    if not results:
+        return path_source
+    parts = [Source(folder=result.folder, port=result.port) for result in results]
+    return Source(parts=(*parts, *([path_source] if path_source else [])))
+
+
+def content_key(paths: Sequence[str]) -> str:
+    """Return the key under which a run records the content of an input with these absolute paths."""
+    return "\n".join(paths)
+
+
+def _identities(recipe: Recipe, name: str) -> list[str]:
+    """Parts of an input that enter a job's identity: absolute paths, identities of results, and an edit."""
+    results = recipe.results
+    key = content_key([storage.absolute(path) for path in recipe.inputs[name] if path not in results])
+    parts = [
+        f"{results[path].identity}.{results[path].port}" if path in results else storage.absolute(path)
+        for path in recipe.inputs[name]
+    ]
+    return [*parts, recipe.edits[key]] if key in recipe.edits else parts
+
+
+def identity_of(job: Job, input_identities: Mapping[str, str]) -> str:
+    """Hexadecimal digest of everything that determines a job's output.
+
+    Args:
+        job: the job.
+        input_identities: for every input name the identity of the producing job and port, or the
+            absolute URL of a recipe input.
+    """
+    ranks = job.resources.tasks if job.layout == "gang" else 0  # a gang's size changes rounding
+    options = _identifying_options(job.entry, job.config)
+    value = {
+        "entry": moved.first_name(job.entry),
+        "config": {key: _as_first_released(value) for key, value in options.items()},
+        "inputs": dict(input_identities),
+        "layout": job.layout,
+        "ranks": ranks,
+        "sharding": {key: value for key, value in vars(job.sharding).items() if key != "sample" or value},
+    }
+    return hashlib.sha256(storage.dump_json(value)).hexdigest()
+
+
+def _identifying_options(entry: str, config: Mapping[str, object]) -> dict[str, object]:
+    ignored = DIAGNOSTIC_OPTIONS if entry.startswith("tokenmill.alignment.") else ()
+    return {key: value for key, value in config.items() if key not in ignored}
+
+
+def _as_first_released(value: object) -> object:
+    """A config's value; if it is the definition of another job, with the first name of that job's entry."""
+    if isinstance(value, Mapping) and isinstance(entry := value.get("entry"), str):
+        definition = {**value, "entry": moved.first_name(entry)}
+        if isinstance(config := value.get("config"), Mapping):
+            definition["config"] = _identifying_options(entry, config)
+        return definition
+    return value
+
+
+def refuse_foreign(recipe: Recipe, run_url: str) -> None:
+    """Refuse a folder that cannot be, or become, a run of a recipe; nothing is written.
+
+    Raises:
+        IdentityError: it holds a run of another recipe, or something that is no run.
+        ConfigError: its store is not known to create a file only once.
+    """
+    if not storage.is_local(run_url) and (protocol := run_url.partition("://")[0]) not in _RUN_STORES:
+        raise ConfigError(
+            f"{protocol}:// cannot hold a run: it is not known to write files whole, and only once",
+            where=run_url,
+            expected="a path, s3:// or gs://",
+            fix="choose another --run-dir; inputs may stay there",
+        )
+    if is_run(run_url):
+        old = read_run(run_url)["name"]
+        if old != recipe.name:
+            raise IdentityError(
+                "the run folder holds a run of another recipe",
+                where=run_url,
+                expected=recipe.name,
+                got=old,
+                fix="choose another --run-dir",
+            )
+        return
+    names = [name for name in storage.list_names(run_url) if name not in _OWN]
+    if names and RECORD_JSON not in names:  # a run begins with its record
+        raise IdentityError(
+            "the folder is not empty and holds no run",
+            where=run_url,
+            expected=f"an empty folder, or one with {RUN_JSON}",
+            got=", ".join(names[:5]),
+            fix="choose another --run-dir",
+        )
+
+
+def _as_spelled(node: Node) -> Node:
+    """Return a node with the name of its entry that its folder records, if the entry has moved since.
+
+    Queued tasks and controllers run the frozen code of the release that began the job, which knows only that.
+    """
+    first_name = moved.first_name(node.job.entry)
+    if first_name == node.job.entry or not is_job(node.folder.url):
+        return node
+    recorded = node.folder.job.entry
+    is_same = moved.first_name(recorded) == first_name
+    return replace(node, job=replace(node.job, entry=recorded)) if is_same else node
+
+
+def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
+    """Record the run and its jobs.
+
+    Raises:
+        IdentityError: the folder holds a run of another recipe, or something that is no run.
+    """
+    refuse_foreign(recipe, run_url)
+    url = locate_run_file(run_url)
+    before: dict[str, Any] = read_run(run_url) if storage.exists(url) else {"created": time.time()}
+    nodes = {name: _as_spelled(node) for name, node in nodes.items()}
+    for node in nodes.values():
+        node.folder.write_job(node.job, node.identity, node.sources)
+    rows = [
+        {
+            "name": node.job.name,
+            "identity": node.identity,
+            "folder": f"jobs/{node.folder_name}",
+            "parents": list(node.parents),
+        }
+        for node in nodes.values()
+    ]
+    recorded = asdict(recipe) | {"jobs": [nodes[job.name].job.recorded() for job in recipe.jobs]}
+    if recipe.budget is None:  # earlier releases refuse the key
+        del recorded["budget"]
+    if not recipe.edits:  # the same
+        del recorded["edits"]
+    # These are stored beside the recipe, where queued tasks and controllers of earlier releases ignore them.
+    hardware = recorded.pop("hardware") or before.get("hardware")
+    sweep: Any = recorded.pop("sweep") or before.get("sweep")
+    if (tracking := recorded.pop("tracking")) is None:
+        tracking = before.get("tracking")
+    contents = {key: before.get(key) for key in ("first_contents", "earlier_contents")}
+    if recipe.contents:
+        contents = {"first_contents": recipe.contents.first, "earlier_contents": recipe.contents.earlier}
+    del recorded["contents"]
+    del recorded["choices"]
+    del recorded["webhooks"]
+    webhooks = sorted({*recipe.webhooks, *before.get("webhooks", ())})
+    value = {
+        "format": _FORMAT,
+        "name": recipe.name,
+        "tokenmill": tokenmill.__version__,
+        "created": before["created"],
+        "recipe": recorded,
+        "jobs": rows,
+        **{key: digests for key, digests in contents.items() if digests},
+        **({"hardware": hardware} if hardware else {}),
+        **({"tracking": tracking} if tracking else {}),
+        **({"webhooks": webhooks} if webhooks else {}),
+        **({"sweep": sweep} if sweep and sweep["jobs"].keys() <= nodes.keys() else {}),
+    }
+    storage.write_atomic(url, storage.dump_json(value, indent=1))

@@ -1,0 +1,329 @@
+"""The plan of a job: its shards, a pure function of the job and the names and sizes of its input files.
+
+The files of an input are concatenated into one stream of bytes, which is cut into equal parts. A part
+is a list of pieces; a piece means *the records that begin in its byte range*, so the planner may cut at any
+byte and needs to know nothing of a format but whether its reader can begin in the middle. Cuts that fall near
+a file boundary are moved onto it.
+
+``plan.jsonl`` has a header, then one line per shard with the inputs that it does not get whole. Lines are
+parsed on access, since a task needs only a few of perhaps a hundred thousand.
+"""
+
+import bisect
+import itertools
+import json
+import random
+from collections.abc import Mapping, Sequence, Set
+from typing import Any, overload
+
+from tokenmill import paths, storage
+from tokenmill.errors import InputError, StorageError
+from tokenmill.listing.input_files import InputFile
+from tokenmill.run_folder.jobs.job import Job, Piece, Shard
+from tokenmill.run_folder.jobs.sizes import expected_shards, measured_input, target_bytes
+
+__all__ = ["SPLITTABLE", "Plan", "count_shards", "load_header", "make_plan", "remaining"]
+
+SPLITTABLE = (
+    ".warc",
+    ".warc.gz",
+    ".warc.zst",
+    ".wet",
+    ".wet.gz",
+    ".wet.zst",
+    ".arc",
+    ".arc.gz",
+    ".jsonl",
+    ".ndjson",
+    ".jsonl.zst",
+    ".parquet",
+    ".arrow",
+    ".feather",
+)
+"""Suffixes of files whose readers can begin in the middle; see ``is_splittable``."""
+_SNAP = 0.1
+_SAMPLE_PARTS, _SAMPLE_WINDOWS = 16, 64
+
+
+def reads_wiki_dumps(config: Mapping[str, Any]) -> bool:
+    """Whether a job of this config takes XML files for MediaWiki dumps; others need such files whole."""
+    reader = config.get("reader")
+    return isinstance(reader, Mapping) and reader.get("format", "auto") in ("auto", "mediawiki")
+
+
+def is_splittable(name: str, *, split_dumps: bool = True) -> bool:
+    """Whether the reader of a file can begin in the middle; other files are never cut."""
+    if split_dumps and paths.is_wiki_dump(name):  # the names of its parts have no fixed suffix
+        return not name.lower().endswith((".gz", ".zst", ".xz"))
+    return name.endswith(SPLITTABLE)
+
+
+def make_plan(job: Job, inputs: Mapping[str, Sequence[InputFile]]) -> list[Shard]:
+    """Shards of a job, given the files of every input in order of logical names.
+
+    Raises:
+        InputError: an input has no files.
+    """
+    for name, files in inputs.items():
+        if not files:
+            raise InputError(
+                "an input has no files",
+                where=f"job {job.name}, input {name}",
+                expected="at least one file",
+                fix="check the path, or the output port of the job that should have written it",
+            )
+    whole = _whole(inputs)
+    for name in job.sharding.sample.keys() & inputs.keys():
+        sampled = sample(inputs[name], job.sharding.sample[name], split_dumps=reads_wiki_dumps(job.config))
+        pieces = itertools.chain(*sampled)
+        whole[name] = tuple(sorted(pieces, key=lambda piece: (piece.file_index, piece.start)))
+    each = job.sharding.each
+    if each:
+        _check_input(job, "each", each, inputs)
+    folders = _by_folder(whole[each]) if each and job.layout == "array" else [()]
+    parts = _parts(job, inputs)
+    return [
+        Shard(index=index, inputs=whole | part | ({each: folder} if folder else {}))
+        for index, (folder, part) in enumerate(itertools.product(folders, parts))
+    ]
+
+
+def count_shards(job: Job, inputs: Mapping[str, Sequence[InputFile]]) -> int:
+    """Number of shards, given only the inputs that it depends on; raises as ``make_plan``."""
+    each = job.sharding.each
+    folders = {file.name.rpartition("/")[0] for file in inputs.get(each, ())} if job.layout == "array" else ()
+    return max(1, len(folders)) * len(_parts(job, inputs))
+
+
+def _parts(job: Job, inputs: Mapping[str, Sequence[InputFile]]) -> list[dict[str, tuple[Piece, ...]]]:
+    """For every shard the input that it does not get whole."""
+    sharding = job.sharding
+    others = [name for name in inputs if name != sharding.each]
+    sizes = {name: sum(file.num_bytes for file in files) for name, files in inputs.items()}
+    if sharding.mode == "count":
+        return [{}] * (sharding.count or expected_shards(job, sizes.get(measured_input(job), 0)))
+    if job.layout == "gang" or sharding.mode == "whole" or not (others or sharding.over):
+        return [{}]
+    over = sharding.over or others[0]
+    _check_input(job, "over", over, inputs)
+    split_dumps = reads_wiki_dumps(job.config)
+    if over in sharding.sample:
+        parts = sample(inputs[over], sharding.sample[over], split_dumps=split_dumps)
+    else:
+        num_bytes = target_bytes(job, sizes[over])
+        parts = cut(inputs[over], num_bytes, split_files=sharding.split_files, split_dumps=split_dumps)
+    return [{over: part} for part in parts]
+
+
+def _check_input(job: Job, field: str, name: str, inputs: Mapping[str, Sequence[InputFile]]) -> None:
+    if name not in inputs:
+        raise InputError(
+            "sharding names an input that the job does not have",
+            where=f"job {job.name}, sharding.{field}",
+            expected=" or ".join(inputs),
+            got=name,
+        )
+
+
+def _by_folder(pieces: Sequence[Piece]) -> list[tuple[Piece, ...]]:
+    """Pieces grouped by folder."""
+    groups: dict[str, list[Piece]] = {}
+    for piece in pieces:
+        groups.setdefault(piece.name.rpartition("/")[0], []).append(piece)
+    return [tuple(group) for group in groups.values()]
+
+
+def remaining(
+    shards: Sequence[Shard], *, done: Set[int], quarantined: Set[int], live: Set[int] = frozenset()
+) -> list[Shard]:
+    """Shards that are neither done, quarantined nor live; this is all that resuming takes.
+
+    >>> shards = [Shard(index=index, inputs={}) for index in range(5)]
+    >>> [shard.index for shard in remaining(shards, done={0, 3}, quarantined={1}, live={4})]
+    [2]
+    """
+    taken = done | quarantined | live
+    return [shard for shard in shards if shard.index not in taken]
+
+
+def cut(
+    files: Sequence[InputFile], target_bytes: int, *, split_files: bool, split_dumps: bool = True
+) -> list[tuple[Piece, ...]]:
+    """Cut a list of files into parts of about ``target_bytes``, equal as far as borders allow."""
+    total = sum(file.num_bytes for file in files)
+    count = max(1, -(-total // max(1, target_bytes)))
+    ideal = total / count
+    parts: list[list[Piece]] = [[] for _ in range(count)]
+    offset = 0
+    for index, file in enumerate(files):
+        may_split = split_files and is_splittable(file.name, split_dumps=split_dumps)
+        cuts = _cuts_inside(file, offset, ideal) if may_split else []
+        borders = [0, *cuts, file.num_bytes]
+        for start, end in itertools.pairwise(borders):
+            middle = offset + (start + end) / 2  # a piece belongs to the part that holds its middle
+            part = min(count - 1, int(middle / ideal)) if ideal else 0
+            parts[part].append(_piece(index, file, start, end))
+        offset += file.num_bytes
+    return [tuple(part) for part in parts if part]
+
+
+def sample(files: Sequence[InputFile], share: float, *, split_dumps: bool = True) -> list[tuple[Piece, ...]]:
+    """Parts that together hold a share of the files' bytes; each is an even sample of its own.
+
+    Small and large parts take turns, so that a pilot can tell the time of a shard from that of its bytes.
+    A file that cannot be cut is taken whole if its middle lies in a window; at least one is taken.
+
+    >>> parts = sample([InputFile(url="a", name="a.jsonl", num_bytes=64_000)], 0.1)
+    >>> [len(part) for part in parts[:4]], [(piece.start, piece.end) for piece in parts[2]]
+    ([1, 7, 1, 7], [(9450, 9550)])
+    """
+    starts = [0, *itertools.accumulate(file.num_bytes for file in files)]
+    is_jittered = len(files) > 1
+    step = starts[-1] / _SAMPLE_WINDOWS
+    parts: list[list[Piece]] = [[] for _ in range(_SAMPLE_PARTS)]
+    for window in range(_SAMPLE_WINDOWS):
+        turn, pair = divmod(window, _SAMPLE_PARTS // 2)
+        # At equal distances, the windows could miss all copies in dumps that have the same order.
+        place = window + (1 - share) * (random.Random(window).random() if is_jittered else 0.5)
+        begin, end = round(place * step), round((place + share) * step)
+        for index in range(bisect.bisect_right(starts, begin) - 1, bisect.bisect_left(starts, end)):
+            file, first, last = files[index], begin - starts[index], end - starts[index]
+            if not is_splittable(file.name, split_dumps=split_dumps):
+                first, last = 0, file.num_bytes * (first <= file.num_bytes // 2 < last)
+            if (first := max(0, first)) < (last := min(file.num_bytes, last)):
+                parts[2 * pair + (turn != pair)].append(_piece(index, file, first, last))
+    middle = len(files) // 2
+    return [tuple(part) for part in parts if part] or [
+        (_piece(middle, files[middle], 0, files[middle].num_bytes),)
+    ]
+
+
+def _cuts_inside(file: InputFile, offset: int, ideal: float) -> list[int]:
+    """Byte offsets at which a file is cut, given the bytes before it in the stream."""
+    if ideal <= 0:
+        return []
+    first = int(offset / ideal) + 1
+    last = int((offset + file.num_bytes) / ideal)
+    cuts = [round(number * ideal) - offset for number in range(first, last + 1)]
+    slack = _SNAP * ideal
+    return [position for position in cuts if slack < position < file.num_bytes - slack]
+
+
+def _piece(index: int, file: InputFile, start: int, end: int) -> Piece:
+    return Piece(
+        url=file.url,
+        name=file.name,
+        file_index=index,
+        start=start,
+        end=end,
+        num_bytes=file.num_bytes,
+        version=file.version,
+    )
+
+
+def _whole(inputs: Mapping[str, Sequence[InputFile]]) -> dict[str, tuple[Piece, ...]]:
+    return {
+        name: tuple(_piece(index, file, 0, file.num_bytes) for index, file in enumerate(files))
+        for name, files in inputs.items()
+    }
+
+
+class Plan(Sequence[Shard]):
+    """The shards of a job in order of their indices.
+
+    Args:
+        header: first line of the file, parsed.
+        rows: the other lines.
+    """
+
+    def __init__(self, header: Mapping[str, Any], rows: Sequence[bytes]) -> None:
+        self._rows = rows
+        self._files: Mapping[str, Sequence[Sequence[Any]]] = header["files"]
+        self._versions: Mapping[str, Sequence[str]] = header.get("versions", {})
+        self._whole: dict[str, tuple[Piece, ...]] = {}
+
+    def __len__(self) -> int:
+        return len(self._rows)
+
+    @overload
+    def __getitem__(self, index: int) -> Shard: ...
+
+    @overload
+    def __getitem__(self, index: slice) -> list[Shard]: ...
+
+    def __getitem__(self, index: int | slice) -> Shard | list[Shard]:
+        if isinstance(index, slice):
+            return [self._shard(row) for row in self._rows[index]]
+        return self._shard(self._rows[index])
+
+    def _shard(self, row: bytes) -> Shard:
+        value = _parse(row, "plan.jsonl")
+        pieces = {name: self._pieces(name, value["pieces"].get(name)) for name in self._files}
+        return Shard(index=value["shard"], inputs=pieces)
+
+    def _pieces(self, name: str, parts: Sequence[Sequence[int]] | None) -> tuple[Piece, ...]:
+        """Pieces of an input; those of a whole one are made once, and only if a shard gets it whole."""
+        rows = self._files[name]
+        if parts is None:
+            if name not in self._whole:
+                self._whole[name] = self._pieces(name, [(index, 0, row[2]) for index, row in enumerate(rows)])
+            return self._whole[name]
+        return tuple(_piece(index, self._file(name, index), start, end) for index, start, end in parts)
+
+    def _file(self, name: str, index: int) -> InputFile:
+        url, logical, num_bytes = self._files[name][index]
+        version = self._versions[name][index] if name in self._versions else ""
+        return InputFile(url=url, name=logical, num_bytes=num_bytes, version=version)
+
+
+def dump_plan(
+    header: Mapping[str, Any], shards: Sequence[Shard], files: Mapping[str, Sequence[InputFile]]
+) -> bytes:
+    """Serialize a plan; the files of every input and the number of shards are added to the header."""
+    listing = {
+        name: [[file.url, file.name, file.num_bytes] for file in listed] for name, listed in files.items()
+    }
+    versions = {name: [file.version for file in listed] for name, listed in files.items()}
+    versions = {name: listed for name, listed in versions.items() if any(listed)}
+    lines = [storage.dump_json({**header, "num_shards": len(shards), "files": listing, "versions": versions})]
+    for shard in shards:
+        pieces = {
+            name: [[piece.file_index, piece.start, piece.end] for piece in parts]
+            for name, parts in shard.inputs.items()
+            if not _is_whole(parts, len(files[name]))
+        }
+        lines.append(storage.dump_json({"shard": shard.index, "pieces": pieces}))
+    return b"".join(lines)
+
+
+def load_plan(url: str) -> tuple[dict[str, Any], Plan]:
+    """Header and shards of a plan.
+
+    Raises:
+        InputError: there is none.
+        StorageError: it is damaged.
+    """
+    first, *rows = storage.read_bytes(url).splitlines()
+    header = _parse(first, url)
+    return header, Plan(header, rows)
+
+
+def load_header(url: str) -> dict[str, Any]:
+    """Header of a plan; raises as ``load_plan``."""
+    with storage.open_input(url) as file:
+        return _parse(file.readline(), url)
+
+
+def _parse(line: bytes, url: str) -> dict[str, Any]:
+    try:
+        return dict(json.loads(line))
+    except ValueError as error:
+        raise StorageError(
+            "a plan is damaged", where=url, got=str(error), fix="tokenmill verify RUN --repair"
+        ) from error
+
+
+def _is_whole(parts: Sequence[Piece], num_files: int) -> bool:
+    return len(parts) == num_files and all(
+        piece.start == 0 and piece.end == piece.num_bytes for piece in parts
+    )

@@ -1,0 +1,214 @@
+"""Declarations of an entry: its inputs and outputs, and its role in a recipe.
+
+    @role("sft", model_from="checkpoint")
+    @ports(lambda config: Ports(needs=("checkpoint", "examples"), gives=("checkpoint",)))
+    def run(config: SftConfig, task: Task) -> None: ...
+
+With the ports, a typo in a recipe is found before anything runs. With the role, a plan knows which model or
+tokenizer a job will write. An entry without a declaration is not checked.
+"""
+
+import difflib
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, TypeVar, cast
+
+from tokenmill.errors import ConfigError, MissingExtraError
+from tokenmill.values import Place, load_entry, nearest, unknown
+
+__all__ = [
+    "MODEL_INPUTS",
+    "ONLY",
+    "ROLES",
+    "Describe",
+    "EntryRole",
+    "Function",
+    "Ports",
+    "check_port",
+    "entry_name",
+    "ports",
+    "ports_of",
+    "role",
+    "role_of",
+    "role_of_entry",
+]
+
+MODEL_INPUTS = ("checkpoint", "reference", "teacher", "reward_model", "model")
+"""Inputs of a job that hold a model."""
+
+ONLY = ""
+"""In ``Ports.needs``, this placeholder takes one input of any name that is not declared otherwise."""
+Describe = Callable[[Any], "Ports"]
+Function = TypeVar("Function", bound=Callable[..., None])
+ROLES: Mapping[str, str] = {
+    "tokenizer": "trains a tokenizer",
+    "tokenizer_import": "copies a tokenizer that exists",
+    "tokens": "tokenizes documents into token shards",
+    "text_index": "indexes documents for a training that tokenizes them itself",
+    "tokens_merge": "rewrites token shards with the same tokenizer",
+    "tokens_import": "converts tokens of another format into token shards",
+    "size": "chooses the model and the batch of a pretraining",
+    "pretraining": "trains a model on tokens",
+    "import": "converts an external model into a checkpoint",
+    "encoder_import": "converts an external encoder for the block `encoder`",
+    "new_tokens": "adds tokens to a model and its tokenizer",
+    "examples": "tokenizes conversations, preferences or prompts",
+    "sft": "fine-tunes a model on conversations",
+    "reference": "adds the log-probabilities of a reference model to preferences",
+    "dpo": "tunes a model on preferences",
+    "reinforcement": "tunes a model on its own answers",
+    "conversion": "changes the weights of a model without training, as quantization does",
+    "evaluation": "runs benchmarks on a model",
+    "leaderboard": "puts the results of evaluations side by side",
+    "generation": "writes text with a model",
+    "export": "converts a checkpoint into an external format",
+}
+"""Each role, and what a job with it does. ``docs/extending.md`` lists what a role promises."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Ports:
+    """The names of an entry's inputs and outputs, and the packages that it needs."""
+
+    needs: tuple[str, ...] = ()
+    """Required inputs; one may be ``ONLY``."""
+    takes: tuple[str, ...] = ()
+    """Optional inputs."""
+    gives: tuple[str, ...] = ()
+    """Output ports."""
+    reasons: Mapping[str, str] = field(default_factory=dict)
+    """The reason why an input is needed, by its name, for inputs that only some configs need."""
+    packages: tuple[str, ...] = ()
+    """Optional packages that the entry requires."""
+    writes_outside: bool = False
+    """Whether the job writes outside the run's folder, so that ``repeat`` runs it only on request."""
+
+    def check_inputs(self, given: Sequence[str], place: Place) -> None:
+        """Check the input names of the job at ``place`` in a recipe against the declared ones.
+
+        Raises:
+            ConfigError: nothing reads an input, or one is missing.
+        """
+        known = list(dict.fromkeys(name for name in (*self.needs, *self.takes) if name != ONLY))
+        undeclared = [name for name in given if name not in known]
+        missing = [name for name in known if name in self.needs and name not in given]
+        if len(undeclared) > (ONLY in self.needs):
+            # A name close to a known one is probably a typo. Otherwise the last is reported, because
+            # ``ONLY`` takes the first.
+            near = [name for name in undeclared if difflib.get_close_matches(name, missing or known, n=1)]
+            raise self._unread_error((near or undeclared)[-1], known, missing, place)
+        if missing or (ONLY in self.needs and not undeclared):
+            raise ConfigError(
+                f"the job lacks the input {missing[0]!r}" if missing else "the job has no input to read",
+                where=str(place.at("inputs") if given else place),
+                expected=", ".join(missing) or "inputs: {NAME: a job's port or an input of the recipe}",
+                got=", ".join(given) or "none",
+                fix=self.reasons.get(
+                    (missing or [ONLY])[0],
+                    "give it in the job's inputs; what is read is named by the job's entry and config",
+                ),
+            )
+
+    def _unread_error(
+        self, name: str, known: Sequence[str], missing: Sequence[str], place: Place
+    ) -> ConfigError:
+        others = " and one more of any name" if ONLY in self.needs else ""
+        hint = nearest(name, missing or known)
+        if not hint and len(missing) == 1:
+            hint = f"call it {missing[0]!r}"
+        return ConfigError(
+            f"nothing reads the input {name!r}",
+            where=str(place.at("inputs", name)),
+            expected=(", ".join(known) or "none") + others,
+            fix=hint or "leave it out, or name it in the job's config; to wait for a job, use `after`",
+        )
+
+
+def check_port(port: str, known: Iterable[str], place: Place) -> None:
+    """Raise ``ConfigError`` if a port is not among the known output ports of a job."""
+    names = [name for name in known if name]
+    if port and port not in names:
+        raise unknown("port", port, names, place)
+
+
+def ports(describe: Describe) -> Callable[[Function], Function]:
+    """Return a decorator that declares an entry's ports as a function of its config."""
+
+    def mark(function: Function) -> Function:
+        function.__dict__["ports"] = describe
+        return function
+
+    return mark
+
+
+def ports_of(function: Callable[..., None], config: Any) -> Ports | None:
+    """Return the ports of an entry under a config; None if it declares none."""
+    describe: Describe | None = getattr(function, "ports", None)
+    return describe(config) if describe is not None else None
+
+
+@dataclass(frozen=True, kw_only=True)
+class EntryRole:
+    """The part that an entry plays in a recipe. Unlike its ports, it does not depend on the config."""
+
+    name: str = ""
+    """A key of ``ROLES``; empty for an entry that declares no role."""
+    model_from: str = ""
+    """The input whose model the job passes on, with the same sizes and the same tokenizer."""
+    tokenizer_from: str = ""
+    """The input whose tokenizer the job passes on in its port ``tokenizer``."""
+    config_at: str = ""
+    """The field of the entry's config that holds the options of the role; empty: the config itself."""
+
+    @property
+    def options_key(self) -> str:
+        """The dotted key of the role's options in a job, for fixes that can be typed."""
+        return f"config.{self.config_at}" if self.config_at else "config"
+
+
+def role(
+    name: str, *, model_from: str = "", tokenizer_from: str = "", config_at: str = ""
+) -> Callable[[Function], Function]:
+    """Return a decorator that declares the role of an entry; the arguments are those of ``EntryRole``.
+
+    Raises:
+        ConfigError: the name is not in ``ROLES``.
+    """
+    if callable(given := cast("object", name)):
+        raise ConfigError(
+            "@role needs the name of a role", where=entry_name(given), fix='write @role("NAME")'
+        )
+
+    def mark(function: Function) -> Function:
+        if name not in ROLES:
+            raise unknown("role", name, ROLES, f"@role of {entry_name(function)}")
+        function.__dict__["role"] = EntryRole(
+            name=name, model_from=model_from, tokenizer_from=tokenizer_from, config_at=config_at
+        )
+        return function
+
+    return mark
+
+
+def role_of(function: Callable[..., None]) -> EntryRole:
+    """Return the role of an entry; its name is empty if the entry declares none."""
+    declared: EntryRole = getattr(function, "role", EntryRole())
+    return declared
+
+
+def role_of_entry(entry: str) -> EntryRole:
+    """Return the role of the entry with this dotted name, which may be a name of an earlier release.
+
+    An entry that cannot be imported has no role. The error is left to the code that loads the job, which
+    knows its place in the recipe.
+    """
+    try:
+        function, _ = load_entry(entry)
+    except (ConfigError, MissingExtraError):
+        return EntryRole()
+    return role_of(function)
+
+
+def entry_name(function: Callable[..., None]) -> str:
+    """Return the dotted name by which a recipe names an entry."""
+    return f"{function.__module__}.{function.__name__}"

@@ -1,0 +1,83 @@
+"""Chooses a job's shards, time and memory from its workload and input, where the recipe names none."""
+
+import math
+from collections.abc import Set
+from dataclasses import replace
+
+from tokenmill.run_folder.jobs.job import Job, Resources, Sharding
+from tokenmill.run_folder.jobs.workload import Workload
+
+__all__ = ["expected_shards", "leave_open", "measured_input", "sized_resources", "target_bytes"]
+
+_UNDECLARED = Workload(max_shard_bytes=Sharding.target_bytes)
+_SIZED = ("memory_bytes", "time_seconds")
+_TIME_MARGIN = 3.0
+"""Workloads are typical figures: the pages, the processor or the store may be this much slower."""
+_MAX_TASK_SECONDS = 8 * 3600
+"""Longer requests wait long in the queue; tasks that reach their limit are continued."""
+
+
+def leave_open(job: Job, workload: Workload | None, named: Set[str]) -> Job:
+    """Attach a workload to a job, and mark the sizes that are to be chosen from it.
+
+    Args:
+        job: the job as its recipe gives it.
+        workload: declared cost of its entry; if None, or if the job is a gang, only cores are chosen.
+        named: keys of sharding and resources that the recipe sets; their values are kept.
+    """
+    cores = ("cpus",) if job.resources.gpus and not job.resources.parts and "cpus" not in named else ()
+    if workload is None or job.layout != "array":
+        return replace(job, sized=cores)
+    sharding = job.sharding
+    if sharding.mode == "pieces" and "target_bytes" not in named:
+        sharding = replace(sharding, target_bytes=0)
+    if sharding.mode == "count" and "count" not in named and workload.seconds_per_gb:
+        sharding = replace(sharding, count=0)
+    sized = tuple(name for name in _SIZED if name not in named)
+    return replace(job, sharding=sharding, workload=workload, sized=sized + cores)
+
+
+def measured_input(job: Job) -> str:
+    """Return the name of the input whose size determines a job's work; empty if it has none."""
+    declared = job.workload.over if job.workload and job.sharding.mode != "pieces" else ""
+    others = (name for name in job.inputs if name != job.sharding.each)
+    return declared or job.sharding.over or next(others, "")
+
+
+def target_bytes(job: Job, total_bytes: float) -> int:
+    """Return the bytes of one shard, if the job's measured input has ``total_bytes``."""
+    named = job.sharding.target_bytes if job.sharding.mode == "pieces" else 0
+    return named or (job.workload or _UNDECLARED).shard_bytes(total_bytes)
+
+
+def expected_shards(job: Job, total_bytes: float) -> int:
+    """Return the number of shards for ``total_bytes`` of input, assuming that files can be cut anywhere."""
+    if job.sharding.mode == "count" and job.sharding.count:
+        return job.sharding.count
+    if job.sharding.mode == "whole" or job.layout == "gang":
+        return 1
+    return max(1, math.ceil(total_bytes / target_bytes(job, total_bytes)))
+
+
+def sized_resources(job: Job, total_bytes: float, num_shards: int, num_tasks: int) -> Resources:
+    """Return a job's resources with the time and memory that it needs, where the recipe names none.
+
+    Memory is rounded up to whole GB and time to whole hours. Neither falls below its default, nor exceeds
+    a cap that the recipe names.
+    """
+    own = job.resources
+    workload = job.workload
+    if workload is None:
+        return own
+    shard_bytes = total_bytes / max(1, num_shards)
+    if "memory_bytes" in job.sized:
+        needed = math.ceil(workload.memory(shard_bytes) / 1e9) * 10**9
+        own = replace(own, memory_bytes=max(own.memory_bytes, min(needed, own.max_memory_bytes or needed)))
+    if "time_seconds" in job.sized:
+        shard_seconds = _TIME_MARGIN * workload.seconds(shard_bytes)
+        shards_per_task = min(math.ceil(num_shards / max(1, num_tasks)), own.max_shards or num_shards)
+        # A task must have time for one shard, even beyond _MAX_TASK_SECONDS.
+        task_seconds = max(shard_seconds, min(shard_seconds * shards_per_task, _MAX_TASK_SECONDS))
+        needed = math.ceil(task_seconds / 3600) * 3600
+        own = replace(own, time_seconds=max(own.time_seconds, min(needed, own.max_time_seconds or needed)))
+    return own

@@ -1,0 +1,103 @@
+"""Sources of a job's inputs, and the logical names of their files."""
+
+import hashlib
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.errors import InputError
+from tokenmill.listing.input_files import InputFile
+
+__all__ = ["Source", "digest_of"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Source:
+    """Origin of the files of one input."""
+
+    folder: str = ""
+    """Folder of the job that writes them; empty for a recipe input."""
+    port: str = ""
+    """Output port of that job; all ports if empty."""
+    paths: tuple[str, ...] = ()
+    """Paths, globs or URLs of a recipe input."""
+    parts: tuple["Source", ...] = ()
+    """Parts of a recipe input that combines results of other runs, and paths."""
+
+    @property
+    def results(self) -> tuple["Source", ...]:
+        """Parts that are outputs of jobs, in this run or another."""
+        return tuple(part for part in (self, *self.parts) if part.folder)
+
+
+def recorded_source(value: Mapping[str, Any]) -> Source:
+    """Source of an input from its record in job.yaml."""
+    parts = tuple(recorded_source(part) for part in value.get("parts", ()))  # missing in older records
+    return Source(folder=value["folder"], port=value["port"], paths=tuple(value["paths"]), parts=parts)
+
+
+def digest_of(files: Mapping[str, Sequence[InputFile]]) -> str:
+    """Hexadecimal digest of a job's inputs: names, and checksums where a job wrote them, else sizes."""
+    value = {
+        name: [[file.name, file.sha256 or file.num_bytes] for file in listed]
+        for name, listed in files.items()
+    }
+    return hashlib.sha256(storage.dump_json(value)).hexdigest()
+
+
+def differences(paths: Sequence[str]) -> list[str]:
+    """Paths without the folders that all of them have in common, at the beginning and at the end.
+
+    >>> differences(["runs/a/jobs/train/checkpoint", "runs/b/jobs/train/checkpoint"])
+    ['a', 'b']
+    """
+    split = [path.split("/") for path in paths]
+    for end in (0, -1):
+        while all(len(parts) > 1 for parts in split) and len({parts[end] for parts in split}) == 1:
+            for parts in split:
+                del parts[end]
+    return ["/".join(parts) for parts in split]
+
+
+def files_of_parts(
+    parts: Sequence[Source], list_files: Callable[[Source], list[InputFile]]
+) -> list[InputFile]:
+    """Files of all parts; if there are several, each part has a folder in the logical names."""
+    ports = [f"{part.folder.rpartition('-')[0]}/{part.port}" for part in parts if part.folder]
+    labels = [*differences(ports), "paths"]  # only the last part may be paths
+    renamed = []
+    for part, label in zip(parts, labels, strict=False):
+        files = list_files(part)
+        short = [file.name.removeprefix(f"{part.port}/" if part.folder else "") for file in files]
+        names = [f"{label}/{each}" for each in short] if len(parts) > 1 else short
+        renamed += [replace(file, name=each) for file, each in zip(files, names, strict=True)]
+    return sorted(renamed, key=lambda file: file.name)
+
+
+def files_of_port(manifest: Mapping[str, Any], port: str, locate: Callable[[str], str]) -> list[InputFile]:
+    """Return the outputs of a complete job at one port, or all; ``locate`` gives the URL of a path.
+
+    Raises:
+        InputError: the job has no such port.
+    """
+    ports = sorted({output["name"].partition("/")[0] for output in manifest["outputs"]})
+    if port and port not in ports:
+        raise InputError(
+            "a job has no such output port",
+            where=f"job {manifest['name']}",
+            expected=" or ".join(ports) or "an output",
+            got=port,
+            fix=f"name one of these in the recipe, as {manifest['name']}.PORT",
+        )
+    prefix = f"{port}/" if port else ""
+    return [
+        InputFile(
+            url=locate(output["path"]),
+            name=output["name"],
+            num_bytes=output["bytes"],
+            sha256=output["sha256"],
+        )
+        for output in manifest["outputs"]
+        if output["name"].startswith(prefix)
+    ]

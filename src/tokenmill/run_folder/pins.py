@@ -1,0 +1,195 @@
+"""The versions of its inputs that a run keeps to, and the way on when one of their files has changed.
+
+    RUN/inputs/DIGEST.json   the listing of a remote input: URLs (of the Hub: with the commit), sizes,
+    versions JOB/plan.jsonl           the version of every file, which readers check
+
+A listing is renewed only while no work is based on it, and never that of a repository of the Hub, whose
+earlier commits stay readable.
+"""
+
+import json
+import logging
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from tokenmill import storage
+from tokenmill.errors import ConfigError, FormatError, InputChangedError, InputError, NetworkError
+from tokenmill.listing import crawl
+from tokenmill.listing import locations as listing
+from tokenmill.listing.cache import forget_listings
+from tokenmill.object_store.versions import size_of, version_until
+from tokenmill.run_folder.changes import describe_changes, is_fresh
+from tokenmill.run_folder.jobs.plan import load_header
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.storage import FileInfo
+
+__all__ = ["pin_inputs"]
+
+_PLAN = "plan.jsonl"
+_ERROR_TYPES = (InputChangedError.__name__, FormatError.__name__)
+"""Failures after which a file may have been replaced."""
+_log = logging.getLogger("tokenmill.driver")
+
+
+def pin_inputs(run_url: str, folders: Sequence[JobFolder], *, retry_failed: bool, is_successor: bool) -> None:
+    """Record the listings of a run's remote inputs, before any task starts.
+
+    Args:
+        run_url: the run's folder.
+        folders: those of its jobs, which are recorded.
+        retry_failed: shards that failed at a changed file continue with its new version.
+        is_successor: the driver continues another's work, and asks no server again.
+    """
+    readers: dict[str, list[JobFolder]] = {}
+    for folder in folders:
+        parts = [part for source in folder.sources.values() for part in (source, *source.parts)]
+        for text in dict.fromkeys(text for part in parts for text in part.paths):
+            readers.setdefault(text, []).append(folder)
+    for text, its_readers in readers.items():
+        if text.startswith(crawl.SCHEME) and not is_successor:
+            _move_to_mirror(run_url, text, its_readers)
+    if retry_failed:
+        _accept_changes(run_url, readers)
+    for text in filter(listing.needs_pin, readers):
+        pinned = listing.read_pin(run_url, text)
+        if not (pinned and (is_successor or text.startswith(crawl.SCHEME))):  # a dump gets no new files
+            _pin(run_url, text, pinned, readers[text])
+    forget_listings()
+
+
+def _pin(run_url: str, text: str, pinned: Sequence[FileInfo], readers: Sequence[JobFolder]) -> None:
+    try:
+        now = listing.list_input(text)
+    except (ConfigError, FormatError, InputError, NetworkError):  # a job that needs the input reports it
+        return
+    changes = _changes(pinned, now) if pinned else []
+    if not pinned or (changes and not storage.is_hub(text) and all(map(is_fresh, readers))):
+        listing.write_pin(run_url, text, now)
+    elif changes:
+        _log.warning(
+            "%s: inputs have changed, and the run keeps to those that it was planned on: %s. "
+            "For the new inputs choose another --run-dir",
+            text,
+            describe_changes(changes),
+        )
+
+
+def _changes(pinned: Sequence[FileInfo], now: Sequence[FileInfo]) -> list[str]:
+    """One line for each file that is new, gone, or known to differ."""
+    old, new = ({file.url: file.version for file in files} for files in (pinned, now))
+    both = [url for url in new if url in old and None not in (size_of(old[url]), size_of(new[url]))]
+    return [
+        *(f"{url} is new" for url in new if url not in old),
+        *(f"{url} was written again" for url in both if old[url] != new[url]),
+        *(f"{url} is gone" for url in old if url not in new),
+    ]
+
+
+def _move_to_mirror(run_url: str, text: str, readers: Sequence[JobFolder]) -> None:
+    """Read the rest of a dump from the mirror that is set now; its files have other tags, but equal sizes."""
+    pinned, until = listing.read_pin(run_url, text), version_until(time.time())
+    moved = {
+        file.url: replace(
+            file, url=url, version=until if size_of(file.version) is None else str(file.num_bytes)
+        )
+        for file in pinned
+        if (url := crawl.on_set_mirror(file.url)) != file.url
+    }
+    if not moved:
+        return
+    for folder in readers:
+        if folder.num_shards() is not None:
+            _rewrite_plan(folder, moved)
+    listing.write_pin(run_url, text, [moved.get(file.url, file) for file in pinned])
+    _log.warning("%s: continues from another mirror, with %s", text, next(iter(moved.values())).url)
+
+
+def _rewrite_plan(folder: JobFolder, files: Mapping[str, FileInfo]) -> None:
+    """Give files of a plan other URLs and versions, by their present URLs.
+
+    The cut stays: pieces own the records that begin in them, whatever the size of the file.
+    """
+    first, _, shards = storage.read_bytes(folder.at(_PLAN)).partition(b"\n")
+    header = json.loads(first)
+    for name, versions in header.get("versions", {}).items():
+        for index, row in enumerate(header["files"][name]):
+            if file := files.get(row[0]):
+                row[0], versions[index] = file.url, file.version
+    storage.write_atomic(folder.at(_PLAN), storage.dump_json(header) + shards)
+
+
+def _accept_changes(run_url: str, readers: Mapping[str, Sequence[JobFolder]]) -> None:
+    """Continue with the new versions of the files at which shards failed, unless a complete job read them."""
+    folders = list({folder.url: folder for each in readers.values() for folder in each}.values())
+    changed = {file.url: file for folder in folders for file in _replaced_files(folder)}
+    if not changed:
+        return
+    for folder in (folder for folder in folders if folder.manifest() is not None):
+        planned = {row[0] for rows in load_header(folder.at(_PLAN))["files"].values() for row in rows}
+        for url in sorted(planned & changed.keys()):
+            del changed[url]
+            _log.warning(
+                "if %s was replaced, the complete job %s is based on its earlier version: put that back, "
+                "or choose another --run-dir",
+                url,
+                folder.job.name,
+            )
+    for text in readers:
+        pinned = listing.read_pin(run_url, text)
+        if any(file.url in changed for file in pinned):
+            listing.write_pin(run_url, text, [changed.get(file.url, file) for file in pinned])
+    for folder in folders:
+        if folder.num_shards() is not None and not is_fresh(folder):  # a fresh job is planned anew
+            _renew_files(folder, changed)
+
+
+def _replaced_files(folder: JobFolder) -> list[FileInfo]:
+    """Current state of the files of quarantined shards that are not known to be of their planned version.
+
+    Of a long list of remote files the plan knows neither sizes nor tags, and a repaired file may keep its
+    date. Such files count as replaced: repeating a few shards is better than mixing two versions.
+    """
+    failed = {
+        shard for shard, failure in folder.final_failures().items() if failure.error_type in _ERROR_TYPES
+    }
+    if not failed or folder.num_shards() is None:
+        return []
+    plan = folder.plan()
+    planned = {
+        piece.url: piece.version
+        for shard in sorted(failed)
+        for pieces in plan[shard].inputs.values()
+        for piece in pieces
+        if piece.version
+    }
+    now = map(listing.current_file, planned)
+    return [file for file in now if file and file.version != planned[file.url]]
+
+
+def _renew_files(folder: JobFolder, changed: Mapping[str, FileInfo]) -> None:
+    """Withdraw the shards that read changed files, then give the plan their new versions."""
+    header = load_header(folder.at(_PLAN))
+    renewed = {
+        row[0]
+        for name, versions in header.get("versions", {}).items()
+        for row, version in zip(header["files"][name], versions, strict=True)
+        if row[0] in changed and version != changed[row[0]].version
+    }
+    if not renewed:
+        return
+    plan = folder.plan()
+    stale = [
+        shard
+        for shard in sorted(folder.done())
+        if any(piece.url in renewed for pieces in plan[shard].inputs.values() for piece in pieces)
+    ]
+    for shard in stale:
+        folder.withdraw_commit(shard)
+    _rewrite_plan(folder, changed)
+    _log.warning(
+        "job %s: continues with the current version of %s; finished shards that are repeated for it: %d",
+        folder.job.name,
+        describe_changes(sorted(renewed)),
+        len(stale),
+    )

@@ -1,0 +1,177 @@
+"""Records and logs of a job's attempts: single files at first, folded once their shard is done."""
+
+import itertools
+import json
+from collections.abc import Callable, Iterator, Mapping, Set
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.errors import StorageError
+from tokenmill.run_folder.evidence.records import (
+    AttemptFailure,
+    read_records,
+    since_progress,
+)
+from tokenmill.run_folder.files.archives import Archives, kept_members, members, read_present
+from tokenmill.run_folder.files.layout import PER_GROUP, FileLayout, group_name, is_numbered, number_of
+
+__all__ = ["AttemptFiles"]
+
+_RECORDS, _LOGS = "attempts", "logs"
+
+
+class AttemptFiles:
+    """Reading, writing and folding of ``attempts/`` and ``logs/``."""
+
+    def __init__(self, layout: FileLayout) -> None:
+        self._layout, self._url = layout, layout.url
+        self._archives = Archives(layout.url)
+
+    def write(self, record: Mapping[str, Any]) -> None:
+        """Write or rewrite a record; failures and stops are written durably."""
+        url = self.record_url(record["shard"], record["attempt"], record["rank"])
+        durable = record["outcome"] not in ("running", "done", "late")
+        if record["outcome"] == "lost" and AttemptFailure.from_json(record).is_peer_loss:
+            durable = False  # one of thousands that only followed the rank at fault
+        storage.write_atomic(url, storage.dump_json(dict(record)), durable=durable)
+
+    def record_url(self, shard: int, attempt: str, rank: int) -> str:
+        """URL under which a record is written."""
+        name = f"{shard:05d}.{attempt}.rank{rank}.json"
+        return storage.join(self._url, self._layout.rank_path(_RECORDS, name, attempt, rank))
+
+    def log_path(self, shard: int, attempt: str, rank: int) -> str:
+        """Path under which a log is written."""
+        name = f"{shard:05d}.{attempt}{f'.rank{rank}' if rank else ''}.log"
+        return self._layout.rank_path(_LOGS, name, attempt, rank)
+
+    def find_log(self, record: Mapping[str, Any]) -> str:
+        """URL of an attempt's log as it is stored now; see ``Archives.find``."""
+        path = self.log_path(record["shard"], record["attempt"], record["rank"])
+        return self._archives.find(group_name(record["shard"] // PER_GROUP), path)
+
+    def read(self, part: str = "") -> Iterator[dict[str, Any]]:
+        """Records with ``part`` in their name, in any order; for one shard only its thousand is listed."""
+        shard, dot, _ = part.partition(".")
+        is_shard = bool(dot) and shard.isdigit()
+
+        def is_wanted(path: str) -> bool:
+            name = path.rpartition("/")[2]
+            return name.startswith(part) or (not is_shard and f".{part}" in name)
+
+        group = int(shard) // PER_GROUP if is_shard else None
+        return (record for _, record in self._records(is_wanted, group, set()))
+
+    def read_ranks(self, attempt: str) -> list[dict[str, Any]]:
+        """Records of one attempt of an unfinished gang; the folders of its other attempts are not listed."""
+        names = storage.list_names(storage.join(self._url, _RECORDS))
+        paths = [f"{_RECORDS}/{name}" for name in names if f".{attempt}." in name and is_numbered(name)]
+        if attempt in names:
+            inside = storage.list_names(storage.join(self._url, _RECORDS, attempt))
+            paths += [f"{_RECORDS}/{attempt}/{name}" for name in inside if is_numbered(name)]
+        records = (self._parse(path, data) for path, data in read_present(self._url, paths))
+        return sorted(records, key=lambda record: record["rank"])
+
+    def read_recent(
+        self, part: str, launch_number: Callable[[str], int] | None = None
+    ) -> list[dict[str, Any]]:
+        """Records of an unfinished gang for ``JobFolder.recent_attempts``, by attempt and rank."""
+        firsts = read_records(self._read_one_rank(), launch_number)
+        counted = {first.attempt for first in since_progress(firsts)}
+        records: list[dict[str, Any]] = []
+        for first in (each for each in firsts if part in f"{each.shard:05d}.{each.attempt}."):
+            is_open = first.outcome == "running" or first.attempt in counted
+            records += self.read_ranks(first.attempt) if is_open else [dict(first.stored)]
+        return records
+
+    def _read_one_rank(self) -> list[dict[str, Any]]:
+        """One record of each attempt of an unfinished gang: rank 0's, if that began."""
+        firsts: dict[str, str] = {}
+        for name in storage.list_names(storage.join(self._url, _RECORDS)):
+            if is_numbered(name):
+                firsts.setdefault(name.split(".")[1], f"{_RECORDS}/{name}")
+        return [self._parse(path, data) for path, data in read_present(self._url, firsts.values())]
+
+    def read_new(self, ended: set[str], *, only_rank0: bool = False) -> Iterator[dict[str, Any]]:
+        """Records that earlier calls with the same set ``ended`` have not returned as ended.
+
+        ``only_rank0`` is for gangs: the folders of their higher ranks are not even listed.
+        """
+        suffix = ".rank0.json" if only_rank0 else ""
+
+        def is_wanted(path: str) -> bool:
+            return path.endswith(suffix) and path not in ended
+
+        for path, record in self._records(is_wanted, None, ended, only_top=only_rank0):
+            yield record
+            if record["outcome"] != "running":
+                ended.add(path)
+
+    def _records(
+        self,
+        is_wanted: Callable[[str], bool],
+        group: int | None,
+        exhausted: set[str],
+        *,
+        only_top: bool = False,
+    ) -> Iterator[tuple[str, dict[str, Any]]]:
+        """Path and record; archives of ended attempts alone are added to ``exhausted``, and then skipped."""
+        found: set[str] = set()
+        if only_top:
+            paths = [f"{_RECORDS}/{name}" for name in storage.list_names(storage.join(self._url, _RECORDS))]
+        else:
+            paths = self._layout.paths(_RECORDS, group)
+        for path, data in read_present(self._url, filter(is_wanted, paths)):
+            found.add(path)
+            yield path, self._parse(path, data)
+        keys = self._archives.groups() if group is None else [group_name(group)]
+        for url in (url for key in keys for url in self._archives.urls(key) if url not in exhausted):
+            files = kept_members(url, _RECORDS) if group is None and not only_top else None
+            if files is None:
+                files = members(url, lambda path: path.startswith(_RECORDS) and is_wanted(path))
+            records = {path: self._parse(path, data) for path, data in files if is_wanted(path)}
+            yield from ((path, record) for path, record in records.items() if path not in found)
+            found.update(records)
+            if all(record["outcome"] != "running" for record in records.values()):
+                exhausted.add(url)
+
+    def _parse(self, path: str, data: bytes) -> dict[str, Any]:
+        try:
+            return dict(json.loads(data))
+        except ValueError as error:
+            where, fix = storage.join(self._url, path), "remove the file and run again"
+            raise StorageError("a control file is not JSON", where=where, got=str(error), fix=fix) from error
+
+    def has_begun(self, launch: str) -> bool:
+        """Whether a task of the launch has begun an attempt."""
+        if any(f".{launch}-" in name for name in storage.list_names(storage.join(self._url, _RECORDS))):
+            return True  # without listing the folders of a large gang's attempts
+        singles = self._layout.paths(_RECORDS)
+        return any(f".{launch}-" in path for path in singles) or any(self.read(f"{launch}-"))
+
+    def attempted_shards(self, group: int) -> set[int]:
+        """Shards of one thousand with a record that is not folded; those of unfinished shards never are."""
+        return set(map(number_of, self._layout.paths(_RECORDS, group)))
+
+    def num_single(self) -> int:
+        """Number of records that are not folded."""
+        return len(self._layout.paths(_RECORDS))
+
+    def fold(self, group: int, done: Set[int], *, has_ended: bool) -> int:
+        """Fold the files of a thousand's ``done`` shards; returns their number.
+
+        Unless all tasks have ended, attempts that seem to run are left: they may still write.
+        """
+        # logs first: an attempt writes its record before its log
+        logs = [path for path in self._layout.paths(_LOGS, group) if number_of(path) in done]
+        paths = [path for path in self._layout.paths(_RECORDS, group) if number_of(path) in done]
+        files = list(read_present(self._url, paths))
+        if not has_ended:
+            records = ((path, self._parse(path, data)) for path, data in files)
+            running = {path: each for path, each in records if each["outcome"] == "running"}
+            files = [(path, data) for path, data in files if path not in running]
+            growing = {
+                self.log_path(each["shard"], each["attempt"], each["rank"]) for each in running.values()
+            }
+            logs = [path for path in logs if path not in growing]
+        return self._archives.fold(group_name(group), itertools.chain(files, read_present(self._url, logs)))

@@ -1,0 +1,116 @@
+"""Folding of a job's own files, so that little more than its outputs remains.
+
+    after every hundredth shard   its task folds records and logs of its thousand, and removes their leases
+    when a task ends              it folds the commit records of the thousands that it has completed
+    when the job is complete      its last task folds the rest; the driver adds heartbeats and output
+
+Small jobs, whose logs are handy as they are, and jobs on object stores, where each file costs requests, are
+left to ``tokenmill gc``.
+"""
+
+import contextlib
+import json
+import logging
+from collections.abc import Iterable, Iterator, Set
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.errors import TokenmillError
+from tokenmill.run_folder.files.archives import TASKS, Archives, members, read_present
+from tokenmill.run_folder.files.commits import Commits
+from tokenmill.run_folder.files.layout import PER_GROUP, FileLayout, number_of
+from tokenmill.run_folder.files.removal import Remover
+from tokenmill.run_folder.quota.attempts import AttemptFiles
+
+__all__ = ["Folding", "folded_heartbeats", "folds_early", "remove_leases"]
+
+_EVERY = 100
+"""Shards between two folds of a thousand."""
+_log = logging.getLogger("tokenmill.worker")
+
+
+def folds_early(job_url: str, num_shards: int) -> bool:
+    """Whether a job's files are folded without ``gc``."""
+    return num_shards >= _EVERY and storage.is_local(job_url)
+
+
+class Folding:
+    """Folds the files of one job. The ``after_`` methods log failures: no work depends on them."""
+
+    def __init__(self, layout: FileLayout, commits: Commits) -> None:
+        self._layout, self._commits, self._url = layout, commits, layout.url
+        self._attempts = AttemptFiles(layout)
+
+    def after_shard(self, shard: int) -> None:
+        """Called by the task that has committed a shard."""
+        if (shard + 1) % _EVERY == 0 and folds_early(self._url, shard + 1):
+            with _logging_errors():
+                self._fold_group(shard // PER_GROUP, has_ended=False)
+                self._commits.fold_segment(shard // PER_GROUP)
+
+    def after_task(self, groups: Iterable[int], num_shards: int) -> None:
+        """Called by a task that has no shard left, with the thousands in which it has done one."""
+        for group in groups if folds_early(self._url, num_shards) else ():
+            with _logging_errors():
+                if self._commits.fold_segment(group):
+                    self._fold_group(group, has_ended=False)
+
+    def after_job(self, num_shards: int, *, has_ended: bool) -> None:
+        """Called for a complete job; ``has_ended``: none of its tasks still runs."""
+        if folds_early(self._url, num_shards):
+            with _logging_errors():
+                self.fold(num_shards, is_complete=True, has_ended=has_ended)
+
+    def fold(self, num_shards: int, *, is_complete: bool, has_ended: bool) -> int:
+        """Fold the files of the shards that are done; returns the number of logs and records folded.
+
+        Raises:
+            StorageError: an archive could not be written; nothing is lost.
+        """
+        is_over = is_complete and has_ended  # the driver still classifies the losses of other jobs
+        groups = range(-(-num_shards // PER_GROUP))
+        num_files = sum(self._fold_group(group, has_ended=is_over) for group in groups)
+        self._commits.fold(num_shards if is_complete else 0)
+        return num_files + (self._fold_tasks() if is_over else 0)
+
+    def _fold_group(self, group: int, *, has_ended: bool) -> int:
+        done = self._commits.indices_of(group)
+        remove_leases(self._layout, group, done)  # first: under a full quota it makes room for the archive
+        return self._attempts.fold(group, done, has_ended=has_ended)
+
+    def _fold_tasks(self) -> int:
+        Remover(self._url).remove_all(self._of_launches("leases"))
+        outputs = []
+        for launch in storage.list_names(storage.join(self._url, "submissions")):
+            names = storage.list_names(storage.join(self._url, "submissions", launch))
+            outputs += [f"submissions/{launch}/{name}" for name in names if name.endswith(".out")]
+        files = read_present(self._url, [*self._of_launches("heartbeats"), *outputs])
+        return Archives(self._url).fold(TASKS, files)
+
+    def _of_launches(self, folder: str) -> list[str]:
+        launches = storage.list_names(storage.join(self._url, folder))
+        return [path for launch in launches for path in self._layout.paths(f"{folder}/{launch}")]
+
+
+def remove_leases(layout: FileLayout, group: int, shards: Set[int]) -> None:
+    """Remove the leases of some shards of one thousand, in all launches."""
+    launches = storage.list_names(storage.join(layout.url, "leases"))
+    for launch in (name for name in launches if "." not in name):  # the others are not of shards
+        paths = layout.paths(f"leases/{launch}", group)
+        Remover(layout.url).remove_all(path for path in paths if number_of(path) in shards)
+
+
+def folded_heartbeats(job_url: str, known: set[str]) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Launch and last heartbeat of tasks, from the archives that are not ``known``; these are added."""
+    for url in sorted(set(Archives(job_url).urls(TASKS)) - known):
+        for path, data in members(url, lambda path: path.startswith("heartbeats/")):
+            yield path.split("/")[1], json.loads(data)
+        known.add(url)
+
+
+@contextlib.contextmanager
+def _logging_errors() -> Iterator[None]:
+    try:
+        yield
+    except (TokenmillError, OSError) as error:
+        _log.warning("files are left for `tokenmill gc` to fold: %s", error)

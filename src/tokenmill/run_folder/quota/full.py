@@ -1,0 +1,24 @@
+"""The message for a full disk or quota."""
+
+import shlex
+
+from tokenmill.errors import StorageError
+from tokenmill.run_folder.evidence.failures import error_class
+
+__all__ = ["full_disk_error"]
+
+
+def full_disk_error(error: BaseException, run_url: str) -> StorageError | None:
+    """An error with the fix, if ``error`` was caused by a full disk or quota; else None."""
+    if error_class(error) != "disk":
+        return None
+    run = shlex.quote(run_url)
+    full = StorageError(
+        "the disk or your quota, of bytes or of files, is full; the shards that are done are kept",
+        where=error.where if isinstance(error, StorageError) else getattr(error, "filename", "") or run_url,
+        got=error.got if isinstance(error, StorageError) else f"{type(error).__name__}: {error}",
+        fix=f"free space, for example with `tokenmill gc {run} --release`, which removes intermediate "
+        f"results; then `tokenmill resume {run} --release`",
+    )
+    full.__cause__ = error
+    return full

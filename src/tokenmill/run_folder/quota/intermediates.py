@@ -1,0 +1,85 @@
+"""Intermediate results: the ports that ``--release`` selects, and the jobs that read them.
+
+Only outputs of tokenmill's data jobs are selected, and of these:
+
+    rejected documents
+    documents that a job which reads them turns into new documents; so the last documents stay
+    working files of deduplication and statistics, if a job reads them
+
+Tokens, tokenizers, indexes, models, checkpoints and generated text are results, whatever reads them.
+"""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from tokenmill import values
+from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.jobs.ports import check_port, ports_of
+
+__all__ = ["releases", "with_release"]
+
+_DATA_ENTRIES = "tokenmill.data."
+_WORKING_PORTS = (
+    *("signatures", "pairs", "clusters", "leaving", "hashes", "spans", "suffixes", "repeats", "filters"),
+    "tallies",
+)
+
+
+def with_release(recipe: Recipe) -> Recipe:
+    """The recipe with its intermediate ports added to ``release`` of their jobs.
+
+    Raises:
+        ConfigError: ``keep`` or ``release`` names a port that its job does not have.
+    """
+    loaded = {job.name: _load(job) for job in recipe.jobs if job.entry.startswith(_DATA_ENTRIES)}
+    writers = {name: config.writer for name, (config, _) in loaded.items() if hasattr(config, "writer")}
+
+    def is_intermediate(job: Job, port: str) -> bool:
+        readers = [each.name for each in recipe.jobs if _reads(each, job.name, port)]
+        writer = writers.get(job.name)
+        if writer is None:
+            return port in _WORKING_PORTS and bool(readers)
+        return bool(port == writer.rejected_port or any(name in writers for name in readers))
+
+    def marked(job: Job) -> Job:
+        ports = loaded[job.name][1] if job.name in loaded else ()
+        chosen = [*job.release, *(port for port in ports if is_intermediate(job, port))]
+        return replace(job, release=tuple(dict.fromkeys(chosen)))
+
+    return replace(recipe, jobs=tuple(map(marked, recipe.jobs)))
+
+
+def _load(job: Job) -> tuple[Any, tuple[str, ...]]:
+    """Config and declared output ports of a job."""
+    function, config_type = values.load_entry(job.entry, where=f"job {job.name}")
+    config = values.build(config_type, job.config, where=f"job {job.name}, config")
+    declared = ports_of(function, config)
+    if declared is None:
+        return config, ()
+    for key, ports in (("keep", job.keep), ("release", job.release)):
+        for port in ports:
+            check_port(port, declared.gives, values.Place("the recipe", ("jobs", job.name, key)))
+    return config, tuple(filter(None, declared.gives))
+
+
+def _reads(job: Job, parent: str, port: str) -> bool:
+    return any(reference in (parent, f"{parent}.{port}") for reference in job.inputs.values())
+
+
+def _readers_of(jobs: Sequence[Job], parent: str, port: str) -> tuple[str, ...]:
+    """Names of the jobs that read a port, or that come ``after`` its job and so might."""
+    return tuple(job.name for job in jobs if _reads(job, parent, port) or parent in job.after)
+
+
+def releases(jobs: Sequence[Job]) -> dict[tuple[str, str], tuple[str, ...]]:
+    """Job and port that are released -> the jobs that must be complete first.
+
+    Without such jobs, each file is removed as soon as its shard is committed.
+    """
+    return {
+        (job.name, port): _readers_of(jobs, job.name, port)
+        for job in jobs
+        for port in job.release
+        if port not in job.keep
+    }

@@ -1,0 +1,76 @@
+"""Reading and writing of a run's record. Commands that only read a run never write it."""
+
+import json
+from dataclasses import replace
+
+from tokenmill import storage
+from tokenmill.errors import ConfigError, StorageError, VersionError
+from tokenmill.installer import upgrade_hint
+from tokenmill.object_store.names import RECORD_JSON
+from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.record.fields import EDITION, RECORD_FORMAT, RunChoices, RunRecord
+from tokenmill.values import build, plain
+
+__all__: list[str] = []
+
+
+def read_record(run_url: str) -> RunRecord:
+    """Return a run's record: a guess if it has none, and an empty one if the run has not begun.
+
+    Raises:
+        StorageError: the record is damaged.
+        VersionError: a later release has written it.
+    """
+    url = storage.join(run_url, RECORD_JSON)
+    if storage.exists(url):
+        return _parse(storage.read_bytes(url), url)
+    if not is_run(run_url):
+        return RunRecord()
+    from tokenmill.compat.unrecorded.jobs import guess_record
+
+    return guess_record(run_url)
+
+
+def _parse(content: bytes, url: str) -> RunRecord:
+    try:
+        values = json.loads(content)
+        _refuse_later("format", values["format"], RECORD_FORMAT, url)
+        record = build(RunRecord, values, url)
+    except (ValueError, KeyError, TypeError, ConfigError) as error:
+        raise StorageError(
+            "the record of the run is damaged",
+            where=url,
+            got=str(error),
+            fix="restore the file, or remove it: the run then continues, without its recorded versions",
+        ) from error
+    if record.choices:
+        _refuse_later("edition", record.choices.edition, EDITION, url)
+    return record
+
+
+def _refuse_later(what: str, number: int, latest: int, url: str) -> None:
+    if number > latest:
+        raise VersionError(
+            "a later tokenmill has written the record of this run",
+            where=url,
+            expected=f"{what} {latest} or earlier",
+            got=f"{what} {number}",
+            fix=upgrade_hint(),
+        )
+
+
+def write_record(run_url: str, record: RunRecord, *, is_first: bool = False) -> None:
+    """Replace a run's record, under its driver lock. A first record needs no lock, and replaces none."""
+    write = storage.publish_once if is_first else storage.write_atomic
+    write(storage.join(run_url, RECORD_JSON), storage.dump_json(plain(record), indent=1))
+
+
+def record_choices(run_url: str, choices: RunChoices | None) -> None:
+    """Give a run its record, with the choices that its recipe was loaded with; None keeps those it has.
+
+    A new run then has none, so that the next command infers them from its jobs.
+    """
+    before = read_record(run_url)
+    is_first = not storage.exists(storage.join(run_url, RECORD_JSON))
+    if is_first or choices not in (None, before.choices):
+        write_record(run_url, replace(before, choices=choices))

@@ -1,0 +1,168 @@
+"""Computing released results again, for a job that is new, changed or repaired, or because of ``keep``.
+
+The commits whose files are gone are dropped, so the driver finds their shards not done. Jobs that were
+complete stay so: entries are deterministic, and the new files hold the bytes that these jobs have read.
+
+Until the job is complete again, the dropped commits are kept in ``withdrawn/restoring/``. If the need passes,
+because the user takes a change back, they count again and nothing more is computed.
+"""
+
+import itertools
+import json
+import logging
+import os
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.object_store.names import MANIFEST_JSON
+from tokenmill.run_folder.files.layout import PER_GROUP
+from tokenmill.run_folder.files.marks import (
+    FOLDER,
+    RESTORING,
+    end_restoring,
+    mark_url,
+    released_ports,
+    was_restored,
+)
+from tokenmill.run_folder.files.paths import has_manifest
+from tokenmill.run_folder.graph import Node
+from tokenmill.run_folder.ledger import JobFolder, input_files
+from tokenmill.run_folder.removals import release_stale_tables
+
+__all__ = ["jobs_to_do", "needed_again", "restore_released"]
+
+Commit = Mapping[str, Any]
+_PLAN, _MARK, _COMMITS = "plan.jsonl", ".port", ".jsonl"
+_log = logging.getLogger("tokenmill.driver")
+
+
+def needed_again(nodes: Mapping[str, Node]) -> dict[str, dict[str, str]]:
+    """Job -> its released ports that are needed -> the reason; nothing is written."""
+    # marks before manifests: a task may complete a reader, and release its input, in between
+    released = {name: released_ports(node.folder.url) for name, node in nodes.items()}
+    restoring = {name: _restoring_ports(node.folder) for name, node in nodes.items()}
+    missing = {name: released[name] | restoring[name] for name in nodes}
+    needed: dict[str, dict[str, str]] = {}
+    for name, node in reversed(list(nodes.items())) if any(missing.values()) else ():
+        for port in sorted(missing[name] & set(node.job.keep)):
+            needed.setdefault(name, {})[port] = "the recipe keeps it now"
+        if name not in needed and (restoring[name] or _is_complete(node.folder)):
+            continue
+        for parent, _, read in (reference.partition(".") for reference in node.job.inputs.values()):
+            for port in sorted(each for each in missing.get(parent, ()) if read in ("", each)):
+                needed.setdefault(parent, {})[port] = f"job {name} reads it"
+    return needed
+
+
+def jobs_to_do(nodes: Mapping[str, Node]) -> set[str]:
+    """Jobs that a run would work on: incomplete ones, and those whose released results are needed."""
+    folders = {name: node.folder for name, node in nodes.items()}
+    done = {name for name, folder in folders.items() if _is_complete(folder) or _restoring_ports(folder)}
+    return (nodes.keys() - done) | needed_again(nodes).keys()
+
+
+def restore_released(nodes: Mapping[str, Node]) -> None:
+    """Have the released results that are needed computed again, and no others; safe to interrupt."""
+    needed = needed_again(nodes)
+    while any([release_stale_tables(nodes[name].folder.url) for name in needed]):  # noqa: C419 - of all
+        needed = needed_again(nodes)
+    while spared := [
+        node for name, node in nodes.items() if name not in needed and _restoring_ports(node.folder)
+    ]:
+        _take_back(spared[-1].folder)
+        needed = needed_again(nodes)  # it stays incomplete if ``gc`` has removed files meanwhile
+    for name, node in nodes.items():
+        for port, reason in needed.get(name, {}).items():
+            _log.warning("%s.%s was released, and %s: it is computed again", name, port, reason)
+        if name in needed and (ports := needed[name].keys() & released_ports(node.folder.url)):
+            _drop_missing(node.folder, ports)
+    if any(was_restored(node.folder.url) for node in nodes.values()):
+        for node in nodes.values():
+            if not _is_complete(node.folder) and _has_stale_plan(node):
+                node.folder.withdraw(_PLAN)
+
+
+def _restoring_ports(folder: JobFolder) -> set[str]:
+    """Ports that a job which had been complete is computing again."""
+    names = [name for name in storage.list_names(folder.at(RESTORING)) if name.endswith(_MARK)]
+    return {name.removesuffix(_MARK) for name in names} if names and not _is_complete(folder) else set()
+
+
+def _drop_missing(folder: JobFolder, ports: Set[str]) -> None:
+    """Withdraw the manifest and the commits with missing files of these ports; the marks go last."""
+    was_complete = _is_complete(folder) or bool(_restoring_ports(folder))
+    folder.withdraw(MANIFEST_JSON)
+    dropped: set[int] = set()
+    for _, group in itertools.groupby(folder.commits(), lambda commit: commit["shard"] // PER_GROUP):
+        commits = list(group)
+        whole = _with_files(folder, commits, lambda port: port in ports)
+        lacking = [commit for commit in commits if commit["shard"] not in whole]
+        dropped.update(commit["shard"] for commit in lacking)
+        if was_complete and lacking:
+            url = folder.at(RESTORING, os.urandom(4).hex() + _COMMITS)
+            storage.write_atomic(url, b"".join(map(storage.dump_json, lacking)))
+    for port in ports if was_complete else ():
+        storage.write_atomic(folder.at(RESTORING, port + _MARK), b"")
+    folder.drop_commits(dropped)
+    _mark(folder, released_ports(folder.url) - ports)  # their new files are released in turn
+    for port in ports:
+        folder.withdraw(f"{FOLDER}/{port}.json")
+
+
+def _take_back(folder: JobFolder) -> None:
+    """Mark the ports as released again, and let the dropped commits count whose other files exist."""
+    _mark(folder, _restoring_ports(folder))
+    if folder.num_shards() is None and storage.exists(folder.at("withdrawn", _PLAN)):
+        storage.publish_once(folder.at(_PLAN), storage.read_bytes(folder.at("withdrawn", _PLAN)))
+    released, done = released_ports(folder.url), folder.done()
+    for commits in _saved(folder) if folder.num_shards() else ():
+        for shard, commit in _with_files(folder, commits, lambda port: port not in released).items():
+            if shard not in done and commit.get("inputs", "") == folder.plan_inputs:
+                folder.commit(commit)
+    folder.publish_manifest()
+    end_restoring(folder.url)
+
+
+def _saved(folder: JobFolder) -> Iterator[list[Commit]]:
+    for name in storage.list_names(folder.at(RESTORING)):
+        if name.endswith(_COMMITS):
+            yield [json.loads(line) for line in storage.read_bytes(folder.at(RESTORING, name)).splitlines()]
+
+
+def _with_files(
+    folder: JobFolder, commits: Sequence[Commit], counts: Callable[[str], bool]
+) -> dict[int, Commit]:
+    """Shard -> commit, for those whose files exist in all ports that count."""
+    urls = [
+        [folder.at(each["path"]) for each in commit["outputs"] if counts(each["name"].partition("/")[0])]
+        for commit in commits
+    ]
+    places = {url.rpartition("/")[0] for of_commit in urls for url in of_commit}
+    present = {storage.join(place, name) for place in places for name in storage.list_names(place)}
+    return {
+        commit["shard"]: commit for commit, own in zip(commits, urls, strict=True) if present.issuperset(own)
+    }
+
+
+def _mark(folder: JobFolder, ports: Iterable[str]) -> None:
+    for port in ports:
+        storage.write_atomic(mark_url(folder.url, port), storage.dump_json({"is_whole": False}))
+
+
+def _has_stale_plan(node: Node) -> bool:
+    """Whether a job's plan names files that were released, and that have or will get other names."""
+    if node.folder.num_shards() is None:
+        return False
+    for name, source in node.sources.items():
+        if not source.folder or not was_restored(source.folder):
+            continue
+        if not _is_complete(JobFolder(source.folder)):
+            return True
+        if {file.url for file in input_files(source, name)} != node.folder.planned_files(name).keys():
+            return True
+    return False
+
+
+def _is_complete(folder: JobFolder) -> bool:
+    return has_manifest(folder.url)

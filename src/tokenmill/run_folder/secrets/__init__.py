@@ -1,0 +1,343 @@
+"""Secrets: from files on the node into the worker's environment, and out of everything that is written.
+
+    recipe or site:   secrets: {HF_TOKEN: /home/me/.hf_token}      names and files; never values
+    worker:           file (0600) ──load──> its environment ──> the entry
+    what is written:  logs, records, reports, messages ──Redactor──> ***
+
+A process knows a secret if the run declares it (``declared``), or if it is in an environment variable
+with a secret-like name or in the credentials of a URL (``secret_values``). The outputs of an entry are not
+redacted.
+
+>>> Redactor(["hunter2-hunter2"]).text("login with hunter2-hunter2 failed")
+'login with *** failed'
+"""
+
+import base64
+import contextlib
+import hashlib
+import html
+import json
+import logging
+import os
+import re
+import shlex
+import stat
+from collections.abc import Iterable, Mapping
+from typing import Any, TextIO
+from urllib.parse import quote, unquote
+
+from tokenmill import storage
+from tokenmill.errors import ConfigError
+from tokenmill.html.units import printable
+from tokenmill.native.folders import user_cache
+from tokenmill.run_folder.files.paths import locate_run_file
+from tokenmill.run_folder.secrets.streams import filter_stream
+
+__all__ = [
+    "Redactor",
+    "check",
+    "check_variables",
+    "credentials_in",
+    "files_of_run",
+    "is_from_shell",
+    "known_values",
+    "load",
+    "merged",
+    "store_from_shell",
+]
+
+HIDDEN = "***"
+"""Replacement for a secret."""
+DIGEST_PREFIX = "sha256:"
+_MAX_FILE_BYTES = 1 << 20
+MIN_VALUE_CHARS = 8
+"""Shorter environment values are not redacted: they would match ordinary words."""
+_MIN_FILE_CHARS = 4
+_MIN_LINE_CHARS = 16
+"""Length from which a line of a multi-line secret (a private key) is redacted by itself."""
+_SECRET_NAME = re.compile(r"TOKEN(?!MILL|IZER)|SECRET|PASSW|CREDENTIAL|KEY", re.IGNORECASE)
+_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_QUERY_VALUE = r"""[^\s&#"'<>\\]*[^\s&#"'<>\\.,:;)\]]"""
+"""A value in the query of a URL, without the punctuation of the sentence around it."""
+_URL_START = re.compile("https?://")
+_SHELL_FOLDER = "shell-secrets"
+_log = logging.getLogger("tokenmill.worker")
+
+
+class Redactor:
+    """Replaces secret values in texts, also in their JSON, URL, HTML and base64 encodings.
+
+    Args:
+        values: the secrets.
+        parameters: names whose values are hidden in the query of any URL.
+        url_digests: the ``url_digest`` of secret URLs that this process does not know.
+    """
+
+    def __init__(
+        self, values: Iterable[str] = (), *, parameters: Iterable[str] = (), url_digests: Iterable[str] = ()
+    ) -> None:
+        self._values = set(filter(None, values))
+        self._parameters = set(parameters)
+        self._url_digests = set(url_digests)
+        self._url_lengths = sorted({int(each.split(":")[1]) for each in self._url_digests}, reverse=True)
+        self._is_empty = not (self._values or self._parameters or self._url_digests)
+        forms = {form for value in self._values for form in _forms(value)}
+        longest_first = sorted(forms, key=lambda form: (-len(form), form))
+        self._pattern = re.compile("|".join(map(re.escape, longest_first))) if forms else None
+        names = "|".join(map(re.escape, sorted(self._parameters)))
+        self._query_pattern = re.compile(f"([?&;](?:{names})=){_QUERY_VALUE}") if names else None
+
+    def __or__(self, other: "Redactor") -> "Redactor":
+        """Return a redactor of the secrets of both."""
+        return Redactor(
+            self._values | other._values,
+            parameters=self._parameters | other._parameters,
+            url_digests=self._url_digests | other._url_digests,
+        )
+
+    def text(self, text: str) -> str:
+        """The text without secrets."""
+        for length in self._url_lengths:
+            candidates = {text[match.start() : match.start() + length] for match in _URL_START.finditer(text)}
+            for url in candidates:
+                if url_digest(url) in self._url_digests:
+                    text = text.replace(url, HIDDEN)
+        if self._pattern:
+            text = self._pattern.sub(HIDDEN, text)
+        if self._query_pattern and "=" in text:
+            text = self._query_pattern.sub(rf"\1{HIDDEN}", text)
+        return text
+
+    def value(self, value: Any) -> Any:
+        """Plain values with every text in them, keys included, without secrets."""
+        if self._is_empty:
+            return value
+        if isinstance(value, str):
+            return self.text(value)
+        if isinstance(value, Mapping):
+            return {self.value(key): self.value(item) for key, item in value.items()}
+        if isinstance(value, list | tuple):
+            return [self.value(item) for item in value]
+        return value
+
+    def formatter(self, form: str) -> logging.Formatter:
+        """A formatter of log lines, tracebacks included, without secrets and control characters."""
+        return _RedactingFormatter(form, self)
+
+    def stream(self, stream: TextIO) -> TextIO:
+        """A text stream that hides secrets in what Python writes; the stream itself if none is known."""
+        return stream if self._is_empty else filter_stream(stream, [self.text], has_progress=True)
+
+
+class _RedactingFormatter(logging.Formatter):
+    def __init__(self, form: str, redactor: Redactor) -> None:
+        super().__init__(form)
+        self._redactor = redactor
+
+    def format(self, record: logging.LogRecord) -> str:
+        return printable(self._redactor.text(super().format(record)))
+
+
+def url_digest(url: str) -> str:
+    """Return the length and a hash of a URL, by which a text can be searched for it."""
+    return f"{DIGEST_PREFIX}{len(url)}:{hashlib.sha256(url.encode(errors='replace')).hexdigest()[:16]}"
+
+
+def _forms(value: str) -> set[str]:
+    """Encodings in which a secret may appear."""
+    data = value.encode(errors="replace")  # a variable need not be UTF-8
+    forms = {value, json.dumps(value)[1:-1], repr(value)[1:-1], html.escape(value)}
+    forms |= {quote(data), quote(data, safe=""), base64.b64encode(data).decode().rstrip("=")}
+    forms |= {line.strip() for line in value.splitlines() if len(line.strip()) >= _MIN_LINE_CHARS}
+    return forms
+
+
+def secret_values(environment: Mapping[str, str]) -> list[str]:
+    """Values of an environment that are secrets by their name; paths of files are not.
+
+    >>> secret_values({"HF_TOKEN": "hf_0123456789", "HF_TOKEN_PATH": "/etc/passwd", "TOKENIZERS": "parallel"})
+    ['hf_0123456789']
+    """
+    values = [
+        value
+        for name, value in environment.items()
+        if _SECRET_NAME.search(name) and len(value) >= MIN_VALUE_CHARS and not os.path.exists(value)
+    ]
+    for name, value in environment.items():
+        credentials = credentials_in(name, value)
+        if password := credentials.partition(":")[2]:
+            values += [f"{credentials}@", unquote(credentials) + "@"]
+            values += [password, unquote(password)] if len(password) >= MIN_VALUE_CHARS else []
+    return values
+
+
+def credentials_in(name: str, value: str) -> str:
+    """The part of a variable's URL before ``@``; empty if it has none. A proxy's URL needs no scheme.
+
+    >>> credentials_in("https_proxy", "me:p@ss@proxy:3128"), credentials_in("HF_ENDPOINT", "https://hub/a@b")
+    ('me:p@ss', '')
+    """
+    is_proxy = name.lower().endswith("_proxy")
+    match = re.match(r"(?:[\w+]+://)?(.+)@" if is_proxy else r"[\w+]+://([^/\s]+)@", value)
+    return match[1] if match else ""
+
+
+def store_from_shell(name: str, value: str) -> str:
+    """Path of a private file in the user's cache with the value of a variable; equal values share one.
+
+    Raises:
+        ConfigError: it cannot be written.
+    """
+    folder = user_cache() / _SHELL_FOLDER / str(os.getuid())
+    try:
+        folder.parent.mkdir(parents=True, exist_ok=True)
+        folder.mkdir(mode=0o700, exist_ok=True)
+        for path in sorted(folder.glob(f"{name}-*")):
+            if known_values({name: str(path)}) == [value.rstrip("\r\n")]:
+                return str(path)
+        path = folder / f"{name}-{os.urandom(4).hex()}"  # runs record the path, so it is no hash of the value
+        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as file:
+            file.write(value)
+    except OSError as error:
+        raise ConfigError(
+            f"{name} of your shell cannot be stored for the tasks",
+            where=str(folder),
+            got=error.strerror or type(error).__name__,
+            fix=f"export XDG_CACHE_HOME=FOLDER, or secrets: {{{name}: FILE}} in the site's file",
+        ) from error
+    return str(path)
+
+
+def is_from_shell(path: str) -> bool:
+    """Whether ``store_from_shell`` wrote the file of a secret."""
+    return path.split("/")[-3:-2] == [_SHELL_FOLDER]
+
+
+def check_variables(variables: Mapping[str, str], where: str) -> None:
+    """Raise ``ConfigError`` for a variable with a secret-like name, since scripts would show its value."""
+    for name, value in variables.items():
+        if secret_values({name: value}):
+            raise ConfigError(
+                "a secret would appear in scripts for all to read",
+                where=f"{where}, variables.{name}",
+                fix=f"write its value into a file of mode 0600 and name that file as secrets.{name}",
+            )
+
+
+def load(files: Mapping[str, str]) -> dict[str, str]:
+    """Read secrets: variable -> value, from variable -> local file.
+
+    A secret from the user's shell that is out of reach is left out with a warning: few jobs need it.
+
+    Raises:
+        ConfigError: a file is missing, empty, or readable by others.
+    """
+    values = {}
+    for name, path in files.items():
+        if is_from_shell(path) and not os.access(path, os.R_OK):
+            fix = f"secrets: {{{name}: FILE}} in the site's file names a file that it can"
+            _log.warning("%s is not set, since this node cannot read %s; %s", name, path, fix)
+        else:
+            values[name] = _read(name, path)
+    return values
+
+
+def check(files: Mapping[str, str], *, must_exist: bool = True) -> None:
+    """Refuse names and files that a worker would refuse.
+
+    Args:
+        files: name of a variable -> file that holds its value.
+        must_exist: a file that is missing on this machine is refused; else workers may have it.
+
+    Raises:
+        ConfigError: a bad name, or a file is missing, empty, or readable by others.
+    """
+    for name, path in files.items():
+        if not _NAME.fullmatch(name):
+            raise ConfigError(
+                "a secret needs the name of a variable",
+                where="secrets",
+                expected="letters, digits and _",
+                got=repr(name),
+            )
+        if os.access(path, os.R_OK) if is_from_shell(path) else must_exist or os.path.exists(path):
+            _read(name, path)
+
+
+def merged(recipe: Mapping[str, str], site: Mapping[str, str]) -> dict[str, str]:
+    """Secrets of a recipe and of a site with absolute paths; the site knows its nodes, so its files win."""
+    return {name: storage.absolute(path) for name, path in {**recipe, **site}.items()}
+
+
+def files_of_run(run_url: str) -> dict[str, str]:
+    """Names and files of a run's secrets, from run.json; empty for a folder that is no run."""
+    url = locate_run_file(run_url)
+    return dict(storage.read_json(url)["recipe"].get("secrets", {})) if storage.exists(url) else {}
+
+
+def files_of_job(job_url: str) -> dict[str, str]:
+    """Names and files of the secrets of the run that a job's folder belongs to."""
+    run_url, separator, _ = job_url.rpartition("/jobs/")
+    return files_of_run(run_url) if separator else {}
+
+
+def known_values(files: Mapping[str, str]) -> list[str]:
+    """Values of the secrets that this process can read; it cannot leak the others."""
+    values = []
+    for name, path in files.items():
+        # A colleague's run may name any file, such as a pipe on which the reader would wait for ever.
+        with contextlib.suppress(ConfigError, OSError):
+            if os.path.isfile(path) and os.path.getsize(path) <= _MAX_FILE_BYTES:
+                values.append(_read(name, path))
+    return values
+
+
+def exposure_warning(path: str, what: str) -> str:
+    """Return a warning if others may read the file of a key; else nothing.
+
+    This is for files that a team may share on purpose. Those of ``secrets`` are refused by the same rule.
+    """
+    try:
+        if os.path.isfile(path):
+            _check_mode(stat.S_IMODE(os.stat(path).st_mode), path, f"{what}, {path}")
+    except ConfigError as error:
+        return str(error)
+    return ""
+
+
+def _check_mode(mode: int, path: str, where: str) -> None:
+    if mode & 0o077:
+        raise ConfigError(
+            "others may read the file of a secret",
+            where=where,
+            expected="mode 0600",
+            got=f"mode {mode:04o}",
+            fix=f"chmod 600 {shlex.quote(path)}",
+        )
+
+
+def _read(name: str, path: str) -> str:
+    where = f"secret {name}, {path}"
+    try:
+        with open(path, "rb") as file:
+            mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
+            value = file.read()
+    except OSError as error:
+        raise ConfigError(
+            "the file of a secret cannot be read",
+            where=where,
+            got=error.strerror or type(error).__name__,
+            fix="write the value into that file on every node, with mode 0600",
+        ) from error
+    _check_mode(mode, path, where)
+    try:
+        text = value.decode("utf-8-sig").rstrip("\r\n")
+    except UnicodeDecodeError as error:
+        raise ConfigError("the file of a secret is not text", where=where, expected="UTF-8") from error
+    if len(text) < _MIN_FILE_CHARS or "\0" in text:
+        raise ConfigError(
+            "the file of a secret holds no value",
+            where=where,
+            expected=f"text of {_MIN_FILE_CHARS} letters or more: shorter ones cannot be hidden",
+        )
+    return text

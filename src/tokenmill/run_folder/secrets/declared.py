@@ -1,0 +1,162 @@
+"""The secrets of a run, wherever they were declared. Drivers, workers, commands and ``ui`` all ask here.
+
+    secrets: {NAME: FILE} of a recipe or a site   the content of the file
+    --notify and a site's notify                  the URL of each webhook
+    an option key_variable: NAME                  the value of the variable
+    a URL among inputs and options                its password, and the secret values of its query
+
+``run.json`` has all these declarations. Of a webhook it has the variable, the file and a digest.
+"""
+
+import contextlib
+import os
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+from urllib.parse import unquote
+
+from tokenmill import storage
+from tokenmill.environment import variable
+from tokenmill.run_folder import secrets
+from tokenmill.run_folder.files.paths import locate_run_file
+from tokenmill.run_folder.secrets import MIN_VALUE_CHARS, Redactor
+
+if TYPE_CHECKING:  # every command imports this module
+    from tokenmill.run_folder.jobs.job import Recipe
+
+__all__: list[str] = []
+
+_URL = re.compile(r"\b[A-Za-z][\w+]{1,30}://(?:(?!,\w+://)[^\s\"'<>])+")
+_WEB = ("http://", "https://")
+_KEY_OPTION = re.compile(r"(^|_)(key|token|password|secret)_(variable|env)$")
+_SECRET_PARAMETER = re.compile(r"(sig|signature|token|secret|password|credential|key|auth|jwt|hmac)$", re.I)
+_SIGNATURES = ("X-Amz-Signature", "X-Amz-Security-Token", "X-Goog-Signature", "Signature", "sig")
+"""Parameters of S3, Google Cloud, CloudFront and Azure, which also come in redirects and lists of files."""
+_MIN_OPAQUE_CHARS = 16
+"""Length from which a value in a query, or a part of a webhook's path, may be a key whatever its name."""
+_MAX_QUERY_VALUES = 64
+"""Values of queries that are hidden outside of their URLs too; each one slows every search."""
+_MAX_WEBHOOK_CHARS = 1 << 14
+
+
+def describe_webhooks(targets: Iterable[str], environment: Mapping[str, str]) -> tuple[str, ...]:
+    """Return what a run records of notification targets, so that other processes can hide their URLs."""
+    found = set()
+    for target in targets:
+        kind, _, rest = target.partition(":")
+        if kind == "env":
+            found.add(target)
+        elif kind == "file":
+            found.add(f"file:{storage.absolute(rest)}")
+        if url := _read_webhook(target):
+            found.add(secrets.url_digest(url))
+            # The shell has replaced the name in --notify "$WEBHOOK", but tasks inherit the variable.
+            found.update(f"env:{name}" for name, value in environment.items() if value.strip() == url)
+    return tuple(sorted(found))
+
+
+def recipe_redactor(recipe: "Recipe", targets: Sequence[str] = ()) -> Redactor:
+    """Return the redactor of what a recipe and some notification targets declare."""
+    options = [recipe.inputs, recipe.tracking, *(job.config for job in recipe.jobs)]
+    return build_redactor(options, recipe.secrets, [*recipe.webhooks, *targets])
+
+
+def run_redactor(run_url: str) -> Redactor:
+    """Return the redactor of what a run has recorded; a folder that is no run declares nothing."""
+    url = locate_run_file(run_url)
+    if not run_url or not storage.exists(url):
+        return build_redactor((), {}, ())
+    run = storage.read_json(url)
+    recipe = run["recipe"]
+    return build_redactor([recipe, run.get("tracking")], recipe.get("secrets", {}), run.get("webhooks", ()))
+
+
+def build_redactor(options: Any, files: Mapping[str, str], webhooks: Sequence[str]) -> Redactor:
+    """Return the redactor of the declared secrets that this process can read.
+
+    Args:
+        options: plain values, which may hold URLs and name the variables of keys.
+        files: name of a variable -> file of its value.
+        webhooks: notification targets, or their description.
+
+    >>> url = "https://ann:pw@files.example/a.jsonl?download=true&token=0123"
+    >>> build_redactor([url], {}, ()).text(f"no answer from {url}.")
+    'no answer from https://***files.example/a.jsonl?download=true&token=***.'
+    """
+    values = secrets.known_values(files)
+    for target in webhooks:
+        values += webhook_secrets(_read_webhook(target))
+    pairs: list[tuple[str, str]] = []
+    for key, text in _texts(options):
+        if _KEY_OPTION.search(key) and len(variable(text).strip()) >= MIN_VALUE_CHARS:
+            values.append(variable(text).strip())
+        for url in _URL.findall(text):
+            values += secrets.secret_values({"url": url})
+            pairs += _secret_pairs(url)
+    values += _bare_values(pairs)[:_MAX_QUERY_VALUES]
+    return Redactor(
+        values,
+        parameters=[*_SIGNATURES, *(name for name, _ in pairs if name)],
+        url_digests=[each for each in webhooks if each.startswith(secrets.DIGEST_PREFIX)],
+    )
+
+
+def webhook_secrets(url: str) -> list[str]:
+    """Return the URL of a webhook and its secret parts: HTTP clients quote the path without the host."""
+    if not url:
+        return []
+    path = url.partition("://")[2].partition("/")[2]
+    parts = [part for part in (path, *re.split("[/?&=]", path)) if len(part) >= _MIN_OPAQUE_CHARS]
+    return [url, *parts, *_bare_values(_secret_pairs(url)), *secrets.secret_values({"url": url})]
+
+
+def find_signed_inputs(recipe: "Recipe") -> list[str]:
+    """Return the names of the inputs whose URLs have a password or a signature."""
+    return [
+        name
+        for name, urls in recipe.inputs.items()
+        if any(secrets.secret_values({"url": url}) or _bare_values(_secret_pairs(url)) for url in urls)
+    ]
+
+
+def _read_webhook(target: str) -> str:
+    """Return the URL of a target; empty if it is no webhook, or out of reach of this process."""
+    kind, _, rest = target.partition(":")
+    text = target
+    if kind == "env":
+        text = variable(rest)
+    elif kind == "file" and os.path.isfile(path := os.path.expanduser(rest)):  # a pipe would block
+        with contextlib.suppress(OSError), open(path, encoding="utf-8-sig", errors="replace") as file:
+            text = file.read(_MAX_WEBHOOK_CHARS)
+    text = text.strip()
+    return text if text.lower().startswith(_WEB) else ""
+
+
+def _texts(value: Any, key: str = "") -> Iterator[tuple[str, str]]:
+    """Yield every text among plain values, with the key that it is below."""
+    if isinstance(value, str):
+        yield key, value
+    elif isinstance(value, Mapping):
+        for name, item in value.items():
+            yield from _texts(item, str(name))
+    elif isinstance(value, list | tuple):
+        for item in value:
+            yield from _texts(item, key)
+
+
+def _secret_pairs(url: str) -> Iterator[tuple[str, str]]:
+    """Yield the name and the value of each parameter that may be a secret; a lone value has no name."""
+    if not url.startswith(_WEB):  # elsewhere a question mark belongs to a glob
+        return
+    for pair in url.partition("#")[0].partition("?")[2].split("&"):
+        name, _, value = pair.partition("=")
+        if not value:
+            name, value = "", name
+        if _SECRET_PARAMETER.search(name) or len(value) >= _MIN_OPAQUE_CHARS:
+            yield name, value
+
+
+def _bare_values(pairs: Iterable[tuple[str, str]]) -> list[str]:
+    """Return the values that are hidden in any place; others may be the names of files, or dates."""
+    values = [value for name, value in pairs if not name or _SECRET_PARAMETER.search(name)]
+    return [form for value in values if len(value) >= MIN_VALUE_CHARS for form in (value, unquote(value))]

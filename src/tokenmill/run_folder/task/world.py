@@ -1,0 +1,173 @@
+"""Collectives between the ranks of one attempt: the same calls on every executor.
+
+    task.world.all_to_all(parts)  ──> MPI messages, where the ranks are an MPI world (mpi_world.py)
+                                  └─> files in the attempt's folder of exchange/, everywhere else
+
+A backend provides only two byte-level primitives. The rest is built on them, so that results are bitwise
+identical wherever a job runs.
+
+>>> import numpy as np
+>>> TaskWorld(rank=0, world_size=1).all_reduce(np.array([1, 2])).tolist()
+[1, 2]
+"""
+
+import itertools
+import struct
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, TypeVar
+
+if TYPE_CHECKING:  # every worker imports this module, and hardly any has arrays: see deferred_for_start
+    import numpy as np
+    from numpy.typing import NDArray
+
+from tokenmill import storage
+from tokenmill.errors import GangError
+from tokenmill.run_folder.task.clock import AwakeClock
+
+__all__ = ["Bytes", "FileWorld", "Scalar", "TaskWorld", "timeout_error"]
+
+Bytes = bytes | bytearray | memoryview
+Scalar = TypeVar("Scalar", bound="np.generic")
+TIMEOUT_SECONDS = 600.0
+"""Default timeout of a collective."""
+_NUMBER_BYTES = 8
+
+
+@dataclass(kw_only=True)
+class TaskWorld:
+    """Collectives over the ranks of a gang; the base class is a world of one rank.
+
+    Every rank must make the same calls in the same order. All of them raise ``GangError`` on timeout.
+    """
+
+    rank: int
+    world_size: int
+    timeout_seconds: float = TIMEOUT_SECONDS
+    """Timeout of a call."""
+    check: Callable[[], None] = lambda: None
+    """Called while waiting; may raise to give up."""
+
+    # primitives of a backend
+
+    def gather_bytes(self, value: Bytes) -> list[Bytes]:
+        """Values of all ranks, in order of rank, on every rank."""
+        return [value]
+
+    def exchange_bytes(self, parts: Sequence[Bytes]) -> list[Bytes]:
+        """Part r goes to rank r; returns what each rank had for this one, in order of rank."""
+        return [parts[0]]
+
+    # collectives
+
+    def barrier(self) -> None:
+        """Wait for all ranks."""
+        self.gather_bytes(b"")
+
+    def broadcast(self, value: bytes, *, source: int = 0) -> bytes:
+        """The value of rank ``source``, on every rank; the values of other ranks are ignored."""
+        return bytes(self.gather_bytes(value if self.rank == source else b"")[source])
+
+    def all_gather(self, value: bytes) -> list[bytes]:
+        """Values of all ranks, in order of rank, on every rank; lengths may differ."""
+        return [bytes(part) for part in self.gather_bytes(value)]
+
+    def all_to_all(self, parts: "Sequence[NDArray[Scalar]]") -> "list[NDArray[Scalar]]":
+        """Send ``parts[r]`` to rank r; returns the arrays received, in order of rank.
+
+        Arrays are one-dimensional and have one dtype on all ranks; lengths may differ.
+        """
+        import numpy as np
+
+        assert len(parts) == self.world_size, f"{len(parts)} parts for {self.world_size} ranks"
+        dtype = parts[0].dtype
+        received = self.exchange_bytes([_bytes_of(part) for part in parts])
+        return [np.frombuffer(bytearray(part), dtype=dtype) for part in received]
+
+    def all_reduce(self, values: "NDArray[Scalar]") -> "NDArray[Scalar]":
+        """Sum of arrays of equal shape and dtype over all ranks; added in rank order, so reproducible."""
+        import numpy as np
+
+        pieces = np.array_split(values.reshape(-1), self.world_size)  # each rank adds up a piece
+        total: Any = 0
+        for part in self.all_to_all(pieces):
+            total = total + part
+        whole = b"".join(self.gather_bytes(_bytes_of(total.astype(values.dtype))))
+        return np.frombuffer(bytearray(whole), dtype=values.dtype).reshape(values.shape)
+
+
+def _bytes_of(array: "NDArray[Any]") -> memoryview:
+    import numpy as np
+
+    # bytes, since a buffer of structured or empty arrays has no plain format
+    return memoryview(np.ascontiguousarray(array).reshape(-1).view(np.uint8).data)
+
+
+@dataclass(kw_only=True)
+class FileWorld(TaskWorld):
+    """Backend that communicates through files: slow, but needs only a shared folder.
+
+    A round is one file per rank, with a part for each reader. A rank that has read a round's files removes
+    its own file of the round before: every rank in this round has read that one.
+    """
+
+    url: str
+    """Folder for the files; of one attempt."""
+    _round: int = field(default=0, init=False)
+
+    def gather_bytes(self, value: Bytes) -> list[Bytes]:
+        """Values of all ranks, in order of rank, on every rank."""
+        return [value] if self.world_size == 1 else self._exchange([value], part=0)
+
+    def exchange_bytes(self, parts: Sequence[Bytes]) -> list[Bytes]:
+        """Part r goes to rank r; returns what each rank had for this one, in order of rank."""
+        return [parts[0]] if self.world_size == 1 else self._exchange(parts, part=self.rank)
+
+    def _exchange(self, parts: Sequence[Bytes], *, part: int) -> list[Bytes]:
+        numbers = [len(parts), *itertools.accumulate((len(value) for value in parts), initial=0)]
+        header = struct.pack(f"<{len(numbers)}Q", *numbers)
+        storage.write_atomic(self._url(self._round, self.rank), b"".join([header, *parts]))
+        self._wait()
+        urls = [self._url(self._round, rank) for rank in range(self.world_size)]
+        received: list[Bytes] = [_part_of(url, part) for url in urls]
+        if self._round:
+            storage.remove(self._url(self._round - 1, self.rank))
+        self._round += 1
+        return received
+
+    def _url(self, number: int, rank: int) -> str:
+        return storage.join(self.url, f"round-{number}", f"{rank}.bin")
+
+    def _wait(self) -> None:
+        waited = AwakeClock()
+        pause = 0.001
+        missing = set(range(self.world_size)) - {self.rank}
+        while missing:
+            names = storage.list_names(storage.join(self.url, f"round-{self._round}"))
+            missing -= {int(name.partition(".")[0]) for name in names}
+            if missing and waited() > self.timeout_seconds:
+                raise timeout_error(self, f"round {self._round} in {self.url}", sorted(missing))
+            if missing:
+                self.check()
+                time.sleep(pause)
+                pause = min(0.2, pause * 1.5)  # back off to spare the shared file system
+
+
+def _part_of(url: str, part: int) -> bytes:
+    with storage.open_input(url) as file:
+        (count,) = struct.unpack("<Q", file.read(_NUMBER_BYTES))
+        bounds = struct.unpack(f"<{count + 1}Q", file.read((count + 1) * _NUMBER_BYTES))
+        file.seek((count + 2) * _NUMBER_BYTES + bounds[part])
+        return file.read(bounds[part + 1] - bounds[part])
+
+
+def timeout_error(world: TaskWorld, where: str, missing: Sequence[int] = ()) -> GangError:
+    """Timeout error of a collective, naming the missing ranks if known."""
+    return GangError(
+        "ranks did not come in time",
+        where=f"rank {world.rank} of {world.world_size}, {where}",
+        expected=f"all ranks within {world.timeout_seconds:g} s",
+        got=f"missing: rank {', '.join(map(str, missing))}" if missing else "some are missing",
+        fix="look at the other ranks' logs: the first error there is the cause",
+    )

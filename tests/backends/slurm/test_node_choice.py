@@ -1,0 +1,59 @@
+"""The supervisor's choice among many nodes, given the results of their checks."""
+
+import pytest
+
+from tokenmill.backends.slurm.commands.queued import PartitionNodes
+from tokenmill.backends.slurm.supervisor import node_choice
+from tokenmill.backends.slurm.supervisor.step_watch import StepWatch
+from tokenmill.executors.nodes.exclusions import Exclusion, exclude_node, excluded_nodes
+from tokenmill.run_folder.graph import lay_out, write_run
+from tokenmill.run_folder.jobs.job import Job, Recipe, Sharding
+
+NODES = [f"n{number:02d}" for number in range(64)]
+
+
+@pytest.fixture
+def folder(tmp_path, monkeypatch):
+    monkeypatch.setenv("SLURMD_NODENAME", NODES[0])
+    job = Job(name="g", entry="gang_entries.faulty", layout="gang", sharding=Sharding(mode="whole"))
+    recipe = Recipe(name="r", inputs={}, jobs=(job,))
+    nodes = lay_out(recipe, str(tmp_path))
+    write_run(recipe, str(tmp_path), nodes)
+    return nodes["g"].folder
+
+
+@pytest.mark.parametrize(
+    ("failing", "saw_outage", "excluded"),
+    [
+        ([NODES[10:]] * 9, False, []),  # most nodes get the file system back late
+        ([["n05"]] * 9, True, []),  # one does, right after an outage
+        ([["n05"]], False, []),
+        ([["n05"], ["n05"]], False, ["n05"]),
+    ],
+)
+def test_only_a_lasting_fault_of_few_nodes_excludes_them(folder, monkeypatch, failing, saw_outage, excluded):
+    results = iter(failing)
+    monkeypatch.setattr(node_choice, "check_nodes", lambda *_: dict.fromkeys(next(results, ()), "EIO"))
+    chooser = node_choice.NodeChooser(folder, "0a", 1, pause=lambda seconds: None)
+    chosen = chooser.choose(lambda: NODES, "0a-s0r0", lambda: saw_outage)
+    assert excluded_nodes(folder.run_url) == excluded
+    assert sorted(set(NODES) - set(chosen)) == (excluded or NODES[:1]), "else the batch host is the spare"
+
+
+def test_a_supervisor_that_was_cut_off_leaves_the_state_to_its_successor(folder):
+    old, new = StepWatch(folder, "0a", 1.0), StepWatch(folder, "0a", 1.0)
+    for watch, attempt in ((old, "0a-s0r0"), (new, "0a-s0r1")):
+        watch.claim()
+        watch.begin(attempt, ["n01"], [])
+    old.report("ended")
+    assert (old.is_superseded, new.is_superseded, new.last_attempt()) == (True, False, "0a-s0r1")
+
+
+def test_an_excluded_node_that_the_job_was_granted_is_used_until_it_fails_again(folder, monkeypatch):
+    monkeypatch.setattr(node_choice, "check_nodes", lambda *_: {})
+    monkeypatch.setattr(node_choice, "nodes_of_partitions", lambda _: PartitionNodes(frozenset(NODES)))
+    exclude_node(folder.run_url, Exclusion(node="n01", reason="before", time=1.0))
+    chooser = node_choice.NodeChooser(folder, "0a", 0, pause=lambda seconds: None)
+    assert chooser.choose(lambda: NODES[:2], "0a-s0r0", lambda: False) == NODES[:2]
+    exclude_node(folder.run_url, Exclusion(node="n01", reason="again", time=2.0))
+    assert chooser.choose(lambda: NODES[:2], "0a-s0r0n1", lambda: False) is None

@@ -1,0 +1,239 @@
+"""Needs against nodes of real size and a site's ceilings; tools/faults/real_size asks a real SLURM."""
+
+import subprocess
+from dataclasses import replace
+
+import pytest
+
+from tokenmill import recipes
+from tokenmill.api.estimates import admit_run
+from tokenmill.backends.slurm.commands import client
+from tokenmill.backends.slurm.commands.headers import parse_headers
+from tokenmill.backends.slurm.controller import sample_header
+from tokenmill.backends.slurm.executor import SlurmExecutor
+from tokenmill.errors import ConfigError, QueueFullError, SubmissionError
+from tokenmill.executors.control.preview import preview_recipe
+from tokenmill.executors.planning.forecast import JobSize
+from tokenmill.executors.planning.shortages import describe_refusals, describe_shortages
+from tokenmill.executors.sites.section import SiteSection, TimeTier
+from tokenmill.executors.sites.site import Site, site_file_values
+from tokenmill.run_folder.files.events import warn_once
+from tokenmill.run_folder.jobs.job import GangPart, Job, Recipe, Resources, Sharding
+from tokenmill.run_folder.jobs.workload import Workload
+from tokenmill.values import build
+
+GB = 10**9
+MB = 2**20
+HOUR = 3600
+SITE = Site(name="s", share_allocations="never")
+FRONTIER = replace(
+    SITE,
+    whole_nodes=True,
+    cores_per_node=56,
+    max_time_seconds=2 * HOUR,
+    max_time_by_nodes=(TimeTier(min_nodes=184, seconds=12 * HOUR), TimeTier(min_nodes=92, seconds=6 * HOUR)),
+    max_queued_jobs=100,
+)
+
+
+@pytest.fixture(autouse=True)
+def answers(monkeypatch, tmp_path):
+    """The answers of SLURM by a word of the question; at first it shows no partition."""
+    texts = {"config": "MaxArraySize = 1001\n"}
+
+    def run(words, **_):
+        return subprocess.CompletedProcess(words, 0, next((texts[w] for w in words if w in texts), ""), "")
+
+    monkeypatch.setattr(subprocess, "run", run)
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "a.txt").write_text("a\n" * 500)
+    warn_once.cache_clear()
+    return texts
+
+
+@pytest.fixture
+def whole_nodes(answers):
+    answers["partition"] = "PartitionName=cpu Default=YES OverSubscribe=EXCLUSIVE MaxTime=12:00:00"
+    answers["--format=%R|%c|%m|%G"] = "cpu|128|229376|gpu:4"
+    answers["--format=%R|%c|%m|%G|%D|%f"] = "cpu|128|229376|gpu:4|100|(null)"
+    return answers
+
+
+def gang(**resources):
+    return Job(name="a", entry="entries.gang", layout="gang", resources=Resources(**resources))
+
+
+def array(hours=0.0, memory_bytes=GB):
+    """Return a job whose one shard has this need."""
+    return Job(
+        name="a",
+        entry="entries.upper",
+        inputs={"lines": "text"},
+        sharding=Sharding(mode="whole"),
+        workload=Workload(seconds_per_gb=hours * HOUR * 1e6, memory_bytes=memory_bytes),
+        sized=("memory_bytes", "time_seconds"),
+    )
+
+
+def alone(job):
+    return Recipe(name="r", inputs={"text": ("a.txt",)}, jobs=(job,))
+
+
+def headers(job, site):
+    [preview] = preview_recipe(alone(job), "run", SlurmExecutor(site, only_look=True))
+    return parse_headers(preview.scripts[0])
+
+
+@pytest.mark.usefixtures("whole_nodes")
+@pytest.mark.parametrize(
+    ("job", "site", "nodes"),
+    [
+        (gang(tasks=1, memory_bytes=6 * GB), {}, ["1"]),
+        (gang(tasks=8, gpus=1, memory_bytes=100 * GB, spare_nodes=1), {}, ["5"]),
+        (gang(tasks=5, memory_bytes=100 * GB), {}, ["3"]),
+        (gang(tasks=8), {"flags": {"nodes": "4", "ntasks-per-node": "2"}}, ["4"]),
+        (gang(tasks=9, parts=(GangPart(ranks=1), GangPart(ranks=8, gpus=1))), {}, ["1", "2"]),
+        (gang(tasks=8, memory_bytes=100 * GB), {"flags": {"ntasks": "8"}}, ["4"]),
+        (gang(tasks=8, memory_bytes=100 * GB), {"flags": {"nodes": "1-8"}}, ["4-8"]),
+        (gang(tasks=1, memory_bytes=100 * GB), {"flags": {"ntasks": "8"}}, ["1"]),
+        (array(), {}, ["1"]),
+        (array(), {"packing": "never"}, ["1"]),
+    ],
+)
+def test_on_whole_nodes_memory_is_asked_for_by_the_node(job, site, nodes):
+    found = headers(job, replace(SITE, **site))
+    assert [flags["nodes"] for flags in found] == nodes
+    assert {(flags["mem"], flags.get("mem-per-cpu")) for flags in found} == {("229376M", None)}
+
+
+def test_a_gang_asks_only_for_its_need_where_more_memory_has_a_price(whole_nodes):
+    whole_nodes["config"] += "MaxMemPerCPU = 2000"
+    assert headers(gang(tasks=3, memory_bytes=1000 * MB), SITE)[0]["mem"] == "3000M"
+
+
+def test_memory_follows_from_the_cores_where_the_site_allows_no_flag():
+    [flags] = headers(array(memory_bytes=50 * GB), recipes.load_site("jean-zay"))
+    assert flags["cpus-per-task"] == "13"
+    assert not {"mem", "mem-per-cpu"} & flags.keys()
+
+
+def test_a_shared_allocation_has_the_cores_for_its_memory_too():
+    first = array(hours=0.1, memory_bytes=50 * GB)
+    recipe = replace(alone(first), jobs=(first, replace(array(hours=0.1), name="b", after=("a",))))
+    site = replace(recipes.load_site("jean-zay"), share_allocations="always")
+    preview, _ = preview_recipe(recipe, "run", SlurmExecutor(site, only_look=True))
+    assert preview.group
+    assert parse_headers(preview.scripts[0])[0]["cpus-per-task"] == "13"
+
+
+@pytest.mark.parametrize("site", ["jean-zay", "tacc", "lumi"])
+def test_memory_beyond_the_stated_nodes_is_refused(site):
+    executor = SlurmExecutor(recipes.load_site(site))
+    with pytest.raises(SubmissionError, match="each task of a is expected to need 250"):
+        admit_run(alone(array(memory_bytes=250 * GB)), "run", executor, "process", detach=False)
+
+
+def test_a_flag_that_gives_less_than_the_need_is_named():
+    executor = SlurmExecutor(replace(SITE, flags={"mem": "4G", "time": "60"}))
+    assert not describe_shortages(array(memory_bytes=4 * GB), JobSize(seconds=HOUR), executor)
+    memory, time = describe_shortages(array(memory_bytes=5 * GB), JobSize(seconds=2 * HOUR), executor)
+    assert "raise or remove the flag" in memory
+    assert not admit_run(alone(array(memory_bytes=5 * GB)), "run", executor, "process", detach=False)
+    assert "the flag time of site s" in time
+
+
+@pytest.mark.usefixtures("whole_nodes")
+def test_a_shard_beyond_the_time_limit_is_refused_unless_the_user_names_that_limit():
+    def admit(job):
+        return admit_run(alone(job), "run", SlurmExecutor(SITE), "process", detach=False)
+
+    assert not admit(array(hours=11))
+    with pytest.raises(SubmissionError, match=r"30 h.*partition cpu allows 12 h.*time_seconds=43200"):
+        admit(array(hours=30))
+    assert not admit(replace(array(hours=30), sized=(), resources=Resources(time_seconds=43_200)))
+
+
+@pytest.mark.parametrize(("max_shards", "fix"), [(16, "in 4 parts"), (64, "target_bytes=100,")])
+def test_smaller_shards_are_offered_only_if_the_entry_can_have_more(max_shards, fix):
+    job = replace(array(), sharding=Sharding(), workload=Workload(max_shards=max_shards))
+    size = JobSize(input_bytes=6400, num_shards=16, seconds=16 * 19 * HOUR)
+    [line] = describe_shortages(job, size, SlurmExecutor(recipes.load_site("alps")))
+    assert fix in line
+
+
+@pytest.mark.parametrize(("num_nodes", "minutes"), [(91, 120), (92, 360), (184, 720)])
+def test_a_gang_that_saves_is_split_at_the_ceiling_of_its_nodes(num_nodes, minutes, caplog):
+    asked = {"tasks": num_nodes, "cpus": 56, "time_seconds": 48 * HOUR}
+    check = SlurmExecutor(FRONTIER).check_requests
+    assert f"site s allows {minutes} min" in check([gang(**asked)])[0]
+    assert headers(gang(**asked), FRONTIER)[0]["time"] == "2880"
+    assert not check([gang(**asked, segments=2)])
+    assert headers(gang(**asked, segments=2), FRONTIER)[0]["time"] == str(minutes)
+    assert f"split into submissions of {minutes} min" in caplog.text
+
+
+def test_arrays_and_controllers_keep_within_a_stated_time():
+    assert [headers(array(hours), FRONTIER)[0]["time"] for hours in (0.1, 1.5)] == ["60", "120"]
+    assert parse_headers(sample_header(SlurmExecutor(FRONTIER)))[0]["time"] == "120"
+    elsewhere = replace(FRONTIER, controllers=SiteSection(partition="service"))
+    assert parse_headers(sample_header(SlurmExecutor(elsewhere)))[0]["time"] == "1440"
+
+
+def test_a_stated_limit_on_queued_jobs_counts_all_jobs_of_the_user(answers):
+    wide = replace(array(), sharding=Sharding(mode="count", count=20_000))
+    assert int(headers(wide, FRONTIER)[0]["array"].partition("%")[2]) <= 25
+    answers["squeue"] = "other|lab|normal\n" * 97
+    policy = SlurmExecutor(FRONTIER).limit_policy
+    policy.keep_slot("#SBATCH --array=0-2", Resources())
+    with pytest.raises(QueueFullError, match="site s allows 100 jobs"):
+        policy.keep_slot("#SBATCH --array=0-3", Resources())
+    policy.keeps_slot = True
+    with pytest.raises(QueueFullError, match="next controller"):
+        policy.keep_slot("#SBATCH --array=0-2", Resources())
+
+
+def test_ceilings_are_checked_and_stored_only_if_they_are_stated():
+    assert build(Site, site_file_values(FRONTIER), "site") == FRONTIER
+    assert not {"max_time_seconds", "max_time_by_nodes", "max_queued_jobs"} & site_file_values(SITE).keys()
+    with pytest.raises(ConfigError, match="max_time_seconds: 43200"):
+        SiteSection(max_time_seconds=12)
+
+
+def test_a_gang_that_may_start_on_a_shared_node_asks_only_for_its_need(whole_nodes):
+    whole_nodes["partition"] += "\nPartitionName=shared OverSubscribe=NO MaxTime=12:00:00"
+    [flags] = headers(gang(tasks=1, memory_bytes=1000 * MB), replace(SITE, partition="shared,cpu"))
+    assert flags["mem"] == "1000M"
+
+
+def test_fixed_cores_that_bring_too_little_memory_are_named():
+    flags = {"mem-per-cpu": False, "cpus-per-task": "2"}
+    site = replace(SITE, flags=flags, cores_per_node=40, memory_bytes_per_node=160 * GB)
+    assert not describe_shortages(array(memory_bytes=8 * GB), JobSize(), SlurmExecutor(site))
+    [line] = describe_shortages(array(memory_bytes=9 * GB), JobSize(), SlurmExecutor(site))
+    assert "raise or remove the flag" in line
+
+
+@pytest.mark.usefixtures("whole_nodes")
+def test_a_long_shard_is_not_refused_if_cores_or_a_reservation_may_save_it():
+    size = JobSize(seconds=30 * HOUR)
+    threaded = replace(array(), resources=Resources(cpus=4))
+    assert not describe_refusals(threaded, size, SlurmExecutor(SITE))
+    assert "only one of its 4 cores" in describe_shortages(threaded, size, SlurmExecutor(SITE))[0]
+    reserved = replace(SITE, flags={"reservation": "x", "time": "2880"})
+    assert not describe_refusals(array(), size, SlurmExecutor(reserved))
+
+
+def test_a_job_is_found_after_any_error_of_the_connection(answers, monkeypatch):
+    def lose_answer(_):
+        raise SubmissionError("sbatch failed", got="Batch job submission failed: Connection reset by peer")
+
+    monkeypatch.setattr(client, "_sbatch", lose_answer)
+    answers["squeue"] = "17|PENDING|None\n"
+    assert client.submit("name", "script", "a") == "17"
+
+
+@pytest.mark.usefixtures("whole_nodes")
+def test_a_gang_of_more_nodes_than_the_partition_has_is_named():
+    describe = SlurmExecutor(SITE).limit_policy.describe_problems
+    assert not describe([gang(tasks=100, cpus=128)])
+    assert "101 nodes, but partition cpu has 100" in describe([gang(tasks=101, cpus=128)])[0]

@@ -1,0 +1,24 @@
+"""The threads of a training sleep soon while they wait, unless the user has chosen otherwise."""
+
+import json
+
+import pytest
+
+from tokenmill.backends.processes import ProcessesExecutor
+from tokenmill.executors.control.driver import run_recipe
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
+
+
+@pytest.mark.parametrize(
+    ("policy", "threads", "num_threads", "count"),
+    [("", 2, 1, "10000"), ("", 0, 2, "10000"), ("ACTIVE", 2, 1, None)],
+)
+def test_the_spin_count_is_set_before_torch(tmp_path, monkeypatch, policy, threads, num_threads, count):
+    monkeypatch.setenv("OMP_WAIT_POLICY", policy)
+    monkeypatch.delenv("GOMP_SPINCOUNT", raising=False)
+    path = tmp_path / "found.json"
+    config = {"path": str(path), "num_threads": num_threads}
+    resources = Resources(threads=threads)
+    job = Job(name="a", entry="spin_count.run", config=config, layout="gang", resources=resources)
+    run_recipe(Recipe(name="spin", inputs={}, jobs=(job,)), str(tmp_path / "run"), ProcessesExecutor(1))
+    assert json.loads(path.read_text()) == [count, False]

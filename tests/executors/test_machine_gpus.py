@@ -1,0 +1,143 @@
+"""GPUs of the tasks of one machine, and the device in the first line of a log."""
+
+import logging
+import shutil
+import subprocess
+from importlib.machinery import ModuleSpec
+from pathlib import Path
+
+import pytest
+
+from tokenmill.backends.local import LocalExecutor
+from tokenmill.backends.mpi import rank as mpi_rank
+from tokenmill.backends.mpi.executor import MpiExecutor
+from tokenmill.backends.processes import ProcessesExecutor
+from tokenmill.environment import variable
+from tokenmill.errors import SubmissionError
+from tokenmill.executors import machine_gpus as gpus
+from tokenmill.executors.control.driver import run_recipe
+from tokenmill.executors.launch import Executor, Launch
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding
+from tokenmill.run_folder.ledger import JobFolder
+
+
+def job(name: str, folder: Path, *, tasks: int, gpus: int, together: int = 1, is_gang: bool = False) -> Job:
+    return Job(
+        name=name,
+        entry="entries.note_gpus",
+        config={"folder": str(folder), "together": together},
+        layout="gang" if is_gang else "array",
+        sharding=Sharding(mode="count", count=1 if is_gang else tasks),
+        resources=Resources(tasks=tasks, gpus=gpus, max_attempts=1),
+    )
+
+
+def seen(folder: Path, executor: Executor, *jobs: Job) -> dict[str, list[str]]:
+    """Job -> CUDA_VISIBLE_DEVICES of each of its shards or ranks, sorted."""
+    statuses = run_recipe(Recipe(name="gpus", inputs={}, jobs=jobs), str(folder / "run"), executor)
+    return {
+        status.name: sorted(
+            Path(status.folder, output["path"]).read_text()
+            for output in JobFolder(status.folder).manifest()["outputs"]
+        )
+        for status in statuses
+    }
+
+
+@pytest.fixture(params=["processes", "mpi"])
+def executor(request: pytest.FixtureRequest) -> Executor:
+    if request.param == "processes":
+        return ProcessesExecutor(8)
+    request.getfixturevalue("mpi")
+    return MpiExecutor(8)
+
+
+@pytest.mark.parametrize(
+    ("listed", "expected"),
+    [("3, 1", ("3", "1")), ("", ()), ("0,-1,2", ("0",)), ("NoDevFiles", ()), ("GPU-a1,2", ("GPU-a1", "2"))],
+)
+def test_the_variable_is_read_as_cuda_reads_it(
+    listed: str, expected: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", listed)
+    assert gpus.visible_gpus() == expected
+
+
+def test_concurrent_jobs_and_their_tasks_get_different_gpus(
+    executor: Executor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "7,5,3,1")
+    array = job("array", tmp_path, tasks=2, gpus=1, together=3)
+    gang = job("gang", tmp_path, tasks=2, gpus=1, together=3, is_gang=True)
+    assert seen(tmp_path, executor, array, gang) == {"array": ["5", "7"], "gang": ["3,1", "3,1"]}
+
+
+def test_tasks_and_jobs_wait_for_gpus(
+    executor: Executor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6")
+    jobs = [job(name, tmp_path, tasks=2, gpus=2) for name in "ab"]
+    assert seen(tmp_path, executor, *jobs) == {"a": ["4,5"] * 2, "b": ["4,5"] * 2}
+    assert caplog.text.count("job b waits for the GPUs of a") == 1
+
+
+def test_tasks_without_gpus_see_all_and_begin_with_different_ones(
+    executor: Executor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5")
+    assert seen(tmp_path, executor, job("a", tmp_path, tasks=2, gpus=0, together=2)) == {"a": ["4,5", "5,4"]}
+
+
+def test_a_gang_larger_than_the_machine_is_refused_with_a_size_that_fits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1")
+    with pytest.raises(SubmissionError, match=r"(?s)too few GPUs.*8 GPUs.*jobs.a.resources.tasks=2"):
+        seen(tmp_path, LocalExecutor(), job("a", tmp_path, tasks=8, gpus=1, is_gang=True))
+
+
+def test_without_a_gpu_the_job_runs_and_both_driver_and_log_say_so(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    with caplog.at_level(logging.WARNING):
+        assert seen(tmp_path, LocalExecutor(), job("a", tmp_path, tasks=1, gpus=1)) == {"a": [""]}
+    assert "job a asks for GPUs, but none is visible" in caplog.text
+    [log] = (tmp_path / "run").rglob("logs/*.log")
+    first, before, warning, last = log.read_text().splitlines()
+    assert " job a, shard 0 of 1, " in first
+    assert first.endswith(", device cpu, dtype bfloat16")
+    assert before.endswith("before the device")
+    assert "asks for a GPU but computes on the CPU" in warning
+    assert last.endswith("outcome: done")
+
+
+def test_a_rank_of_srun_without_a_gpu_on_its_node_takes_no_shards(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = JobFolder(str(tmp_path))
+    folder.write_job(job("a", tmp_path, tasks=3, gpus=1), "identity", {})
+    taken = []
+    for local_rank in "012":
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2,3")
+        monkeypatch.setenv("SLURM_LOCALID", local_rank)
+        has_gpu = mpi_rank._take_gpus(Launch(token="t", folder=folder, num_tasks=3))
+        taken.append(has_gpu and variable("CUDA_VISIBLE_DEVICES"))
+    assert taken == ["2", "3", False]
+
+
+@pytest.mark.skipif(not shutil.which("gcc"), reason="needs gcc")
+def test_amd_gpus_count_only_with_a_torch_for_rocm(tmp_path, monkeypatch) -> None:
+    (tmp_path / "lib").mkdir()
+    source = b"int hipGetDeviceCount(int *count) { *count = 3; return 0; }"
+    command = ["gcc", "-shared", "-fPIC", "-xc", "-", "-o", tmp_path / "lib/libamdhip64.so"]
+    subprocess.run(command, input=source, check=True)
+    spec = ModuleSpec("torch", None, origin=str(tmp_path / "__init__.py"))
+    monkeypatch.setattr(gpus.importlib.util, "find_spec", lambda _: spec)
+    assert not gpus._find_hip()
+    (tmp_path / "lib/libtorch_hip.so").touch()
+    assert gpus._count_gpus.__wrapped__() == 3
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1")
+    monkeypatch.setenv("HIP_VISIBLE_DEVICES", "1,2")
+    with pytest.raises(SubmissionError, match="export CUDA_VISIBLE_DEVICES=1,2; unset HIP_VISIBLE_DEVICES"):
+        gpus.GpuPool().room(job("a", tmp_path, tasks=2, gpus=1), 2)

@@ -1,0 +1,205 @@
+"""An edit of a small local input is worked on or refused, never passed over."""
+
+import json
+import os
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from tokenmill.cli import app
+from tokenmill.data.readers import read_documents
+from tokenmill.inputs.edits import SHIPPED_FILES
+from tokenmill.inputs.finder import HOME
+from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.reading import folders_of
+
+RECIPE = """
+name: copy
+inputs: {rows: rows}
+jobs:
+  first: {entry: tokenmill.data.pipeline.run, inputs: {documents: rows}, config: {blocks: []}}
+"""
+RUN = "run recipe.yaml --run-dir run --executor local"
+
+
+def invoke(command, code=0):
+    done = CliRunner().invoke(app, command.split())
+    assert done.exit_code == code, done.output
+    return " ".join(done.output.split())
+
+
+def texts():
+    folder = folders_of("run")["first"]
+    outputs = [each for each in folder.manifest()["outputs"] if each["name"].startswith("documents/")]
+    pieces = [
+        Piece(
+            url=folder.at(o["path"]),
+            name=o["name"],
+            file_index=0,
+            start=0,
+            end=o["bytes"],
+            num_bytes=o["bytes"],
+        )
+        for o in outputs
+    ]
+    return [document.text for document in read_documents(pieces)]
+
+
+@pytest.fixture
+def rows(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "recipe.yaml").write_text(RECIPE)
+    (tmp_path / "rows").mkdir()
+    (tmp_path / "rows/a.csv").write_text("text\none\n")
+    return tmp_path / "rows/a.csv"
+
+
+def test_content_decides_and_an_undone_edit_brings_the_results_back(rows):
+    invoke(RUN)
+    first, stamp = folders_of("run")["first"].url, rows.stat().st_mtime
+    os.utime(rows, (stamp + 99, stamp + 99))
+    assert "changed" not in invoke(RUN)
+    rows.write_text("text\ntwo\n")
+    os.utime(rows, (stamp, stamp))
+    assert "inputs.rows has changed" in invoke("plan recipe.yaml --run-dir run")
+    assert "resume run --keep-old-inputs" in invoke("resume run", code=1)
+    for command in ("resume run", RUN):
+        assert "warning: inputs.rows has changed" in invoke(f"{command} --keep-old-inputs")
+    assert texts() == ["one"]
+    assert "inputs.rows has changed" in invoke(RUN)
+    assert "changed" not in invoke("resume run") + invoke(RUN)
+    assert texts() == ["two"]
+    for _ in range(2):
+        invoke("resume run --keep-old-inputs")
+        assert texts() == ["one"]
+    invoke(RUN)
+    assert texts() == ["two"]
+    rows.write_text("text\none\n")
+    invoke(RUN)
+    assert folders_of("run")["first"].url == first
+
+
+def test_resume_keeps_checkpoints_and_no_deleted_work_is_returned_to(rows):
+    invoke(RUN)
+    folder = Path(folders_of("run")["first"].url)
+    (folder / "manifest.json").unlink()
+    (folder / "progress/step-000001").mkdir(parents=True)
+    rows.write_text("text\ntwo\n")
+    assert "put them back" in invoke("resume run", code=1)
+    assert "still need its earlier files" in invoke("resume run --keep-old-inputs", code=1)
+    invoke(RUN)
+    invoke("gc run --superseded")
+    assert "no work on the earlier files" in invoke("resume run --keep-old-inputs", code=1)
+
+
+def test_keeping_old_inputs_undoes_no_edit_before_the_last(rows, tmp_path):
+    second = (
+        "  second: {entry: tokenmill.data.pipeline.run, inputs: {documents: more}, config: {blocks: []}}\n"
+    )
+    (tmp_path / "recipe.yaml").write_text(RECIPE.replace("rows: rows", "rows: rows, more: more.csv") + second)
+    (tmp_path / "more.csv").write_text("text\nold\n")
+    invoke(RUN)
+    old = folders_of("run")["second"].url
+    rows.write_text("text\ntwo\n")
+    invoke(RUN)
+    (tmp_path / "more.csv").write_text("text\nnew\n")
+    for _ in range(2):  # before that edit is followed, and after
+        invoke("resume run --keep-old-inputs")
+        assert (texts(), folders_of("run")["second"].url) == (["two"], old)
+        invoke(RUN)
+        assert folders_of("run")["second"].url != old
+
+
+def test_a_large_input_keeps_its_work(rows, monkeypatch, caplog):
+    monkeypatch.setattr("tokenmill.inputs.edits.MAX_SMALL_BYTES", 5)
+    invoke(RUN)
+    rows.write_text("text\none\ntwo\n")
+    assert "finished work is kept" in invoke(RUN) + caplog.text
+    assert texts() == ["one"]
+
+
+def test_an_input_that_is_cut_down_is_followed_again(rows, monkeypatch, caplog):
+    monkeypatch.setattr("tokenmill.inputs.edits.MAX_SMALL_BYTES", 10)
+    rows.write_text("text\none\ntwo\n")
+    invoke(RUN)
+    rows.write_text("text\nnew\n")
+    Path(folders_of("run")["first"].at("manifest.json")).unlink()
+    assert "resume run --keep-old-inputs" in invoke("resume run", code=1)
+    invoke("resume run --keep-old-inputs")
+    invoke(RUN)
+    assert texts() == ["new"]
+    rows.write_text("text\nanother large one\n")
+    assert "finished work is kept" in invoke(RUN) + caplog.text
+
+
+def test_no_work_on_new_rows_is_stored_as_that_of_the_old(rows):
+    invoke(RUN)
+    rows.write_text("text\ntwo\n")
+    changed = f"{RUN} --set jobs.first.config.reader.id_key=k"
+    assert "still need its earlier files" in invoke(f"{changed} --keep-old-inputs", code=1)
+    released = Path(folders_of("run")["first"].at("released/documents.json"))
+    released.parent.mkdir()
+    released.write_text('{"is_whole": true}')
+    remade = f"{RUN} --set jobs.first.keep=[documents] --keep-old-inputs"
+    assert "still need its earlier files" in invoke(remade, code=1)
+    rows.write_text("text\none\n")
+    invoke(changed)
+    assert texts() == ["one"]
+
+
+def test_only_the_files_of_tokenmill_count_as_shipped(rows, tmp_path):
+    files = [path for name in ("data", "evaluation") for path in (HOME / "configs" / name).rglob("*")]
+    assert {str(path.relative_to(HOME / "configs")) for path in files if path.is_file()} == SHIPPED_FILES
+    (tmp_path / "configs/recipes").mkdir(parents=True)
+    rows.parent.rename("configs/data")
+    invoke(f"{RUN} --set inputs.rows=configs/data/a.csv")
+    Path("configs/data/a.csv").write_text("text\nnewer\n")
+    invoke(f"{RUN} --set inputs.rows=configs/data/a.csv")
+    assert texts() == ["newer"]
+
+
+def test_lock_files_of_spreadsheet_programs_are_no_edit(rows):
+    invoke(RUN)
+    for name in ("~$a.xlsx", ".~lock.a.csv#"):
+        rows.with_name(name).write_bytes(b"\x05owner")
+    assert "changed" not in invoke(RUN)
+    assert texts() == ["one"]
+
+
+def test_gc_keeps_what_a_run_in_another_subfolder_may_read(rows):
+    first = RUN.replace("dir run", "dir runs/a/x")
+    invoke(first)
+    old = Path(folders_of("runs/a/x")["first"].url)
+    invoke(RUN.replace("dir run", "dir runs/b/y") + " --set inputs.rows=runs/a/x:first.documents")
+    rows.write_text("text\ntwo\n")
+    invoke(first)
+    invoke("gc runs --superseded")
+    assert old.exists()
+    Path("runs/b/y/run.json").write_text("{")
+    assert "runs/b/y cannot be read" in invoke("gc runs --superseded", code=1)
+    assert old.exists()
+    Path("runs/b/y").rename("runs/a/y")
+    assert "runs/a/y cannot be read" in invoke("gc runs/a/x --superseded")
+    assert old.exists()
+    Path("runs/a/y/run.json").write_text('{"of": "another program"}')
+    (old / "stall.json").write_text("{}")
+    invoke("gc runs/a/x --superseded")
+    assert not old.exists()
+
+
+def test_a_run_without_digests_follows_an_edit_too(rows, tmp_path, caplog):
+    invoke(RUN)
+    record = json.loads((tmp_path / "run/run.json").read_text())
+    del record["first_contents"]
+    (tmp_path / "run/run.json").write_text(json.dumps(record))
+    os.utime(rows, (rows.stat().st_mtime + 99,) * 2)
+    for _ in range(2):
+        caplog.clear()
+        assert "was written again" in invoke(RUN) + caplog.text
+    rows.with_name("b.csv").write_text("text\ntwo\n")
+    invoke(RUN)
+    assert texts() == ["one", "two"]
+    rows.unlink()
+    invoke(RUN)
+    assert texts() == ["two"]

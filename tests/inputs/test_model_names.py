@@ -1,0 +1,140 @@
+"""OWNER/NAME is a path if there is one, else a repository of the Hub."""
+
+import sys
+import threading
+from pathlib import Path
+from typing import Any
+
+import pytest
+from lib.web_mock import Reply
+
+from tokenmill import recipes
+from tokenmill.errors import InputError
+from tokenmill.inputs.model_names import downloaded, path_or_hub
+
+FILES = {"config.json": b"{}", "model.safetensors": b"weights", "tokenizer.json": b"{}"}
+
+
+@pytest.fixture(autouse=True)
+def _empty_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path / "cache"))
+    monkeypatch.setattr("huggingface_hub.constants.HF_ASSETS_CACHE", str(tmp_path / "assets"))
+
+
+def test_a_path_comes_before_the_hub(hub: Any) -> None:
+    commit = hub.commit("team/llama", FILES)
+    for name in ("team/llama", f"team/llama@{commit}", "team/llama/small/q4.gguf"):
+        assert path_or_hub(name) == f"hf://{name}"
+    hub.requests.clear()
+    Path("team/llama").mkdir(parents=True)
+    for text in (
+        "team/llama",
+        "./a/b",
+        "../b",
+        "/a/b",
+        "~/b",
+        "a/b/",
+        "a/b/c",
+        "a/*",
+        "a/b.json",
+        "s3://a/b",
+    ):
+        assert path_or_hub(text) == text
+    assert not hub.requests
+
+
+def test_pasted_addresses_and_quantizations(hub: Any) -> None:
+    names = ["m-Q4_K.gguf", "m-Q4_K_M.gguf", "m.f16.gguf", "m-bf16.gguf", "mmproj-f16.gguf"]
+    names += [f"Q8_0/m-Q8_0-0000{part}-of-00002.gguf" for part in (1, 2)]
+    commit = hub.commit("team/m", dict.fromkeys(names, b"GGUF"))
+    for text, path in {
+        "hf.co/team/m": "",
+        "https://huggingface.co/team/m/?library=transformers": "",
+        f"https://huggingface.co/team/m/tree/{commit}": f"@{commit}",
+        "https://huggingface.co/team/m/blob/main/m-Q4_K.gguf": "/m-Q4_K.gguf",
+        "team/m:q4_k": "/m-Q4_K.gguf",
+        "hf.co/team/m:F16": "/m.f16.gguf",
+        "team/m:Q8_0": "/Q8_0/m-Q8_0-00001-of-00002.gguf",
+    }.items():
+        assert path_or_hub(text) == f"hf://team/m{path}"
+    with pytest.raises(InputError, match=r"no GGUF file of this(.|\n)*such as team/m/"):
+        path_or_hub("team/m:Q2_K")
+    for text in ("runs/a:sft", "https://huggingface.co/team/m/resolve/main/m-Q4_K.gguf"):
+        assert path_or_hub(text) == text
+
+
+def test_a_name_without_its_owner(hub: Any) -> None:
+    with pytest.raises(InputError, match="with its owner: OWNER/NAME"):
+        path_or_hub("gpt2")
+    replies = {
+        "/api/models/gpt2/revision/main": Reply(307, {"Location": "/api/models/team/gpt2/revision/main"})
+    }
+    hub.fault = lambda path, first: replies.get(path)
+    hub.commit("team/gpt2", FILES)
+    assert path_or_hub("gpt2") == "hf://team/gpt2"
+    downloaded("hf://team/gpt2")
+    hub.fault = lambda path, first: Reply(503)
+    assert path_or_hub("gpt2") == "hf://team/gpt2"
+
+
+@pytest.mark.parametrize(
+    ("reply", "got"),
+    [
+        (None, "no such model, or a private one"),
+        (Reply(404), "no such model"),
+        (Reply(503), "is out of reach: 503"),
+        (Reply(200, body=b"<html>"), "not JSON"),
+    ],
+)
+def test_the_error_names_both_places_after_one_request(hub: Any, reply: Reply | None, got: str) -> None:
+    hub.fault = lambda path, first: reply
+    with pytest.raises(InputError, match="no model here") as caught:
+        path_or_hub("runs/mnie")
+    assert caught.value.expected == f"the path {Path.cwd()}/runs/mnie, or runs/mnie on the Hugging Face Hub"
+    assert got in caught.value.got
+    assert len(hub.requests) == 1
+
+
+def test_a_silent_hub_is_not_waited_for(hub: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    is_over = threading.Event()
+    monkeypatch.setattr("tokenmill.object_store.hub.HubStore.model_name", lambda *_: is_over.wait())
+    monkeypatch.setattr("tokenmill.object_store.hub._LOOKUP_SECONDS", 0.01)
+    with pytest.raises(InputError, match="no such path, and the Hub did not answer"):
+        path_or_hub("runs/mnie")
+    is_over.set()
+
+
+def test_offline_the_cache_of_the_hub_is_used(tmp_path: Path) -> None:
+    with pytest.raises(InputError, match=r"HF_HUB_OFFLINE(.|\n)*hf download team/llama"):
+        path_or_hub("team/llama")
+    top = tmp_path / "cache/models--team--llama"
+    for name, text in {"refs/main": "a" * 40, f"snapshots/{'a' * 40}/config.json": "{}"}.items():
+        (top / name).parent.mkdir(parents=True)
+        (top / name).write_text(text)
+    assert path_or_hub("team/llama") == f"{top}/snapshots/{'a' * 40}"
+
+
+def test_without_the_package_of_the_hub(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "huggingface_hub.constants", None)
+    with pytest.raises(InputError, match=r"no such path(.|\n)*not installed(.|\n)*remote"):
+        path_or_hub("runs/mnie")
+
+
+def test_models_and_tokenizers_of_recipes(hub: Any) -> None:
+    hub.commit("team/llama", FILES)
+    Path("text.jsonl").write_text('{"text": "a"}\n')
+    for recipe, name, others in [
+        ("tokens", "tokenizer", ["inputs.documents=text.jsonl"]),
+        ("pretrained", "model", []),
+        ("evaluate", "checkpoints", ["inputs.items=text.jsonl"]),
+    ]:
+        found = recipes.load_recipe(recipe, [f"inputs.{name}=team/llama", *others])
+        assert found == recipes.load_recipe(recipe, [f"inputs.{name}=hf://team/llama", *others])
+        with pytest.raises(InputError, match=rf"'{name}' is not there(.|\n)*team/lama on the Hugging"):
+            recipes.load_recipe(recipe, [f"inputs.{name}=team/lama", *others])
+    hub.requests.clear()
+    with pytest.raises(InputError, match="'documents' is not there"):
+        recipes.load_recipe("tokens", ["inputs.documents=team/llama"])
+    recipes.load_recipe("pretrained", ["inputs.model=team/llama"], need_inputs=False)
+    assert not hub.requests

@@ -1,0 +1,173 @@
+"""Dumps, paths files and subsets as inputs."""
+
+import gzip
+
+import fsspec
+import pytest
+from remote_inputs import DUMP, dump, ids, lines, outputs, read
+
+from tokenmill import recipes, storage
+from tokenmill.config import parse_override
+from tokenmill.errors import ConfigError, FormatError, InputError
+from tokenmill.listing import locations as listing
+from tokenmill.listing.locations import files_of_paths, list_input
+
+PATHS = f"crawl-data/{DUMP}/warc.paths.gz"
+
+
+def names(text):
+    return [file.url.rpartition("/")[2] for file in list_input(str(text))]
+
+
+def test_a_dump_by_name_gives_the_files_that_the_disk_gives(web, tmp_path):
+    folder = dump(web.root)
+    web.refused_share = 0.5
+    for name, source in (("disk", folder), ("name", f"commoncrawl://{DUMP}")):
+        result = read(source, tmp_path / name)
+        assert result.exit_code == 0, result.output
+    assert ids(tmp_path / "name") == list(range(120))
+    assert outputs(tmp_path / "name") == outputs(tmp_path / "disk")
+    assert any(request.status == 503 for request in web.requests)
+    assert sum(request.path.endswith(PATHS) and request.num_bytes > 1 for request in web.requests) == 1
+
+
+def test_every_way_to_a_dump_gives_the_same_names_and_sizes(web, tmp_path, monkeypatch):
+    folder = dump(web.root)
+    alone = tmp_path / "warc.paths.gz"
+    alone.write_bytes((web.root / PATHS).read_bytes())
+    own = tmp_path / "own.paths"
+    own.write_text("# mine\r\n\r\n./archives/000.warc.gz\r\narchives/001.warc.gz \r\n", encoding="utf-16")
+    with own.open("a", encoding="utf-16") as file:
+        file.write(f"{folder}/002.warc.gz\narchives/000.warc.gz")
+
+    def found(text):
+        return [(file.name, file.num_bytes) for file in files_of_paths([str(text)], "in")]
+
+    for text in (f"commoncrawl://{DUMP}/warc", f"{web.url}/{PATHS}", web.root / PATHS, alone, own):
+        assert found(text) == found(folder)
+    monkeypatch.setitem(fsspec.config.conf, "commoncrawl", {"mirror": str(web.root)})
+    assert found(f"commoncrawl://{DUMP}") == found(folder)
+
+
+def test_a_dump_in_a_bucket(s3_base, tmp_path, monkeypatch):
+    dump(tmp_path / "mirror")
+    for info in storage.list_files(str(tmp_path / "mirror")):
+        storage.write_atomic(
+            info.url.replace(str(tmp_path / "mirror"), s3_base), storage.read_bytes(info.url)
+        )
+    monkeypatch.setitem(fsspec.config.conf, "commoncrawl", {"mirror": s3_base})
+    assert read(f"commoncrawl://{DUMP}", tmp_path / "run").exit_code == 0
+    assert ids(tmp_path / "run") == list(range(120))
+    with pytest.raises(InputError, match=f"did you mean commoncrawl://{DUMP}\\?"):
+        list_input("commoncrawl://CC-MAIN-2023-50")
+
+
+def test_of_many_archives_only_a_sample_is_asked_for(web, tmp_path, monkeypatch):
+    monkeypatch.setattr(listing, "_MAX_EXACT_SIZES", 3)
+    monkeypatch.setattr(listing, "_NUM_SAMPLED", 2)
+    dump(web.root, pages=(5, 90, 1, 30, 60, 14))
+    assert read(f"commoncrawl://{DUMP}", tmp_path / "run", "plan").exit_code == 0
+    assert len(web.requests) == 2 + 2
+    assert read(f"commoncrawl://{DUMP}", tmp_path / "run").exit_code == 0
+    assert ids(tmp_path / "run") == list(range(200))
+
+
+def test_a_recipe_that_needs_no_inputs_asks_no_server(web, hub):
+    texts = (f"commoncrawl://{DUMP}#first=2", f"{web.url}/a.paths", "hf://datasets/team/web#split=test")
+    recipe = recipes.load_recipe("fineweb", [f"inputs.crawl=[{', '.join(texts)}]"], need_inputs=False)
+    assert recipe.inputs["crawl"] == texts
+    assert web.requests == hub.requests == []
+
+
+def test_an_unknown_dump_names_the_nearest(web):
+    with pytest.raises(
+        InputError, match=r"mean commoncrawl://CC-MAIN-2024-10 or commoncrawl://CC-MAIN-2024-18"
+    ):
+        list_input("commoncrawl://CC-MAIN-2024-11")
+    (web.root / "crawl-data").mkdir()
+    (web.root / "crawl-data/index.html").write_text(
+        '<a href="CC-MAIN-2031-05/">CC-MAIN-2030-50 CC-MAIN-2020-05'
+    )
+    with pytest.raises(
+        InputError, match=r"mean commoncrawl://CC-MAIN-2030-50 or commoncrawl://CC-MAIN-2031-05"
+    ):
+        list_input("commoncrawl://2030-52")
+    with pytest.raises(ConfigError, match="did you mean 'wet'"):
+        list_input(f"commoncrawl://{DUMP}/wets")
+
+
+@pytest.mark.parametrize(
+    ("data", "error", "words"),
+    [
+        (b"\n", InputError, "names no file"),
+        (b"none.jsonl\n", InputError, r"1 of 1 checked: http.*/none\.jsonl"),
+        (b"/data/a.jsonl\n", InputError, "names a local file"),
+        (gzip.compress(b"a.jsonl\n")[:-6], FormatError, "cannot be read"),
+    ],
+)
+def test_a_bad_paths_file_is_refused(web, data, error, words):
+    (web.root / "a.paths").write_bytes(data)
+    with pytest.raises(error, match=words):
+        list_input(f"{web.url}/a.paths")
+
+
+def test_a_url_with_a_query_on_a_server_without_ranges(web, tmp_path, caplog):
+    (web.root / "a b.jsonl").write_bytes(lines(range(50)))
+    web.has_ranges = False
+    url = f"{web.url}/a%20b.jsonl?download=true"
+    assert read(url, tmp_path / "run").exit_code == 0
+    assert ids(tmp_path / "run") == list(range(50))
+    assert caplog.text.count("tokenmill fetch") == 1
+    assert [file.name for file in files_of_paths([url], "in")] == ["a b.jsonl"]
+
+
+def test_first_files_and_shares(tmp_path):
+    for place in ("here", "there"):
+        (tmp_path / place).mkdir()
+        for name in ("README.md", *(f"p{number:02d}.jsonl" for number in range(40))):
+            (tmp_path / place / name).write_text("x")
+    here = tmp_path / "here"
+    assert names(f"{here}#first=2") == names(f"{here}/*.jsonl#first=2") == ["p00.jsonl", "p01.jsonl"]
+    assert len(names(f"{here}#first=99")) == 40
+    share = names(f"{here}#share=0.25")
+    assert len(share) == 10
+    assert share == names(f"{tmp_path}/there/p*#share=0.25#seed=0") != names(f"{here}#share=0.25#seed=1")
+    assert set(names(f"{here}#share=0.001")) < set(share) < set(names(f"{here}#share=0.5"))
+    assert names(f"{here}#first=3#share=0.25") == share[:3]
+    (tmp_path / "odd#first=1").write_text("x")
+    assert names(tmp_path / "odd#first=1") == ["odd#first=1"]
+    assert parse_override("inputs.a=[b#first=1, c#share=0.1#seed=2]")[1] == [
+        "b#first=1",
+        "c#share=0.1#seed=2",
+    ]
+
+
+def test_a_subset_is_another_job_and_may_be_of_a_result(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    dump(tmp_path / "mirror")
+    for count in (1, 2):
+        assert read(f"mirror/{PATHS}#first={count}", tmp_path / "run").exit_code == 0
+        assert ids(tmp_path / "run") == list(range(40 * count))
+    result = read("run:read.documents#first=1", tmp_path / "next")
+    assert result.exit_code == 0, result.output
+    found = ids(tmp_path / "next")
+    assert 0 < len(found) < 40
+    assert found == list(range(len(found)))
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ("#frist=1", "did you mean 'first'"),
+        ("#first=0", "1 or more"),
+        ("#first=1&share=0.1", "every option begins with #"),
+        ("#share=5", "at most 1"),
+        ("#share=nan", "at most 1"),
+        ("#seed=1", "without a share"),
+        ("#first=1#first=2", "twice"),
+        ("#split=train", "only a data set of the Hub"),
+    ],
+)
+def test_a_wrong_option_is_refused(tmp_path, options, words):
+    with pytest.raises(ConfigError, match=words):
+        list_input(f"{tmp_path}{options}")

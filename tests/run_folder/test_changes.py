@@ -1,0 +1,78 @@
+"""Inputs that change between launches: reported if results depend on the old ones, else read again."""
+
+import os
+from pathlib import Path
+
+import pytest
+from entries import make_recipe
+
+from tokenmill.backends.local import LocalExecutor
+from tokenmill.errors import JobError
+from tokenmill.executors.control.driver import run_recipe
+from tokenmill.run_folder.changes import changed_inputs
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of
+
+
+def upper(run: Path) -> JobFolder:
+    return folders_of(str(run), "upper")["upper"]
+
+
+def written(run: Path) -> str:
+    """Output of the first job."""
+    manifest = upper(run).manifest()
+    assert manifest is not None
+    return "".join(Path(upper(run).at(output["path"])).read_text() for output in manifest["outputs"])
+
+
+def test_old_results_are_not_taken_for_new_ones(
+    text_folder: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    recipe, run = make_recipe(text_folder), tmp_path / "run"
+    run_recipe(recipe, str(run), LocalExecutor())
+    before = written(run)
+    run_recipe(recipe, str(run), LocalExecutor())
+    assert "changed" not in caplog.text
+    with (text_folder / "0.jsonl").open("a") as file:
+        file.write("one more\n")
+    (text_folder / "3.jsonl").write_text("a new file\n")
+    (text_folder / "1.jsonl").unlink()  # no job needs it any more
+    later = os.stat(upper(run).at("plan.jsonl")).st_mtime + 10
+    os.utime(text_folder / "2.jsonl", (later, later))
+    run_recipe(recipe, str(run), LocalExecutor())
+    assert "job upper: inputs have changed" in caplog.text
+    for words in ("0.jsonl had 2,200 bytes, has 2,209", "2.jsonl was written again", "3.jsonl is new"):
+        assert words in caplog.text
+    assert caplog.text.count("have changed") == 1, "what other jobs write is their own matter"
+    assert written(run) == before
+
+
+def test_a_repaired_input_is_read_whole(text_folder: Path, tmp_path: Path) -> None:
+    recipe, run = make_recipe(text_folder, shards=1, fail_on="line 0 000"), tmp_path / "run"
+    with pytest.raises(JobError):
+        run_recipe(recipe, str(run), LocalExecutor())
+    path = text_folder / "0.jsonl"
+    path.write_text(path.read_text().replace("line 0 000", "a line of some length") + "one more\n")
+    assert len(changed_inputs(upper(run))) == 1
+    run_recipe(recipe, str(run), LocalExecutor())  # the same command, without asking to try again
+    assert "ONE MORE" in written(run)
+    assert "LINE 2 199" in written(run)
+
+
+def test_what_a_job_has_left_on_its_way_keeps_its_plan(
+    text_folder: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Checkpoints of weeks do not go because a file was added."""
+    recipe, run = make_recipe(text_folder, shards=1, fail_on="line 0 000"), tmp_path / "run"
+    with pytest.raises(JobError):
+        run_recipe(recipe, str(run), LocalExecutor())
+    checkpoint = Path(upper(run).at("progress", "step-1"))
+    checkpoint.parent.mkdir(exist_ok=True)
+    checkpoint.write_text("weights")
+    plan = Path(upper(run).at("plan.jsonl")).read_bytes()
+    (text_folder / "3.jsonl").write_text("a new file\n")
+    with pytest.raises(JobError):
+        run_recipe(recipe, str(run), LocalExecutor(), retry_failed=True)
+    assert "3.jsonl is new" in caplog.text
+    assert checkpoint.exists()
+    assert Path(upper(run).at("plan.jsonl")).read_bytes() == plan

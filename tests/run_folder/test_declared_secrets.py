@@ -1,0 +1,139 @@
+"""A secret is hidden wherever it was declared."""
+
+import json
+from pathlib import Path
+
+import pytest
+import yaml
+from typer.testing import CliRunner
+
+from tokenmill import cli, recipes
+from tokenmill.api.placement import PlacementOptions, save_placement
+from tokenmill.cli.serve import _key_of
+from tokenmill.operations import notify
+from tokenmill.run_folder.secrets.declared import build_redactor, describe_webhooks
+from tokenmill.ui.catalog import RunCatalog
+from tokenmill.ui.query import Query
+from tokenmill.ui.views.frame import render_view
+
+SUPPORT = Path(__file__).parents[1] / "support"
+HOOK = "http://127.0.0.1:1/hooks/sesame0123456789"
+
+
+def invoke(*words):
+    return CliRunner().invoke(cli.app, list(map(str, words)))
+
+
+def leaking_files(run):
+    return {path.name for path in run.rglob("*") if path.is_file() and b"sesame" in path.read_bytes()}
+
+
+def write_recipe(folder, job, **inputs):
+    path = folder / "recipe.yaml"
+    job = {**job, "resources": {"max_attempts": 1}}
+    path.write_text(yaml.safe_dump({"name": "leaks", "inputs": inputs, "jobs": {"work": job}}))
+    return path
+
+
+@pytest.mark.parametrize(
+    ("kind", "executor"),
+    [
+        ("env", "local"),
+        ("file", "local"),
+        ("url", "processes"),
+        pytest.param("site", "slurm", marks=pytest.mark.slow),
+    ],
+)
+def test_a_webhook_that_a_task_quotes_is_in_no_file(tmp_path, monkeypatch, request, kind, executor):
+    sent = []
+    monkeypatch.setattr(notify, "post", lambda url, body, timeout: sent.append(body.decode()))
+    monkeypatch.syspath_prepend(SUPPORT)
+    monkeypatch.setenv("PYTHONPATH", str(SUPPORT))
+    monkeypatch.setenv("QUOTED", f"({HOOK})")
+    (tmp_path / "hook").write_text(HOOK)
+    (tmp_path / "hook").chmod(0o644)
+    if kind == "env":
+        monkeypatch.setenv("HOOK", HOOK)
+    if kind == "site":
+        request.getfixturevalue("fake_slurm")
+        passed = ["PATH", "FAKE_SLURM_STATE", "FAKE_SLURM_PYTHON", "PYTHONPATH", "QUOTED"]
+        site = {"environment": passed, "poll_seconds": 0.2, "notify": [HOOK]}
+        (tmp_path / "site.yaml").write_text(yaml.safe_dump(site))
+        words = ["--site", tmp_path / "site.yaml"]
+    else:
+        words = ["--notify", {"env": "env:HOOK", "file": f"file:{tmp_path}/hook", "url": HOOK}[kind]]
+    config = {"variable": "QUOTED", "fail": True, "seen": str(tmp_path / "seen")}
+    job = {"entry": "secret_jobs.blab", "config": config, "inputs": {"lines": "lines"}}
+    recipe = write_recipe(tmp_path, job, lines=__file__)
+    result = invoke("run", recipe, "--run-dir", tmp_path / "run", "--executor", executor, *words)
+    assert "login with (***) refused" in result.stderr
+    assert "login with (***) refused" in sent[-1]
+    assert "sesame" not in result.output + "".join(sent)
+    assert ("chmod 600" in result.stderr) == (kind == "file")
+    assert not leaking_files(tmp_path / "run")
+
+
+@pytest.mark.parametrize("line", ['{"text": "Some words."}', "{broken"])
+def test_a_signed_input_is_only_in_the_records_that_tasks_need(tmp_path, web, line):
+    (web.root / "a.jsonl").write_text(f"{line}\n")
+    job = {"entry": "tokenmill.data.pipeline.run", "inputs": {"source": "texts"}}
+    recipe = write_recipe(tmp_path, job, texts=f"{web.url}/a.jsonl?v=1&token=sesame%2B0123")
+    run = tmp_path / "run"
+    outputs = [
+        invoke(name, recipe, "--run-dir", run, "--executor", "local").output for name in ("plan", "run")
+    ]
+    assert "chmod 700" in outputs[1]
+    outputs += [invoke(name, run, "work/0").output for name in ("logs", "explain")]
+    outputs += [invoke(name, run).output for name in ("status", "report", "inspect")]
+    for view in ("jobs", "data", "results", "logs"):
+        outputs += render_view(RunCatalog([str(tmp_path)]), Query([("run", "run"), ("view", view)]))["parts"]
+    assert "sesame" not in "".join(outputs)
+    assert "a.jsonl?v=1&token=***" in (run / "report.json").read_text()
+    listings = {path.name for path in run.glob("inputs/*.json")}
+    assert leaking_files(run) == {"run.json", "command.json", "job.yaml", "plan.jsonl", *listings}
+
+
+@pytest.mark.parametrize("form", ["http://{}/none.jsonl?key=sesame", "http://ann:sesame@{}/none.jsonl"])
+def test_the_error_of_a_missing_input_hides_its_secret(tmp_path, web, form):
+    job = {"entry": "tokenmill.data.pipeline.run", "inputs": {"source": "texts"}}
+    recipe = write_recipe(tmp_path, job, texts=form.format(web.url.removeprefix("http://")))
+    result = invoke("run", recipe, "--run-dir", tmp_path / "run", "--executor", "local", "--debug")
+    assert result.exit_code == 1
+    assert "none.jsonl" in result.stderr
+    assert "sesame" not in result.output
+
+
+def test_the_variable_of_a_key_needs_no_revealing_name(monkeypatch):
+    monkeypatch.setenv("JUDGE", "sesame0123\n")
+    assert build_redactor({"endpoint": {"key_variable": "JUDGE"}}, {}, ()).text("a sesame0123") == "a ***"
+    assert build_redactor({"name": "JUDGE"}, {}, ()).text("a sesame0123") == "a sesame0123"
+
+
+def test_the_path_of_a_webhook_from_the_shell_is_hidden(monkeypatch):
+    monkeypatch.setenv("HOOK", HOOK)
+    recorded = describe_webhooks([HOOK, "mailto:me@example.org"], {"HOOK": HOOK})
+    assert "sesame" not in json.dumps(recorded)
+    assert build_redactor((), {}, recorded).text("with url: /hooks/sesame0123456789") == "with url: /***"
+
+
+def test_each_of_many_signed_urls_is_hidden_also_if_it_is_cut():
+    urls = [f"https://files.example/{number}?download=true&t=sesame{number:016}" for number in range(1000)]
+    redactor = build_redactor(urls, {}, ())
+    assert redactor.text(urls[-1][:-3]) == "https://files.example/999?download=true&t=***"
+
+
+def test_the_copy_of_a_site_has_no_webhook(tmp_path):
+    site = tmp_path / "mine.yaml"
+    site.write_text(f"partition: cpu\nnotify: ['mailto:me@example.org', '{HOOK}']\n")
+    save_placement(str(tmp_path / "run"), PlacementOptions(executor="slurm", site=str(site)))
+    copy = recipes.load_site(str(tmp_path / "run/code/site/mine.yaml"))
+    assert (copy.partition, copy.notify) == ("cpu", ("mailto:me@example.org", "env:SITE_WEBHOOK_2"))
+
+
+@pytest.mark.parametrize("mode", [0o600, 0o640, 0o604])
+def test_serve_warns_of_a_key_that_others_may_read(tmp_path, capsys, mode):
+    path = tmp_path / "key"
+    path.write_text("\ufeffsesame\r\n")
+    path.chmod(mode)
+    assert _key_of(str(path)) == "sesame"
+    assert (f"chmod 600 {path}" in capsys.readouterr().err) == (mode != 0o600)

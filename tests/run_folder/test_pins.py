@@ -1,0 +1,139 @@
+"""A run keeps to the inputs that it was planned on, and continues after outages and changes."""
+
+import gzip
+import os
+
+import fsspec
+import pytest
+from lib.web_mock import Reply
+from remote_inputs import DUMP, RECIPE, dump, ids, invoke, lines, read, table
+
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of
+
+REPOSITORY = "datasets/team/web"
+
+
+def test_a_commit_during_a_run_or_before_a_resume_is_not_read(hub, tmp_path, caplog):
+    hub.commit(REPOSITORY, {"0.parquet": table(range(40)), "1.parquet": table(range(40, 80))})
+
+    def commit_and_fail(path, first):
+        if path.startswith("/cdn/") and len(hub.requests) > 6:
+            hub.commit(REPOSITORY, {"0.parquet": table(range(100, 140)), "1.parquet": table(range(9))})
+            return Reply(502, {"Retry-After": 400}) if path.endswith("1.parquet") else None
+        return None
+
+    hub.fault = commit_and_fail
+    result = read(f"hf://{REPOSITORY}", tmp_path / "run")
+    assert result.exit_code == 1
+    assert "502" in result.output
+    assert "damaged" not in result.output
+    hub.fault = lambda path, first: None
+    assert invoke("resume", tmp_path / "run").exit_code == 0
+    assert ids(tmp_path / "run") == list(range(80))
+    assert "the run keeps to those that it was planned on" in caplog.text
+
+
+def test_a_token_that_expires_is_named_and_resume_continues(hub, tmp_path, monkeypatch):
+    hub.commit(REPOSITORY, {"0.jsonl": lines(range(40)), "1.jsonl": lines(range(40, 80))})
+    hub.token = "hf_the_first_one"
+    monkeypatch.setenv("HF_TOKEN", hub.token)
+
+    def expire(path, first):
+        if path.startswith("/cdn/") and (tmp_path / "run").exists():
+            hub.token = "hf_the_second_one"
+
+    hub.fault = expire
+    result = read(f"hf://{REPOSITORY}", tmp_path / "run")
+    assert result.exit_code == 1
+    assert "it has expired" in result.output
+    assert folders_of(str(tmp_path / "run"))["read"].done()
+    monkeypatch.setenv("HF_TOKEN", hub.token)
+    assert invoke("resume", tmp_path / "run").exit_code == 0
+    assert ids(tmp_path / "run") == list(range(80))
+
+
+@pytest.mark.parametrize(
+    ("is_remote", "new"), [(True, range(200, 260)), (True, range(200, 210)), (False, range(200, 300))]
+)
+def test_a_file_that_changes_under_the_run_is_read_in_one_version(web, tmp_path, monkeypatch, is_remote, new):
+    # A small local input is read anew as a whole after an edit; see test_edits.py.
+    monkeypatch.setattr("tokenmill.inputs.edits.MAX_SMALL_BYTES", 5)
+    first, second = web.root / "0.jsonl", web.root / "1.jsonl"
+    first.write_bytes(lines(range(100, 140)))
+    second.write_bytes(lines(range(140, 200)))
+    original, committed = JobFolder.commit, []
+
+    def commit_and_change(folder, record):
+        committed.append(record["shard"])
+        if len(committed) == 4:  # the second file is partly read
+            second.write_bytes(lines(new))
+            os.utime(second, (5, 5))
+        return original(folder, record)
+
+    monkeypatch.setattr(JobFolder, "commit", commit_and_change)
+    base = web.url if is_remote else web.root
+    result = read(f"[{base}/0.jsonl, {base}/1.jsonl]", tmp_path / "run")
+    assert result.exit_code == 1
+    assert "has changed since the run was planned" in result.output
+    result = invoke("resume", tmp_path / "run")
+    assert result.exit_code == 0, result.output
+    assert ids(tmp_path / "run") == [*range(100, 140), *new]
+    assert committed.count(0) == 1
+    assert invoke("verify", tmp_path / "run").exit_code == 0
+
+
+def test_a_complete_job_keeps_its_version_for_the_others(web, tmp_path, caplog):
+    path, run, recipe = web.root / "0.jsonl", tmp_path / "run", tmp_path / "two.yaml"
+    path.write_bytes(lines(range(5)))
+    recipe.write_text(
+        RECIPE + "  again: {entry: tokenmill.data.pipeline.run, inputs: {a: source}, after: [read]}"
+    )
+
+    def change(target, first):
+        if list(run.glob("jobs/read-*/manifest.json")):
+            path.write_bytes(lines(range(6)))
+
+    web.fault = change
+    words = ("--executor", "local", "--set", f"inputs.source={web.url}/0.jsonl")
+    assert invoke("run", recipe, "--run-dir", run, *words).exit_code == 1
+    assert invoke("resume", run).exit_code == 1
+    assert "the complete job read is based on its earlier version" in caplog.text
+
+
+def test_workers_need_neither_the_mirror_nor_a_listing(web, tmp_path, monkeypatch):
+    dump(web.root, pages=(3,))
+    assert read(f"commoncrawl://{DUMP}", tmp_path / "run").exit_code == 0
+    folder = folders_of(str(tmp_path / "run"))["read"]
+    planned = list(folder.plan())
+    folder.withdraw("plan.jsonl")
+    monkeypatch.setitem(fsspec.config.conf, "commoncrawl", {"mirror": str(tmp_path / "none")})
+    web.requests.clear()
+    assert list(folder.ensure_plan()) == planned
+    assert web.requests == []
+
+
+def test_a_run_keeps_its_mirror_until_another_is_set(web, tmp_path, monkeypatch):
+    dump(web.root, pages=(20, 20))
+    run = tmp_path / "run"
+    web.fault = lambda path, first: Reply(403) if "001" in path and run.exists() else None
+    assert read(f"commoncrawl://{DUMP}", run).exit_code == 1
+    monkeypatch.setattr("tokenmill.listing.crawl._MIRROR", f"{web.url}/default")
+    monkeypatch.delitem(fsspec.config.conf, "commoncrawl")
+    web.requests.clear()
+    assert invoke("resume", run).exit_code == 1
+    assert {request.status for request in web.requests} == {403}
+    monkeypatch.setitem(fsspec.config.conf, "commoncrawl", {"mirror": str(web.root)})
+    assert invoke("resume", run).exit_code == 0
+    assert ids(run) == list(range(40))
+
+
+def test_a_truncated_remote_file_that_was_replaced_needs_one_resume(web, tmp_path):
+    (web.root / "0.jsonl").write_bytes(lines(range(100, 140)))
+    whole = gzip.compress(lines(range(140, 200)))
+    (web.root / "1.jsonl.gz").write_bytes(whole[:-30])
+    assert read(f"[{web.url}/0.jsonl, {web.url}/1.jsonl.gz]", tmp_path / "run").exit_code == 1
+    assert folders_of(str(tmp_path / "run"))["read"].done()
+    (web.root / "1.jsonl.gz").write_bytes(whole)
+    assert invoke("resume", tmp_path / "run").exit_code == 0
+    assert ids(tmp_path / "run") == list(range(100, 200))

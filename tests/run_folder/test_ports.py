@@ -1,0 +1,85 @@
+"""Names of inputs and ports: a mismatch is reported with a suggestion."""
+
+import pytest
+
+from tokenmill.errors import ConfigError
+from tokenmill.run_folder.jobs.ports import ONLY, Ports, check_port, ports, ports_of
+from tokenmill.values import Place
+
+PLACE = Place("r.yaml", ("jobs", "dedup"), {("jobs", "dedup", "inputs", "documnets"): "line 7"})
+TWO = Ports(needs=("documents", "clusters"), takes=("index",))
+ANY = Ports(needs=(ONLY, "lists"))
+
+
+@pytest.mark.parametrize(
+    ("known", "given", "message", "where", "fix"),
+    [
+        (
+            TWO,
+            ["documnets", "clusters"],
+            "nothing reads the input 'documnets'",
+            "line 7",
+            "did you mean 'doc",
+        ),
+        (
+            TWO,
+            ["documents"],
+            "lacks the input 'clusters'",
+            "jobs.dedup.inputs",
+            "give it in the job's inputs",
+        ),
+        (TWO, ["documents", "clusters", "indx"], "nothing reads", "inputs.indx", "did you mean 'index'"),
+        (TWO, ["documents", "x", "index"], "nothing reads", "inputs.x", "call it 'clusters'"),
+        (TWO, ["documents", "clusters", "weather"], "nothing reads", "inputs.weather", "leave it out"),
+        (TWO, [], "lacks the input 'documents'", "jobs.dedup", "give it"),
+        (ANY, ["lists"], "no input to read", "jobs.dedup.inputs", "give it"),
+        (ANY, ["source", "list"], "nothing reads the input 'list'", "inputs.list", "did you mean 'lists'"),
+        (ANY, ["a", "b", "lists"], "nothing reads the input 'b'", "inputs.b", "leave it out"),
+        (ANY, ["source"], "lacks the input 'lists'", "inputs", "give it"),
+        (Ports(), ["a"], "nothing reads", "inputs.a", "leave it out"),
+        (
+            Ports(needs=("tasks",), reasons={"tasks": "no suite is called so"}),
+            [],
+            "lacks the input 'tasks'",
+            "jobs.dedup",
+            "no suite is called so",
+        ),
+    ],
+)
+def test_inputs_that_do_not_fit(known, given, message, where, fix):
+    with pytest.raises(ConfigError, match=message) as caught:
+        known.check_inputs(given, PLACE)
+    assert where in caught.value.where
+    assert fix in caught.value.fix
+
+
+@pytest.mark.parametrize(
+    ("known", "given"),
+    [
+        (TWO, ["clusters", "documents"]),
+        (TWO, ["clusters", "documents", "index"]),
+        (ANY, ["whatever", "lists"]),
+        (Ports(needs=(ONLY,)), ["x"]),
+        (Ports(), []),
+    ],
+)
+def test_inputs_that_fit(known, given):
+    known.check_inputs(given, PLACE)
+
+
+def test_a_port_that_nobody_writes():
+    check_port("documents", ["documents", "rejected"], PLACE)
+    check_port("", ["documents"], PLACE)
+    with pytest.raises(ConfigError, match="unknown port 'documnts'") as caught:
+        check_port("documnts", ["documents", ""], PLACE)
+    assert caught.value.fix == "did you mean 'documents'?"
+    assert caught.value.expected == "documents"
+
+
+def test_an_entry_that_does_not_say_is_not_checked():
+    def run(config, task):
+        pass
+
+    assert ports_of(run, None) is None
+    assert ports(lambda config: Ports(gives=(config,)))(run) is run
+    assert ports_of(run, "text") == Ports(gives=("text",))

@@ -1,0 +1,80 @@
+"""No text controls the terminal, and programs get their data exactly."""
+
+import io
+import json
+import sys
+from pathlib import Path
+
+import pytest
+import yaml
+from typer.testing import CliRunner
+
+from tokenmill import cli
+from tokenmill.api.options import Output
+from tokenmill.operations import terminal
+from tokenmill.run_folder.secrets import Redactor
+from tokenmill.run_folder.secrets.streams import filtered_streams, hide_in_streams
+
+TEXT = "a\x1b]0;title\x07b\x9b2J\u202e\rc"
+SHOWN = "a]0;titleb2Jc"
+
+
+class Terminal(io.StringIO):
+    def isatty(self):
+        return True
+
+
+@pytest.mark.parametrize(("stream", "quiet"), [(io.StringIO, TEXT), (Terminal, SHOWN)])
+def test_tables_are_filtered_and_data_is_exact(monkeypatch, stream, quiet):
+    def show(**options):
+        monkeypatch.setattr(sys, "stdout", stream())
+        Output(**options).show(TEXT, lambda: print(TEXT), quiet=TEXT)
+        return sys.stdout.getvalue().removesuffix("\n")
+
+    assert show() == SHOWN
+    assert show(quiet=True) == quiet
+    assert json.loads(show(json=True)) == TEXT
+    assert show(json=True).isprintable()
+
+
+def test_a_live_display_draws_and_filters(monkeypatch):
+    screen = Terminal()
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setattr(sys, "stderr", screen)
+    with filtered_streams():
+        hide_in_streams(Redactor(["sesame"]).text)
+        with terminal.live_table() as draw:
+            draw(["name"], [[f"cell {TEXT} sesame"]])
+            print("line", TEXT, "sesame", file=sys.stderr)
+    assert sys.stderr is screen
+    for part in ("\x1b[1mname", f"cell {SHOWN} ***", f"line {SHOWN} ***"):
+        assert part in screen.getvalue()
+
+
+def test_the_progress_bar_of_a_library_stays_on_its_line(capsys):
+    with filtered_streams():
+        sys.stderr.write("\r\x1b[32m50%\x1b[0m")
+    assert capsys.readouterr().err == "\r50%"
+
+
+def test_the_error_of_a_task_controls_no_terminal(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(Path(__file__).parents[1] / "support")
+    monkeypatch.setenv("QUOTED", TEXT)
+    config = {"variable": "QUOTED", "fail": True, "seen": str(tmp_path / "seen")}
+    job = {"entry": "secret_jobs.blab", "config": config, "inputs": {"lines": "lines"}}
+    job["resources"] = {"max_attempts": 1}
+    recipe = tmp_path / "recipe.yaml"
+    recipe.write_text(yaml.safe_dump({"name": "r", "inputs": {"lines": __file__}, "jobs": {"work": job}}))
+    run = str(tmp_path / "run")
+    commands = [
+        ["run", str(recipe), "--run-dir", run, "--executor", "local"],
+        ["resume", run, "--debug"],
+        ["logs", run, "work"],
+        ["explain", run, "work/0"],
+        ["status", run],
+    ]
+    texts = [CliRunner().invoke(cli.app, words).output for words in commands]
+    texts += [path.read_text() for path in Path(run).rglob("*.log")]
+    for text in texts:
+        assert "0;title" in text
+        assert text.replace("\n", "").isprintable()
