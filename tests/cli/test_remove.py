@@ -20,12 +20,12 @@ from tokenmill.data.removal import journal, workers
 from tokenmill.data.text_index import TextShard
 from tokenmill.executors.control.driver_lock import lock_run
 from tokenmill.run_folder.reading import folders_of
+from tokenmill.run_folder.starts import read_starts
 from tokenmill.system import start_time
 from tokenmill.tokens.provenance import OriginFinder
 from tokenmill.tokens.shards import TokenShard, list_origin_tables
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.samples.job_files import read_inputs
-from tokenmill.training.samples.starts import read_starts
 
 SECRET = "Quillon Vantry lives at the old mill"
 WORDS = [f"{first}{second}" for first in ("ba", "do", "ki", "lu", "me", "no") for second in "rstnlmkp"]

@@ -186,7 +186,9 @@ def test_only_recipes_and_the_command_line_name_entries():
     found = []
     for path, text in texts.items():
         # testing has the recipe of the executors' contract
-        if path.parts[0] in ("recipes", "cli", "testing") or not re.search(r"\.run\w*(?![\w(])", text):
+        if path.parts[0] in ("recipes", "cli", "testing", "compat") or not re.search(
+            r"\.run\w*(?![\w(])", text
+        ):
             continue
         for node in ast.walk(ast.parse(text)):
             if not (isinstance(node, ast.Constant) and isinstance(node.value, str)):

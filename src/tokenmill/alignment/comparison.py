@@ -37,7 +37,7 @@ from tokenmill.errors import InputError
 from tokenmill.evaluation.uncertainty import t_critical_value
 from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import ports
+from tokenmill.run_folder.jobs.ports import ports, role
 from tokenmill.training.parallel_model import evaluation_mode
 from tokenmill.values import added, check_range
 
@@ -84,6 +84,7 @@ class ComparisonConfig(ScoredSampling):
 
 @checker(check_alignment)
 @estimator(estimate_alignment, before_queue=True)
+@role("comparison")
 @ports(lambda config: config.ports("comparison", *config.inputs))
 def run(config: ComparisonConfig, task: Task) -> None:
     """Entry: compare, or resume; sharding whole.

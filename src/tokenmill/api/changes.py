@@ -86,9 +86,7 @@ def _sentence(node: Node, changes: Mapping[str, tuple[Any, Any]], *, is_same_job
         then = f"it continues from the checkpoint of step {step}, if its input files are as they were"
     elif is_job(node.folder.url):
         then = "it had these values earlier, and continues from there"
-    elif _has_only_more_steps(changes) and not node.job.entry.startswith(
-        "tokenmill."
-    ):  # it may call the trainer
+    elif _has_only_more_steps(changes) and not node.job.kind.is_built_in:  # it may call the trainer
         then = "it continues after the steps that are done, if it is a training with the same inputs"
     else:
         then = "it begins anew, and its earlier results stay beside the new ones"

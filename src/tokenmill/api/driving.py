@@ -43,7 +43,13 @@ from tokenmill.api.placement import PlacementOptions, make_executor, save_placem
 from tokenmill.api.plan_view import PlanView, show_plan
 from tokenmill.api.preparing import prepare_run
 from tokenmill.api.removal.starting import refuse_changed_runs
-from tokenmill.api.saved_command import SavedCommand, describe_command, read_command, save_command
+from tokenmill.api.saved_command import (
+    SavedCommand,
+    describe_command,
+    read_command,
+    read_moved_command,
+    save_command,
+)
 from tokenmill.api.tuning.threads import choose_threads, count_free_cores, describe_excess_threads
 from tokenmill.api.used_weights import print_commits
 from tokenmill.backends.controllers import check_kind, hand_over, leave_gate
@@ -370,6 +376,7 @@ def drive_run(
     work = replace(work, recipe=replace(work.recipe, webhooks=describe_webhooks(targets, worker.variables())))
     declared = recipe_redactor(work.recipe, targets)
     hide_in_streams(declared.text)
+    work = replace(work, command=work.command or read_moved_command(run_dir))
     redactor = worker.redactor() | declared
     try:
         with Notifier(run_dir, telling, work.executor, redactor) as notifier:

@@ -25,12 +25,7 @@ from tokenmill.evaluation.tasks.suites import DEFAULT, SUITES
 from tokenmill.executors.machine_gpus import visible_gpus
 from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.endpoint import check_endpoint
-from tokenmill.inference.unfinished_runs import (
-    is_training,
-    is_untrained,
-    may_be_running,
-    refuse_unfinished_training,
-)
+from tokenmill.inference.unfinished_runs import is_untrained, may_be_running, refuse_unfinished_training
 from tokenmill.inputs.model_names import hub_name, path_or_hub
 from tokenmill.inputs.other_runs import results_of
 from tokenmill.inputs.weights_origin import WeightsOrigin, find_origin, refuse_adapter
@@ -40,6 +35,7 @@ from tokenmill.operations.tables import print_table, print_wrapped
 from tokenmill.recipes.benchmarks_config import COMMAND, RANKING_JOB, job_name
 from tokenmill.recipes.external_models import is_external
 from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.lineage import is_training
 from tokenmill.run_folder.originals import find_run_with_tokenizer
 from tokenmill.run_folder.reading import folders_of, refuse_swept
 

@@ -11,16 +11,18 @@ import sys
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
+from typing import Any
 
 from tokenmill import config, recipes, storage
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inputs.finder import HOME, use_input_home
 from tokenmill.recipes.draft import is_shipped
 from tokenmill.recipes.upgrades import load_for_run
+from tokenmill.run_folder.files.paths import find_run, is_run, locate_run_file
+from tokenmill.run_folder.files.places import Relocator
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Recipe
-from tokenmill.run_folder.reading import read_run
-from tokenmill.run_folder.record.stored import read_record
+from tokenmill.run_folder.reading import find_original, read_first_paths, read_run
 
 __all__ = ["SavedCommand", "describe_command", "load_changed", "read_command", "save_command"]
 
@@ -66,7 +68,7 @@ def read_command(run_dir: str) -> SavedCommand:
     name = read_run(run_dir)["name"]
     url = storage.join(run_dir, _FILE)
     if not storage.exists(url):
-        if original := read_record(run_dir).repeats:
+        if original := find_original(run_dir):
             advice = "begin a new run of its recipe"
             if storage.exists(storage.join(original, _FILE)):
                 command = shlex.join(["tokenmill", "resume", original])
@@ -82,8 +84,47 @@ def read_command(run_dir: str) -> SavedCommand:
             fix="repeat that command with the new --set added, such as: "
             f"{shlex.join(['tokenmill', 'run', name, '--run-dir', run_dir])} --set …",
         )
+    return _relocate(config.build(SavedCommand, storage.read_json(url), url), run_dir)
+
+
+def read_moved_command(run_dir: str) -> SavedCommand | None:
+    """Return the last command if its paths have moved; the driver that records the new place saves it."""
+    url = storage.join(run_dir, _FILE)
+    if not is_run(run_dir) or not storage.exists(url):
+        return None
     saved = config.build(SavedCommand, storage.read_json(url), url)
-    return replace(saved, overrides=tuple(config.parse_overrides(saved.overrides)))
+    moved = _relocate(saved, run_dir)
+    return moved if moved != saved else None
+
+
+def _relocate(saved: SavedCommand, run_dir: str) -> SavedCommand:
+    """Return a command with its paths where they are now."""
+    relocator = Relocator(run_dir, storage.read_json(locate_run_file(run_dir)).get("place"))
+    recipe = read_run(run_dir)["recipe"]
+    inputs = [url for urls in recipe["inputs"].values() for url in urls]
+    folder = relocator.move_along(saved.working_dir)
+    # The original of a copied project is still there, so the inputs show which of the two is meant.
+    has_inputs = any(url.startswith(f"{folder}/") for url in read_first_paths(run_dir))
+    if not os.path.isdir(folder) or (os.path.isdir(saved.working_dir) and not has_inputs):
+        folder = saved.working_dir
+    used = {*inputs, *map(find_run, inputs)}
+
+    def locate(value: Any) -> Any:
+        if isinstance(value, list):
+            return list(map(locate, value))
+        if not isinstance(value, str) or os.path.join(folder, value) in used:
+            return value
+        before = os.path.join(saved.working_dir, value).rstrip("/")
+        found = (relocator.locate(before), relocator.locate_run(before))
+        return next((url for url in found if url != before and url in used), value)
+
+    overrides = list(config.parse_overrides(saved.overrides))
+    for index, each in enumerate(overrides):
+        if each.path[0] == "inputs" and (value := locate(each.value)) != each.value:
+            overrides[index] = config.Override.from_value(each.key, value)
+    return replace(
+        saved, recipe=relocator.locate(saved.recipe), overrides=tuple(overrides), working_dir=folder
+    )
 
 
 def load_changed(run_dir: str, overrides: Sequence[str]) -> tuple[Recipe, str, SavedCommand]:

@@ -15,7 +15,7 @@ from tokenmill.values import build
 
 __all__: list[str] = []
 
-_TRACKED_ENTRIES = ("tokenmill.training.", "tokenmill.alignment.", "tokenmill.evaluation.")
+_TRACKED_STAGES = ("training", "alignment", "evaluation")
 """By name and not by role: no role promises that its entry writes to a tracker."""
 
 
@@ -42,7 +42,7 @@ def with_tracking(
     options = build(TrackingConfig, values, "tracking")
     jobs = [job for job in recipe.jobs if job.name not in finished]
     kinds = [kind for job in jobs for kind in own_trackers(job)]
-    if recipe.tracking or any(job.entry.startswith(_TRACKED_ENTRIES) for job in jobs):
+    if recipe.tracking or any(job.kind.is_built_in and job.kind.stage in _TRACKED_STAGES for job in jobs):
         kinds += options.trackers
     for kind in dict.fromkeys(kinds):
         if kind != "mlflow" or "MLFLOW_TRACKING_URI" not in (*site.variables, *site.secrets, *recipe.secrets):

@@ -5,7 +5,6 @@ from collections.abc import Iterator, Sequence
 
 from tokenmill import storage
 from tokenmill.listing.locations import list_input
-from tokenmill.run_folder.jobs.ports import role_of_entry
 from tokenmill.run_folder.reading import folders_of
 
 __all__: list[str] = []
@@ -33,9 +32,7 @@ def _list_trained_files(run: str) -> Iterator[tuple[str, str]]:
     for folder in folders_of(storage.absolute(run)).values():
         if folder.manifest() is None or "rows" not in folder.sources:
             continue
-        # A custom entry is not imported for its role, since reading a run needs no trust.
-        entry = folder.job.entry
-        if not entry.startswith("tokenmill.") or role_of_entry(entry).name != "examples":
+        if not folder.job.kind.is_built_in_for("examples"):
             continue
         sheet = folder.job.config.get("reader", {}).get("sheet", "")
         for path in filter(storage.is_local, folder.sources["rows"].paths):

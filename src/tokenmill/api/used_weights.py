@@ -11,9 +11,8 @@ from tokenmill.errors import IdentityError
 from tokenmill.inputs.downloads import describe_models
 from tokenmill.inputs.weights_origin import WeightsOrigin
 from tokenmill.run_folder.changes import describe_changes, find_input_changes, is_fresh
-from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.jobs.job import Recipe
-from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import list_job_folders
 from tokenmill.tokens.special import COMPANIONS, TOKENIZER_NAME
 
 __all__: list[str] = []
@@ -73,12 +72,10 @@ def choose_run_dir(run_dir: str, paths: Sequence[str], *, is_fixed: bool) -> str
 
 def _find_replaced_files(run_dir: str, urls: set[str]) -> list[str]:
     """Describe each file of these models that has changed since a job of the run worked on it."""
-    jobs_url = storage.join(storage.absolute(run_dir), "jobs")
     changes = []
     # Jobs of earlier options count too, since the same options bring their results back.
-    for name in storage.list_names(jobs_url):
-        folder = JobFolder(storage.join(jobs_url, name))
-        if not is_job(folder.url) or is_fresh(folder):
+    for folder in list_job_folders(storage.absolute(run_dir)):
+        if is_fresh(folder):
             continue
         if any(path.rstrip("/") in urls for source in folder.sources.values() for path in source.paths):
             changes += [str(each) for each in find_input_changes(folder) if _concerns_model(each.url, urls)]

@@ -128,7 +128,7 @@ def _wait(folder: JobFolder, request: str, deadline: float) -> bool:
             remove_requests(folder.url, [request])
         elif folder.is_cancelled() or folder.quarantined():
             remove_requests(folder.url, [request])
-            run_url = folder.url.rpartition("/jobs/")[0]
+            run_url = folder.run_url
             raise JobError(
                 "the training was cancelled or has failed, so it takes no request for a checkpoint",
                 where=folder.url,

@@ -3,7 +3,7 @@
 import contextlib
 import os
 import shlex
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Annotated, Any
 
@@ -17,6 +17,13 @@ from tokenmill.errors import TokenmillError
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.launch import Executor
 from tokenmill.html import units
+from tokenmill.operations.cleanup.imports import (
+    stat_free_imports,
+    stat_imported_weights,
+    with_released_imports,
+)
+from tokenmill.operations.cleanup.needed import NeededResults, is_complete
+from tokenmill.operations.cleanup.superseded import find_superseded, list_earlier_jobs
 from tokenmill.operations.gc import gc as collect
 from tokenmill.operations.gc import totals
 from tokenmill.operations.idle import refuse_live
@@ -24,8 +31,9 @@ from tokenmill.operations.repeating import use_repeated_modules
 from tokenmill.operations.runs import disk
 from tokenmill.operations.runs.listing import find_runs
 from tokenmill.operations.tables import print_table
-from tokenmill.run_folder.files.paths import has_manifest, is_run, locate_run_file
+from tokenmill.run_folder.files.paths import is_run, locate_run_file, split_job_url
 from tokenmill.run_folder.files.removal import LeftFile, collect_left
+from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.quota.intermediates import with_release
 from tokenmill.run_folder.quota.release import ReleasedPort, release_ports
 from tokenmill.run_folder.reading import folders_of, read_run
@@ -44,7 +52,7 @@ class _Request:
     release: bool
     superseded: bool
     placement: PlacementOptions
-    read: disk.ReadResults
+    needed: NeededResults
     removed: disk.DiskMeter = field(default_factory=disk.DiskMeter)
     """The imports and superseded jobs that go; a file with several names is freed with the last."""
     kept: disk.DiskMeter = field(default_factory=disk.DiskMeter)
@@ -77,9 +85,15 @@ def gc(
     urls = [] if is_run(storage.absolute(run_dir)) else find_runs([run_dir], problems.append)
     for problem in problems:
         print_warning(problem)
-    read = disk.ReadResults(urls or [storage.absolute(run_dir)], problems, print_warning)
+    # Without either option no result goes, and the hint shows what --superseded would free.
+    needed = NeededResults(
+        urls or [storage.absolute(run_dir)],
+        problems,
+        print_warning,
+        drops_superseded=superseded or not release,
+    )
     request = _Request(
-        dry_run=dry_run, release=release, superseded=superseded, placement=placement, read=read
+        dry_run=dry_run, release=release, superseded=superseded, placement=placement, needed=needed
     )
     with collect_left() as left:
         results, failures = _collect_runs(urls, request) if urls else ([_collect_run(run_dir, request)], {})
@@ -118,7 +132,7 @@ def _collect_run(run_dir: str, request: _Request) -> dict[str, Any]:
     released = _release(run_dir, run["recipe"], request) if request.release else []
     if not request.release:
         with contextlib.suppress(TokenmillError, OSError):  # it is only a hint; --release reports the error
-            for status in disk.stat_free_imports(run_dir, request.read):
+            for status in stat_free_imports(run_dir, request.needed):
                 request.releasable.add(status)
     orphans = collect(run_dir, executor, dry_run=dry_run)
     counts = {f"{each.job}.{each.port}": (each.num_files, each.num_bytes) for each in released}
@@ -126,7 +140,11 @@ def _collect_run(run_dir: str, request: _Request) -> dict[str, Any]:
     earlier = _collect_superseded(run_dir, request, executor)
     if request.superseded:
         for each in earlier:
-            counts[f"superseded {each['url'].rpartition('/')[2]}"] = (each["num_files"], each["freed_bytes"])
+            what = "weights of" if each["only_weights"] else "superseded"
+            counts[f"{what} {split_job_url(each['url']).folder_name}"] = (
+                each["num_files"],
+                each["freed_bytes"],
+            )
     return {
         "run": run_dir,
         "dry_run": dry_run,
@@ -153,8 +171,8 @@ def _release(run_dir: str, recipe: Mapping[str, Any], request: _Request) -> list
     confirm_run(run_dir)  # the entries are imported
     with use_repeated_modules(run_dir):
         jobs = with_release(recipes.recipe_of_run(recipe, locate_run_file(run_dir))).jobs
-        jobs = disk.with_released_imports(jobs, run_dir, request.read)
-        imports = disk.stat_imported_weights(run_dir)
+        jobs = with_released_imports(_keep_read(jobs, run_dir, request.needed), run_dir, request.needed)
+        imports = stat_imported_weights(run_dir)
         ports = release_ports(run_dir, jobs, dry_run=request.dry_run)
     released = []
     for port in ports:
@@ -166,28 +184,43 @@ def _release(run_dir: str, recipe: Mapping[str, Any], request: _Request) -> list
     return released
 
 
+def _keep_read(jobs: Iterable[Job], run_dir: str, needed: NeededResults) -> Iterator[Job]:
+    """Yield the jobs, of which those that another run reads release nothing."""
+    folders = folders_of(run_dir)
+    for job in jobs:
+        if job.release and needed.is_read(folders[job.name]):
+            print_warning(f"note: the results of the job {job.name} stay, since another run may read them")
+            yield replace(job, release=())
+        else:
+            yield job
+
+
 def _collect_superseded(run_dir: str, request: _Request, executor: Executor) -> list[dict[str, Any]]:
     """Return the folder and the size of each superseded job, and remove these if that is asked for."""
     if not storage.is_local(run_dir):
         if request.superseded:
             print_warning(f"warning: --superseded removes nothing on an object store: {run_dir}")
         return []
-    folders = disk.find_superseded(run_dir, request.read)
-    is_complete = all(has_manifest(each.url) for each in folders_of(run_dir).values())
-    if request.superseded and not is_complete and disk.list_earlier_jobs(run_dir):
+    jobs, reasons = find_superseded(run_dir, request.needed)
+    for url, reason in reasons.items() if request.superseded else ():
+        print_warning(f"note: {_label(url)} stays: {reason}")
+    if request.superseded and not is_complete(run_dir) and list_earlier_jobs(run_dir):
         print_warning(f"warning: the superseded results of {run_dir} stay until the run is complete")
-    if request.superseded and folders and not request.dry_run:
+    if request.superseded and jobs and not request.dry_run:
         confirm_run(run_dir)
-        refuse_live(run_dir, folders, executor)
+        refuse_live(run_dir, [job.folder for job in jobs], executor)
     meter = request.removed if request.superseded else request.kept
     sizes = []
-    for folder in folders:
+    for job in jobs:
         before = meter.total().freed_bytes
-        use = disk.measure_folders([folder.url], also=meter)
-        sizes.append({"url": folder.url, **asdict(use), "freed_bytes": meter.total().freed_bytes - before})
+        use = disk.measure_folders(job.urls, also=meter)
+        freed = meter.total().freed_bytes - before
+        sizes.append(
+            {"url": job.folder.url, **asdict(use), "freed_bytes": freed, "only_weights": bool(job.weights)}
+        )
     if request.superseded and not request.dry_run:
-        for folder in reversed(folders):
-            disk.remove_job(folder)
+        for job in reversed(jobs):
+            job.remove()
     return sizes
 
 

@@ -46,7 +46,7 @@ def run_pilot(
     if placement.executor == "torchrun":
         raise ConfigError("a pilot does not run under torchrun", where="--pilot", fix="--executor processes")
     run_url, url = storage.absolute(run_dir), pilot_url(run_dir)
-    pilot = pilot_recipe(recipe, run_url, share, _is_training)
+    pilot = pilot_recipe(recipe, run_url, share, _is_beyond_pilot)
     executor = make_executor(placement, url)
     is_here = not executor.queues
     if is_here:
@@ -59,11 +59,9 @@ def run_pilot(
     return predict(recipe, lay_out(recipe, run_url), measure(pilot, url), executor)
 
 
-def _is_training(job: Job) -> bool:
+def _is_beyond_pilot(job: Job) -> bool:
     """Whether a job needs GPUs, or is a gang whose time does not follow from the size of its input."""
-    return bool(job.resources.mean_gpus) or (
-        job.layout == "gang" and not job.entry.startswith("tokenmill.data.")
-    )
+    return bool(job.resources.mean_gpus) or (job.layout == "gang" and job.kind.stage != "data")
 
 
 def show_prediction(output: Output, found: Prediction, run_dir: str, placement: PlacementOptions) -> None:

@@ -14,6 +14,7 @@ from tokenmill.executors.frozen.software import MAIN_PACKAGES, locate_archive, r
 from tokenmill.operations.repeating import list_changed_modules
 from tokenmill.operations.tables import print_table
 from tokenmill.run_folder.changes import describe_changes
+from tokenmill.run_folder.files.paths import name_job
 from tokenmill.run_folder.reading import read_run
 from tokenmill.run_folder.record.fields import STORED_PREFIX, RunRecord, RunSoftware
 from tokenmill.run_folder.record.stored import read_record
@@ -92,7 +93,7 @@ def _list_choices(found: RunRecord) -> list[tuple[str, str]]:
         *((f"inputs.{name}", path) for name, path in found.choices.shipped_inputs.items()),
         (
             "no robots.txt check in",
-            ", ".join(name.rpartition("-")[0] for name in found.choices.without_robots),
+            ", ".join(map(name_job, found.choices.without_robots)),
         ),
     ]
 

@@ -5,7 +5,7 @@ from typing import Annotated, Any
 
 import typer
 
-from tokenmill import config, storage
+from tokenmill import config
 from tokenmill.api.evaluation_results import port_files, read_result
 from tokenmill.api.options import stdout_to_stderr
 from tokenmill.api.placement import redactor_of
@@ -16,8 +16,9 @@ from tokenmill.evaluation.analysis.tracking import record_of_results
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.operations.tables import print_table
+from tokenmill.run_folder.files.paths import locate_job_folder
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.training.samples.starts import read_starts
+from tokenmill.run_folder.starts import read_starts
 from tokenmill.training.tracking.clients import Ending
 from tokenmill.training.tracking.target import check_destination, check_package, find_target, own_trackers
 from tokenmill.training.tracking.tracked_job import send_steps
@@ -26,7 +27,6 @@ __all__: list[str] = []
 
 _Records = list[dict[str, Any]]
 _ENDINGS: dict[str, Ending] = {"complete": "complete", "failed": "failed", "running": "running"}
-_FOLLOWING_ENTRY = "tokenmill.evaluation.follow.run"
 _COLUMNS = ("run", "tracker", "last_step", "outcome")
 
 
@@ -49,7 +49,7 @@ def sync(
     statuses = run.jobs.values()
     has_own = any(own_trackers(JobFolder(status.folder).job) for status in statuses)
     if not (
-        has_own or find_target(storage.join(run.path, "jobs/any"), "", {}, changes=changes).options.trackers
+        has_own or find_target(locate_job_folder(run.path, "any"), "", {}, changes=changes).options.trackers
     ):
         raise ConfigError(
             "the run has no tracker", where=run_dir, fix="add --set 'tracking.trackers=[wandb]'"
@@ -102,7 +102,7 @@ def _read_parts(run: Run, folder: JobFolder) -> Iterator[tuple[str, Mapping[str,
     """Yield the name, the config and the records of each run that a job has in a tracker."""
     job = folder.job
     steps = [each for each in run.metrics(job.name) if "step" in each]
-    urls = port_files(folder, "results") if job.entry.startswith("tokenmill.evaluation.") else {}
+    urls = port_files(folder, "results") if job.kind.writes_scores else {}
     results = {digest: read_result(url) for digest, url in urls.items()}
     manifest = folder.manifest()
     if manifest is None and "every_steps" in job.config:
@@ -113,14 +113,13 @@ def _read_parts(run: Run, folder: JobFolder) -> Iterator[tuple[str, Mapping[str,
         ]
         # A job may have chosen sizes that its recipe does not have.
         starts = read_starts(folder.url)
-        trainer = job.config.get("trainer")  # in a custom job it may be anything
-        written = trainer if isinstance(trainer, dict) else job.config
+        written = job.kind.select_options(job.config)
         yield (
             "",
             {**written, **(starts[-1].config if starts else {})},
             steps + scores,
         )
-    elif results and job.entry == _FOLLOWING_ENTRY:
+    elif results and job.kind.role == "checkpoint_evaluation":
         yield "", job.config, list(map(record_of_results, results.values()))
     else:
         for file in manifest["outputs"] if manifest else ():

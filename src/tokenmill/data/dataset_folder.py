@@ -29,7 +29,7 @@ from tokenmill.data.writers import PortWriter, WriterConfig
 from tokenmill.errors import ConfigError
 from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Piece, Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.values import added
 
@@ -72,6 +72,7 @@ class FolderConfig:
     """Licence for the card, by its identifier."""
 
 
+@role("dataset")
 @ports(
     lambda config: Ports(
         needs=(config.reader.input, *filter(None, [config.schema_input])), gives=("dataset",)
@@ -117,6 +118,7 @@ def _write_typed(documents: Iterator[Document], name: str, config: DatasetExport
             raise
 
 
+@role("publication")
 @ports(lambda config: Ports(needs=(config.input,), gives=("folder",)))
 def run_folder(config: FolderConfig, task: Task) -> None:
     """Entry: copy the files of a dataset to a folder and describe them there (sharding mode whole).

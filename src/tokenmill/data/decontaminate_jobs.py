@@ -34,7 +34,7 @@ from tokenmill.data.words.languages import check_code
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.run_folder.jobs.job import Piece, Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.values import added
 
@@ -105,6 +105,7 @@ class DecontaminateJobConfig:
     """Output ports and format."""
 
 
+@role("benchmark_index")
 @ports(lambda config: Ports(needs=(config.items, *filter(None, [config.allowed])), gives=("index",)))
 def run_index(config: NgramIndexConfig, task: Task) -> None:
     """Entry: n-grams of all items (sharding mode whole).
@@ -274,6 +275,7 @@ def _field(item: Mapping[str, Any], name: str, where: str) -> list[str]:
     return [str(part) for part in value] if isinstance(value, list) else [str(value)]
 
 
+@role("decontamination")
 @ports(
     lambda config: Ports(
         needs=(config.reader.input, *([] if config.block.index_path else [config.index])),

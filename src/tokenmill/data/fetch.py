@@ -14,7 +14,7 @@ from tokenmill.data.readers import open_piece
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.html.units import size
 from tokenmill.run_folder.jobs.job import Piece, Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 
 __all__ = ["FetchConfig", "run"]
 
@@ -27,6 +27,7 @@ class FetchConfig:
     """Path of a folder that the nodes can read."""
 
 
+@role("fetch")
 @ports(lambda config: Ports(needs=("source",), gives=("fetched",), writes_outside=True))
 def run(config: FetchConfig, task: Task) -> None:
     """Entry: copy the whole files of a shard (``split_files: false``); each appears when it is complete.

@@ -23,7 +23,7 @@ from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, InputError, MissingExtraError
 from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import workload
 from tokenmill.values import Place, check_range, unknown
 
@@ -238,6 +238,7 @@ def _ports(config: FineWeb2LanguageConfig | FineWeb2FilterConfig) -> Ports:
     return Ports(needs=(config.reader.input,), gives=(config.writer.port, config.writer.rejected_port))
 
 
+@role("documents")
 @ports(_ports)
 @workload(lambda config: pipeline_workload([LanguageConfig()], config.reader.input, config.writer))
 def run_language(config: FineWeb2LanguageConfig, task: Task) -> None:
@@ -256,6 +257,7 @@ def run_language(config: FineWeb2LanguageConfig, task: Task) -> None:
     run_blocks(task, [_Likeliest(settings, config.language)], reader=config.reader, writer=config.writer)
 
 
+@role("documents")
 @ports(_ports)
 @workload(lambda config: pipeline_workload(_FILTERS, config.reader.input, config.writer))
 def run_filter(config: FineWeb2FilterConfig, task: Task) -> None:

@@ -60,7 +60,7 @@ from tokenmill.data.trained.encoder_files import PACKAGES
 from tokenmill.data.writers import PortWriter, WriterConfig
 from tokenmill.errors import ConfigError, FixScope, FormatError, InputError, TokenmillError
 from tokenmill.run_folder.jobs.job import Piece, Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import workload
 from tokenmill.run_folder.task.document_watch import shorten
 from tokenmill.telemetry import Counters
@@ -182,6 +182,7 @@ class PipelineConfig:
         object.__setattr__(self, "blocks", tuple(map(with_kind, self.blocks)))
 
 
+@role("pipeline")
 @ports(
     lambda config: Ports(
         needs=(config.reader.input, *names_of_inputs(config.blocks)),

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from tokenmill.errors import InputError
 from tokenmill.listing.options import split_options
+from tokenmill.run_folder.files.paths import parse_latest_path, split_job_url
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.sources import Source, differences
 from tokenmill.run_folder.ledger import JobFolder, input_files
@@ -64,13 +65,10 @@ def _name_entries(entries: Sequence[Source], urls: Sequence[Sequence[str]]) -> l
     """Return distinct names: that of the folder, file or run, else the parts in which the paths differ."""
     # The query of a URL may hold a key.
     paths = [
-        f"{entry.folder.rpartition('-')[0]}/{entry.port}"
-        if entry.folder
-        else re.sub(r"\?\w[\w-]*=[^#]*", "", entry.paths[0])
-        for entry in entries
+        entry.label if entry.folder else re.sub(r"\?\w[\w-]*=[^#]*", "", entry.paths[0]) for entry in entries
     ]
     names = [
-        entry.folder.rpartition("/jobs/")[0].rpartition("/")[2] if entry.folder else _name_path(path, own)
+        split_job_url(entry.folder).run_url.rpartition("/")[2] if entry.folder else _name_path(path, own)
         for entry, path, own in zip(entries, paths, urls, strict=True)
     ]
     for name, count in Counter(names).items():
@@ -90,6 +88,9 @@ def _name_entries(entries: Sequence[Source], urls: Sequence[Sequence[str]]) -> l
 
 def _name_path(path: str, urls: Sequence[str]) -> str:
     """Return the last part of a path before any wildcard, without the extensions of a file."""
-    location = re.sub(r"/latest/[^/]+/[^/]+/\*\*$", "", split_options(path)[0])  # a part of a run's result
+    location = split_options(path)[0]
+    latest = parse_latest_path(location)
+    if latest and latest.port and latest.inner == "**":  # a part of a run's result
+        location = latest.run_url
     last = re.split(r"[*?\[]", location)[0].rstrip("/-_.").rpartition("/")[2]
     return _EXTENSION.sub("", last) if urls[0].partition("?")[0].endswith(f"/{last}") else last

@@ -13,7 +13,7 @@ from tokenmill.data.url_lists import HASHED, MAX_COUNTED, WORDS, kind_of, name_h
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.paths import is_description
 from tokenmill.run_folder.jobs.job import Piece, Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.values import added
 
 __all__ = ["CompileUrlsConfig", "run_compile"]
@@ -34,6 +34,7 @@ class CompileUrlsConfig:
     """Skip the entries that can never match, with a warning, instead of failing; for a published list."""
 
 
+@role("tables")
 @ports(lambda config: Ports(needs=(config.input,), gives=("lists",)))
 def run_compile(config: CompileUrlsConfig, task: Task) -> None:
     """Entry: compile all input files into one list (sharding mode whole).

@@ -5,11 +5,12 @@ outputs  checks/RANK.json  the journal of each rank
 
 from tokenmill.doctor.config import DoctorConfig
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 
 __all__ = ["run"]
 
 
+@role("check")
 @ports(lambda config: Ports(gives=("checks",), packages=("torch",)))
 def run(config: DoctorConfig, task: Task) -> None:
     """Entry: run all checks on one rank. A check that fails on a rank alone is recorded, not raised.

@@ -28,7 +28,7 @@ from tokenmill.evaluation.evaluator import check_questions, evaluate_shard, make
 from tokenmill.evaluation.step_results import StepResults
 from tokenmill.inference.engine import task_engine
 from tokenmill.run_folder.jobs.job import Piece, Shard, Sharding, Task, TaskStopped
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.training.tracking.tracked_job import TrackedJob, track_job
 from tokenmill.values import check_range
@@ -73,6 +73,7 @@ class FollowConfig:
             raise ConfigError("a served model has no checkpoints to follow", where="evaluation.endpoint")
 
 
+@role("checkpoint_evaluation", partner_at="folder")
 @ports(
     lambda _: Ports(
         needs=("tokenizer",), takes=("items", "heldout", "shots", "tasks"), gives=("details", "results")
@@ -130,8 +131,7 @@ def _follow(config: FollowConfig, task: Task, results: StepResults, tracked: Tra
 def _folder_of(name: str, task: Task) -> str:
     if "/" in name:
         return name
-    run_url = task.job_url.rstrip("/").rsplit("/", 2)[0]
-    return folders_of(run_url, name)[name].at("progress")
+    return folders_of(task.run_url, name)[name].at("progress")
 
 
 def _select_steps(config: FollowConfig, steps: Sequence[int]) -> list[int]:

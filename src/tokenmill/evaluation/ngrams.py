@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.tokens.shards import TokenShard, check_tokenizer, open_shards
 from tokenmill.values import check_range
@@ -63,6 +63,7 @@ def _workload(config: NgramConfig) -> Workload:
 
 
 @workload(_workload)
+@role("analysis")
 @ports(lambda _: Ports(needs=("tokens", "heldout"), takes=("metrics",), gives=("baseline",)))
 def run(config: NgramConfig, task: Task) -> None:
     """Entry: measure the held-out loss of n-gram models (sharding mode whole).

@@ -86,6 +86,7 @@ def run(config: EvaluateConfig, task: Task) -> None:
         _write_results(header, records, task, name)
 
 
+@role("evaluation_part")
 @ports(lambda _: Ports(needs=("details",), gives=("results",)))
 def run_merge(config: DetailsMergeConfig, task: Task) -> None:
     """Merge the details of all shards into one results file per checkpoint.

@@ -285,7 +285,7 @@ def _call(
         task.log.warning("%s; the shard starts again", step, exc_info=step.__cause__ or step)
         outcome, error = "search", step
     except Exception as error_of_entry:
-        raised = full_disk_error(error_of_entry, folder.url.rpartition("/jobs/")[0]) or error_of_entry
+        raised = full_disk_error(error_of_entry, folder.run_url) or error_of_entry
         if isinstance(raised, ModuleNotFoundError) and raised.name:
             raised = values.missing_package(raised.name, task.job.entry)
         if isinstance(raised, TokenmillError):

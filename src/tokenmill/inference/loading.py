@@ -37,7 +37,7 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.object_store.names import RUN_JSON
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
-from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.files.paths import is_run, parse_job_path
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.originals import find_run_with_tokenizer
 from tokenmill.run_folder.reading import folders_of, refuse_swept
@@ -247,8 +247,9 @@ def _results(run: str, port: str, place: str, job: str = "") -> list[str]:
     if not job:
         refuse_swept(run, last, port)
     if port == "checkpoint" and (newest := find_newest_checkpoint(run, place, job, last)):
-        if not job:
-            refuse_swept(run, newest.rpartition("/jobs/")[2].partition("/")[0].rpartition("-")[0], port)
+        path = parse_job_path(newest)
+        if path and not job:
+            refuse_swept(run, path.job, port)
         return [newest]
     if not folders and port == "checkpoint":
         refuse_unfinished_training(run, place, job)

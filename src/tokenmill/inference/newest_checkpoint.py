@@ -13,13 +13,9 @@ from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Box, Checkpoint
 from tokenmill.checkpoint_index import list_steps, step_folder
 from tokenmill.errors import FormatError, InputError
-from tokenmill.inference.unfinished_runs import (
-    is_training,
-    is_untrained,
-    may_be_running,
-    refuse_unfinished_training,
-)
+from tokenmill.inference.unfinished_runs import is_untrained, may_be_running, refuse_unfinished_training
 from tokenmill.run_folder.ledger import JobFolder, input_files
+from tokenmill.run_folder.lineage import is_training
 from tokenmill.run_folder.reading import folders_of
 
 __all__: list[str] = []

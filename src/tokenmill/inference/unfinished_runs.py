@@ -8,7 +8,6 @@ from tokenmill.backends.queues import queue_of
 from tokenmill.checkpoint_index import INDEX_NAME, list_steps, step_folder
 from tokenmill.errors import InputError
 from tokenmill.executors.run_state import job_status
-from tokenmill.run_folder.jobs.ports import role_of_entry
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import driver_of, find_replaced_folders, folders_of, skip_if_damaged
 
@@ -43,7 +42,7 @@ def refuse_unfinished_training(run: str, place: str, job: str = "") -> None:
             continue
         fix = f"tokenmill {'status' if may_be_running(run, current) else 'resume'} {shlex.quote(run)}"
         # The checkpoints of an alignment job hold only what it needs to resume, such as its adapters.
-        if not current.job.entry.startswith("tokenmill.alignment."):
+        if not (current.job.kind.is_built_in and current.job.kind.is_tuning):
             fix = f"name that checkpoint as the model: {shlex.quote(step_folder(root, step))}; or {fix}"
         raise InputError(
             f"the training {name} is not complete",
@@ -74,18 +73,9 @@ def _read_saving_time(folder: JobFolder, checkpoint_url: str) -> float:
     return max((float(each["started"]) for each in attempts), default=0.0)
 
 
-def is_training(folder: JobFolder) -> bool:
-    """Return whether a job trains; an evaluation on several ranks is a gang too."""
-    if folder.job.layout != "gang" or not folder.job.entry.startswith("tokenmill."):
-        return bool(list_steps(folder.at("progress")))
-    return folder.job.entry.startswith(("tokenmill.alignment.", "tokenmill.training."))
-
-
 def is_untrained(folder: JobFolder) -> bool:
     """Return whether a job only prepares a model for a training."""
-    # A custom entry is not imported for its role, since reading a run needs no trust.
-    entry = folder.job.entry
-    return entry.startswith("tokenmill.") and role_of_entry(entry).name in _CONVERSIONS
+    return folder.job.kind.role in _CONVERSIONS
 
 
 def may_be_running(run: str, folder: JobFolder) -> bool:

@@ -20,12 +20,13 @@ from tokenmill.listing.locations import list_input, needs_pin
 from tokenmill.listing.repositories import commit_of
 from tokenmill.run_folder.changes import REWRITTEN, find_input_changes, is_fresh
 from tokenmill.run_folder.files.paths import has_manifest, is_job, is_run
+from tokenmill.run_folder.files.places import split_move
 from tokenmill.run_folder.graph import content_key, lay_out, source_of
 from tokenmill.run_folder.jobs.job import InputContents, Recipe
 from tokenmill.run_folder.jobs.ports import MODEL_INPUTS
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.reading import folders_of, read_run, skip_if_damaged
+from tokenmill.run_folder.reading import folders_of, list_job_folders, read_run, skip_if_damaged
 from tokenmill.run_folder.restore import jobs_to_do
 
 __all__: list[str] = []
@@ -89,7 +90,8 @@ def follow_edits(
     earlier = dict(record.get("earlier_contents", {}))
     verified: list[str] = []
     inputs = _find_local_inputs(recipe)
-    digests = {key: _digest_content(paths, run_url) for key, (_, paths) in inputs.items()}
+    first_paths = record.get("first_paths", {})
+    digests = {key: _digest_content(paths, run_url, first_paths) for key, (_, paths) in inputs.items()}
     if keeps_old:
         recipe, earlier = _undo_last_edits(recipe, run_url, digests, first, earlier)
     replaced: dict[str, str] = {}
@@ -193,7 +195,7 @@ def _is_shipped(path: str) -> bool:
     return all(file.url.removeprefix(f"{home}/configs/") in SHIPPED_FILES for file in list_input(path))
 
 
-def _digest_content(paths: Sequence[str], run_url: str) -> str:
+def _digest_content(paths: Sequence[str], run_url: str, first_paths: Mapping[str, str]) -> str:
     """Return the digest of the names and bytes of an input's files; empty if they are gone or unreadable."""
     own = f"{run_url.rstrip('/')}/"
     files = [file for path in paths for file in list_input(path) if not file.url.startswith(own)]
@@ -204,12 +206,22 @@ def _digest_content(paths: Sequence[str], run_url: str) -> str:
     if not files or not all(path.is_file() and os.access(path, os.R_OK) for path in local):
         return ""
     digest = hashlib.sha256()
+    moves = [split_move(first_paths[path], path) for path in paths if path in first_paths]
     for checkout in (each for each in files if commit_of(each.version)):
-        digest.update(os.fsencode(f"{checkout.url}\0{checkout.version}"))
+        digest.update(os.fsencode(f"{_name_first(checkout.url, moves)}\0{checkout.version}"))
     for path in local:
         with path.open("rb") as file:
-            digest.update(os.fsencode(path) + b"\0" + hashlib.file_digest(file, "sha256").digest())
+            name = _name_first(str(path), moves)
+            digest.update(os.fsencode(name) + b"\0" + hashlib.file_digest(file, "sha256").digest())
     return digest.hexdigest()
+
+
+def _name_first(path: str, moves: Sequence[tuple[str, str]]) -> str:
+    """Return a file's path from before its folder has moved, since a move is no edit."""
+    for old, new in moves:
+        if path.startswith(f"{new}/"):
+            return old + path.removeprefix(new)
+    return path
 
 
 def _reads(sources: Mapping[str, Source], paths: tuple[str, ...]) -> bool:
@@ -218,12 +230,10 @@ def _reads(sources: Mapping[str, Source], paths: tuple[str, ...]) -> bool:
 
 def _find_readers(run_url: str, paths: tuple[str, ...]) -> list[JobFolder]:
     """Return the jobs that have worked on an input, also with earlier options."""
-    jobs_url = storage.join(run_url, "jobs")
     readers = []
-    for name in storage.list_names(jobs_url):
-        folder = JobFolder(storage.join(jobs_url, name))
+    for folder in list_job_folders(run_url):
         with skip_if_damaged(folder.url):
-            if is_job(folder.url) and _reads(folder.sources, paths) and not is_fresh(folder):
+            if _reads(folder.sources, paths) and not is_fresh(folder):
                 readers.append(folder)
     return readers
 

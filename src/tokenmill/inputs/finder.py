@@ -21,7 +21,7 @@ from tokenmill.listing.crawl import SCHEME, is_paths_file
 from tokenmill.listing.locations import list_input
 from tokenmill.listing.options import split_options
 from tokenmill.run_folder.files.latest import pinned
-from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.files.paths import is_run, split_job_url
 from tokenmill.run_folder.jobs.job import Result
 from tokenmill.run_folder.reading import folders_of
 
@@ -115,8 +115,8 @@ def _count_extensions(glob: str) -> str:
 
 def _files_of_result(result: Result, where: str) -> str:
     """Glob of the committed files of a result, among which options can choose."""
-    run, _, folder = result.folder.rpartition("/jobs/")
-    link = storage.join(run, "latest", folder.rpartition("-")[0], result.port)
+    path = split_job_url(result.folder)
+    link = storage.join(path.run_url, "latest", path.job, result.port)
     if not storage.is_local(link):
         raise InputError(
             "no part can be taken of the result of a run in an object store",

@@ -6,14 +6,19 @@ run's current config.
 """
 
 import difflib
-import re
 import shlex
 from collections.abc import Callable, Iterable, Sequence
 
 from tokenmill import storage
 from tokenmill.errors import InputError
 from tokenmill.run_folder.files.marks import refuse_released
-from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.files.paths import (
+    JOBS,
+    is_run,
+    parse_job_path,
+    parse_latest_path,
+    parse_result_name,
+)
 from tokenmill.run_folder.jobs.job import Result
 from tokenmill.run_folder.jobs.ports import MODEL_INPUTS
 from tokenmill.run_folder.ledger import JobFolder
@@ -23,9 +28,6 @@ __all__ = ["merge_command", "merge_command_of_run", "results_of"]
 
 FormatOption = Callable[[str], str]
 """Returns the command-line option that replaces the given path by another one."""
-_RESULT = re.compile(r"(.+):([\w-]+)(?:\.([^/.*?]*))?")
-_LATEST = re.compile(r"(.+)/latest/([\w-]+)/([^/*?\[]+)/*")
-_JOB_FOLDER = re.compile(r"(.+)/jobs/([\w-]{1,64})-[0-9a-f]{10}(?=/|$)")
 _MAX_CANDIDATES = 5
 _INPUTS_WITH_TOKENIZER = ("model", "checkpoint")
 """Inputs whose checkpoint needs the recipe's input ``tokenizer`` too."""
@@ -39,9 +41,10 @@ def result_named(text: str, *, is_path: bool) -> str:
         text: as it was given; the folder ``RUN/latest/job/port`` also names the result.
         is_path: whether there is a file or folder of this name.
     """
-    if (match := _LATEST.fullmatch(storage.absolute(text))) and is_run(match[1]):
-        return f"{match[1]}:{match[2]}.{match[3]}"
-    return text if not is_path and _RESULT.fullmatch(text) else ""
+    latest = parse_latest_path(storage.absolute(text))
+    if latest and latest.port and not latest.inner and is_run(latest.run_url):
+        return f"{latest.run_url}:{latest.job}.{latest.port}"
+    return text if not is_path and parse_result_name(text) else ""
 
 
 def find_result(text: str, where: str, spell: FormatOption, name: str = "") -> Result:
@@ -56,9 +59,9 @@ def find_result(text: str, where: str, spell: FormatOption, name: str = "") -> R
     Raises:
         InputError: there is no such run, job or port, or the job is not complete.
     """
-    match = _RESULT.fullmatch(text)
-    assert match is not None, "result_named checks the form"
-    run, job, port = match[1], match[2], match[3] or ""
+    named = parse_result_name(text)
+    assert named is not None, "result_named checks the form"
+    run, job, port, _ = named
     base = storage.absolute(run)
     if not is_run(base):
         near = _run_beside(run)
@@ -111,11 +114,11 @@ def refuse_mixed(
         InputError: results of several configs or jobs are mixed.
     """
     parents = {url.rpartition("/")[0] for url in urls}
-    matches = {match[0]: match for match in map(_JOB_FOLDER.match, sorted(parents)) if match}
+    matches = {match.job_url: match for match in map(parse_job_path, sorted(parents)) if match}
     asked = storage.absolute(path)
     here = storage.absolute(".") + "/"  # for short paths in fixes
-    run = asked.removesuffix("/jobs").removesuffix("/latest")
-    if (run != asked or any(match[1] == run for match in matches.values())) and is_run(run):
+    run = asked.removesuffix(f"/{JOBS}").removesuffix("/latest")
+    if (run != asked or any(match.run_url == run for match in matches.values())) and is_run(run):
         of_run = folders_of(run)
         known = results_of(of_run.values())
         run = run.removeprefix(here)
@@ -131,7 +134,7 @@ def refuse_mixed(
         )
     jobs: dict[tuple[str, str], list[str]] = {}
     for folder, match in matches.items():
-        jobs.setdefault((match[1], match[2]), []).append(folder)
+        jobs.setdefault((match.run_url, match.job), []).append(folder)
     for (run, job), folders in jobs.items():
         if len(folders) > 1:
             current = f"{run.removeprefix(here)}:{job}.{_port_of(parents, folders, name)}"

@@ -27,10 +27,15 @@ from tokenmill.executors.waiting.submissions import (
     submissions_of,
 )
 from tokenmill.run_folder.files.events import warn_once
-from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.leases import HEARTBEATS_PER_LEASE, is_running
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.reading import driver_of, find_shard, folders_of, is_on_this_machine
+from tokenmill.run_folder.reading import (
+    driver_of,
+    find_shard,
+    folders_of,
+    is_on_this_machine,
+    list_job_folders,
+)
 
 __all__ = ["cancel", "cancel_shard"]
 
@@ -99,9 +104,7 @@ def cancel(run_url: str, executor: Executor | None = None, job: str | None = Non
 def _find_replaced(run_url: str, job: str | None) -> list[JobFolder]:
     """Return the incomplete jobs that were submitted with values which a later command has changed."""
     current = {folder.url for folder in folders_of(run_url).values()}
-    names = storage.list_names(storage.join(run_url, "jobs"))
-    urls = [storage.join(run_url, "jobs", name) for name in names if job in (None, name.rpartition("-")[0])]
-    folders = [JobFolder(url) for url in urls if url not in current and is_job(url)]
+    folders = [each for each in list_job_folders(run_url, job or "") if each.url not in current]
     return [
         folder
         for folder in folders

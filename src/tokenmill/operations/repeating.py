@@ -25,7 +25,7 @@ from tokenmill.executors.frozen.software import (
 )
 from tokenmill.run_folder.changes import describe_changes, read_last_modules, read_modules
 from tokenmill.run_folder.jobs.job import Job
-from tokenmill.run_folder.reading import folders_of
+from tokenmill.run_folder.reading import find_original, folders_of
 from tokenmill.run_folder.record.fields import RunChoices, RunRecord, RunSoftware
 from tokenmill.run_folder.record.stored import read_record, write_record
 from tokenmill.run_folder.removals import copy_removals
@@ -124,7 +124,7 @@ def _list_differences(before: RunSoftware, now: RunSoftware) -> list[str]:
 def refuse_used_folder(run_url: str, new_url: str) -> None:
     """Raise IdentityError unless a folder is empty or repeats this run already."""
     names = [name for name in storage.list_names(new_url) if name != "torchrun"]
-    if names and read_record(new_url).repeats != run_url:
+    if names and find_original(new_url) != run_url:
         raise IdentityError(
             "the folder is not empty, and holds no repetition of this run",
             where=new_url,

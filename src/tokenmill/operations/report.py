@@ -211,6 +211,7 @@ def _job(
         "state": status.state,
         "message": update_message(status, training).message,
         "entry": job.entry,
+        "kind": asdict(job.kind),
         "layout": job.layout,
         "identity": folder.record["identity"],
         "folder": folder.url,

@@ -20,7 +20,7 @@ import hashlib
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
@@ -34,8 +34,9 @@ from tokenmill.run_folder.files.checkpoint_requests import allow_skips
 from tokenmill.run_folder.files.commits import merge_commits
 from tokenmill.run_folder.files.layout import PER_GROUP, group_name, is_reference
 from tokenmill.run_folder.files.marks import released_ports, was_restored
-from tokenmill.run_folder.files.paths import has_manifest, is_job
+from tokenmill.run_folder.files.paths import has_manifest, is_job, parse_job_path, split_job_url
 from tokenmill.run_folder.files.removal import RECORDED_OUTPUT, Remover
+from tokenmill.run_folder.jobs.plan import load_header
 from tokenmill.run_folder.jobs.sources import Source, digest_of
 from tokenmill.run_folder.ledger import JobFolder, input_files
 from tokenmill.run_folder.quota.release import references_of
@@ -247,9 +248,8 @@ def _blocks(url: str) -> Iterator[bytes]:
 
 def _changed_parent(folder: JobFolder) -> str:
     """Parents whose outputs are not those that the plan names; empty if unknown."""
-    with storage.open_input(folder.at(_PLAN)) as file:
-        header = json.loads(file.readline())
-    parents = {name: _in_run(source, folder) for name, source in folder.sources.items() if source.results}
+    header = load_header(folder.at(_PLAN))
+    parents = {name: source for name, source in folder.sources.items() if source.results}
     try:
         results = [result for source in parents.values() for result in source.results]
         if any(JobFolder(result.folder).manifest() is None for result in results):
@@ -273,22 +273,18 @@ def _changed_parent(folder: JobFolder) -> str:
     if not changed and len(now) == len(folder.sources) and "inputs" in header:
         changed = [] if digest_of(now) == header["inputs"] else list(now)
     folders = (result.folder for name in changed for result in parents[name].results)
-    return ", ".join(dict.fromkeys(folder.rsplit("/", 1)[-1].rsplit("-", 1)[0] for folder in folders))
-
-
-def _in_run(source: Source, folder: JobFolder) -> Source:
-    """A source in the job's own run, of which the record names the original if the run is a copy."""
-    if not source.folder:
-        return source
-    return replace(source, folder=storage.join(folder.run_url, "jobs", source.folder.rpartition("/")[2]))
+    return ", ".join(dict.fromkeys(split_job_url(folder).job for folder in folders))
 
 
 def _differ(files: Sequence[InputFile], planned: Sequence[Sequence[Any]], source: Source) -> bool:
     """Whether files are not the planned ones; released files that were computed again have other URLs."""
-    first = 1 if any(was_restored(result.folder) for result in source.results) else 0
+    is_restored = any(was_restored(result.folder) for result in source.results)
 
     def compared(url: str, name: str, num_bytes: int) -> list[object]:
-        return [url.rpartition("/jobs/")[2] if source.folder else url, name, num_bytes][first:]
+        # The run's folder may be spelled in another way, and the names of several results begin with it.
+        path = parse_job_path(url)
+        place = (path.folder_name, path.inner) if path else url
+        return [name if is_restored else place, num_bytes]
 
     now = [compared(file.url, file.name, file.num_bytes) for file in files]
     return now != [compared(*file[:3]) for file in planned]

@@ -17,7 +17,7 @@ from tokenmill.inputs.finder import InputFinder, check_files
 from tokenmill.recipes import given_tokenizer
 from tokenmill.recipes.draft import JobValues, RecipeDraft
 from tokenmill.run_folder.jobs.job import Job, Recipe
-from tokenmill.run_folder.jobs.ports import Ports, check_port, ports_of
+from tokenmill.run_folder.jobs.ports import Ports, check_port, declare_kind, ports_of
 from tokenmill.run_folder.jobs.sizes import leave_open
 from tokenmill.run_folder.jobs.workload import workload_of
 
@@ -95,10 +95,10 @@ def _find_imported(draft: RecipeDraft) -> list[str]:
 
 def build_job(name: str, mapping: JobValues, place: Place) -> Job:
     """Return a job of a recipe file, without importing its entry; its name is the key above it."""
-    if "name" in mapping:
-        raise config.unknown(
-            "key", "name", {item.name for item in dataclasses.fields(Job)} - {"name"}, place.at("name")
-        )
+    unwritten = {"name", "declared_kind"}
+    for key in sorted(unwritten & mapping.keys()):
+        known = {item.name for item in dataclasses.fields(Job)} - unwritten
+        raise config.unknown("key", key, known, place.at(key))
     return config.build(Job, {**mapping, "name": name}, place)
 
 
@@ -110,11 +110,14 @@ def recipe_of_run(values: Mapping[str, Any], where: str) -> Recipe:
     """
     place = Place(where, ("recipe",))
     recipe = config.build(Recipe, values, place)
+    jobs = []
     for job in recipe.jobs:
         allow_imports(job.allow_modules)
-        _, cls = config.load_entry(job.entry, str(place.at("jobs", job.name, "entry")))
-        config.build(cls, job.config, place.at("jobs", job.name, "config"))
-    return recipe
+        function, cls = config.load_entry(job.entry, str(place.at("jobs", job.name, "entry")))
+        built = config.build(cls, job.config, place.at("jobs", job.name, "config"))
+        kind = declare_kind(job.entry, job.config, ports_of(function, built))
+        jobs.append(replace(job, declared_kind=kind))
+    return replace(recipe, jobs=tuple(jobs))
 
 
 def check_packages(recipe: Recipe, *, finished: Collection[str] = ()) -> None:
@@ -144,6 +147,7 @@ def _check_job(name: str, written: JobValues, place: Place) -> _CheckedJob:
     former = config.plain(built, former_defaults=True)
     job = replace(job, config=now, former_config={} if former == now else former)
     ports = ports_of(function, built)
+    job = replace(job, declared_kind=declare_kind(job.entry, now, ports))
     named = {*(written.get("sharding") or ()), *(written.get("resources") or ())}
     job = leave_open(job, job.workload or workload_of(function, built), named)
     # Tensor and expert parallel groups talk at every layer, so each group should share a node.

@@ -63,7 +63,7 @@ def check_stored_layers(
     Raises:
         ConfigError: the job is not allowed the module of a layer.
     """
-    if not job.entry.startswith("tokenmill.") and not role_of_entry(job.entry).name:
+    if not job.kind.is_built_in and not role_of_entry(job.entry).name:
         return []  # it may not load the model, or may pass its own permission to ``load_model``
     warnings = []
     for key in MODEL_INPUTS:

@@ -8,7 +8,7 @@ from tokenmill.config import Override, Place, parse_overrides
 from tokenmill.inputs.finder import HOME
 from tokenmill.run_folder.jobs.budget import BudgetSplit
 from tokenmill.run_folder.jobs.job import Recipe
-from tokenmill.run_folder.jobs.ports import role_of_entry
+from tokenmill.run_folder.jobs.ports import is_built_in, role_of_entry
 
 __all__ = ["Inputs", "JobValues", "Jobs", "RecipeDraft", "is_shipped", "paths_of"]
 
@@ -70,6 +70,10 @@ class RecipeDraft:
     def sources_of(self, key: str) -> set[str]:
         """Return all that the jobs read as their input ``key``."""
         return {str(self.inputs_of(job)[key]) for job in self.jobs if key in self.inputs_of(job)}
+
+    def is_built_in_for(self, job: str, role: str) -> bool:
+        """Return whether a job's entry is tokenmill's own for a role, so that its options are known."""
+        return is_built_in(str(self.jobs[job].get("entry"))) and self.role_of(job) == role
 
     def role_of(self, job: str) -> str:
         """Return the role that a job's entry declares; empty if it declares none."""

@@ -20,9 +20,6 @@ from tokenmill.run_folder.record.fields import EDITION
 
 __all__ = ["EDITION", "file_of_edition", "has_new_defaults", "write_new_defaults"]
 
-_TOKENIZE = "tokenmill.data.tokenize.run"
-"""By name and not by role: a custom entry with the role ``tokens`` lacks the option."""
-
 
 def file_of_edition(url: str, edition: int) -> str:
     """Return the file that a recipe had in an edition; its own, unless it is shipped and has changed."""
@@ -42,7 +39,7 @@ def write_new_defaults(draft: RecipeDraft) -> RecipeDraft:
         if _find_versioned(config):
             blocks = [_with_new_defaults(block, draft.edition) for block in config["blocks"]]
             config = {**config, "blocks": blocks}
-        if job.get("entry") == _TOKENIZE and config.get("by_source"):
+        if config.get("by_source") and draft.is_built_in_for(name, "tokens"):
             source = draft.inputs_of(name).get(str(config.get("documents_input", "documents")))
             if len(paths_of(draft.inputs.get(str(source)))) > 1:
                 config = {"sources_as_listed": True, **config}

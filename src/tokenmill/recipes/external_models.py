@@ -59,7 +59,7 @@ def resolve_hub_names(draft: RecipeDraft) -> RecipeDraft:
     named = {source for key in NAMED_INPUTS for source in draft.sources_of(key)}
     named.update(replacing_inputs(draft.jobs, draft.inputs))
     models = {source for key in _MODELS for source in draft.sources_of(key)}
-    imports = [job for job, values in draft.jobs.items() if values.get("entry") == _ENTRY]
+    imports = [job for job in draft.jobs if draft.is_built_in_for(job, "import")]
     models.update(draft.inputs_of(job).get("model", "") for job in imports)
 
     def find(name: str, text: str) -> str:
@@ -113,9 +113,9 @@ def import_external_models(draft: RecipeDraft) -> RecipeDraft:
 def _choose_implementations(draft: RecipeDraft) -> RecipeDraft:
     """Give each import the option ``#implementation`` of its input."""
     for name, job in draft.jobs.items():
-        given = (
-            draft.inputs.get(draft.inputs_of(name).get("model", "")) if job.get("entry") == _ENTRY else None
-        )
+        if not draft.is_built_in_for(name, "import"):
+            continue
+        given = draft.inputs.get(draft.inputs_of(name).get("model", ""))
         for url in paths_of(given) if given else ():
             if implementation := split_options(url)[1].implementation:
                 config = {**(job.get("config") or {}), "implementation": implementation}
@@ -158,7 +158,7 @@ def with_import_memory(recipe: Recipe, keep: Collection[str] = ()) -> Recipe:
     """
     jobs = [
         _with_memory(job, recipe)
-        if job.entry == _ENTRY
+        if job.kind.is_built_in_for("import")
         and job.name not in keep
         and job.resources.memory_bytes == Resources.memory_bytes
         else job

@@ -53,7 +53,7 @@ def _with_crawlers(draft: RecipeDraft) -> RecipeDraft:
         )
     for name, job in draft.jobs.items() if options else ():
         config = job.get("config") or {}
-        if job.get("entry") == f"{ROBOTS_ENTRIES}.run_records" and isinstance(config, Mapping):
+        if draft.role_of(name) == "robots_records" and isinstance(config, Mapping):
             draft = draft.with_job(name, {**job, "config": {**options, **config}})
         elif lookups := _list_blocks(job, "robots_txt"):
             blocks = [{**options, **block} if block in lookups else block for block in config["blocks"]]
@@ -118,7 +118,7 @@ def _get(values: object, *keys: str) -> Any:
 def _find_crawl(draft: RecipeDraft, job: str) -> str:
     """Return the recipe input whose pages a job extracts or filters by consent; empty for other jobs."""
     values = draft.jobs[job]
-    if not _reads_pages(values.get("entry"), values.get("config")):
+    if not _reads_pages(draft.role_of(job), values.get("config")):
         return ""
     inputs = draft.inputs_of(job)
     key = (
@@ -146,11 +146,11 @@ def _with_lookup(draft: RecipeDraft, job: str) -> RecipeDraft:
 
 def is_without_robots(job: Job) -> bool:
     """Whether a job extracts pages or filters them by consent, and has no records of robots.txt."""
-    return _reads_pages(job.entry, job.config) and ROBOTS_INPUT not in job.inputs
+    return _reads_pages(job.kind.role, job.config) and ROBOTS_INPUT not in job.inputs
 
 
-def _reads_pages(entry: object, config: object) -> bool:
+def _reads_pages(role: str, config: object) -> bool:
     blocks = _get(config, "blocks")
-    if entry != "tokenmill.data.pipeline.run" or not isinstance(blocks, list | tuple):
+    if role != "pipeline" or not isinstance(blocks, list | tuple):
         return False
     return any(_get(block, "kind") in ("extract", "consent") for block in blocks)

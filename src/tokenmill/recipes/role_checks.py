@@ -18,7 +18,7 @@ from tokenmill.executors.planning.estimate import (
     estimator_of,
 )
 from tokenmill.run_folder.jobs.job import Job
-from tokenmill.run_folder.jobs.ports import ONLY, entry_name, ports_of, role_of, role_of_entry
+from tokenmill.run_folder.jobs.ports import ONLY, ROLES, entry_name, ports_of, role_of, role_of_entry
 from tokenmill.values import unknown
 
 __all__ = ["check_job", "estimate_import", "estimate_job", "is_planned"]
@@ -27,8 +27,8 @@ _Entry = Callable[..., None]
 
 
 def is_planned(function: _Entry) -> bool:
-    """Return whether an entry has a role, a checker or an estimator."""
-    return bool(role_of(function).name or checker_of(function) or estimator_of(function))
+    """Return whether an entry has a role that plans check, a checker or an estimator."""
+    return bool(role_of(function).name in ROLES or checker_of(function) or estimator_of(function))
 
 
 def check_job(function: _Entry, config: Any, request: EstimateRequest) -> Findings:

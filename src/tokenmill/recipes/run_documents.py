@@ -9,17 +9,16 @@ All is read from the run's records. Its entries are not imported, since they may
 
 import contextlib
 import logging
-import re
 import shlex
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from tokenmill import moved, storage
+from tokenmill import storage
 from tokenmill.errors import InputError, NetworkError, StorageError
 from tokenmill.inputs.other_runs import results_of
 from tokenmill.listing.options import split_options
 from tokenmill.recipes.draft import RecipeDraft, paths_of
-from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.files.paths import is_run, list_folder_names, parse_output
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.ports import role_of_entry
 from tokenmill.run_folder.ledger import JobFolder
@@ -29,16 +28,7 @@ __all__ = ["resolve_run_folder", "use_last_documents", "warn_of_uncleaned_inputs
 
 _DOCUMENTS = "documents"
 _RUN_STORES = ("s3://", "s3a://", "gs://", "gcs://", "memory://")
-_PIPELINE = "tokenmill.data.pipeline.run"
-_INDEX = "tokenmill.data.decontaminate_jobs.run_index"
-_DECONTAMINATE = "tokenmill.data.decontaminate_jobs.run_filter"
 _CLEANING_BLOCKS = {"pii": "PII removal", "secrets": "removal of secrets", "decontaminate": "decontamination"}
-_SPELLINGS = (
-    re.compile(r"(.+):([\w-]+)\.([\w-]+)$"),
-    re.compile(r"(.+)/latest/([\w-]+)(?:/([\w-]+))?"),
-    re.compile(r"(.+)/jobs/([\w-]+?)(?:-[0-9a-f]{10}|-?\*)(?:/data/([\w-]+))?"),
-)
-"""The ways to name a job's output; their groups are run, job and port."""
 _log = logging.getLogger("tokenmill.driver")
 
 
@@ -96,14 +86,14 @@ def resolve_run_folder(text: str, where: str) -> str:
 def warn_of_uncleaned_inputs(recipe: Recipe) -> None:
     """Warn of documents from before PII removal or decontamination that a recipe takes in, or tokenizes."""
     for name, urls in recipe.inputs.items():
-        matches = (pattern.match(url) for url in urls for pattern in _SPELLINGS)
-        for run, writer, port in dict.fromkeys(match.groups(_DOCUMENTS) for match in matches if match):
+        outputs = filter(None, map(parse_output, urls))
+        for run, writer, port in dict.fromkeys((each.run_url, each.job, each.port) for each in outputs):
             if not _is_run(run):
                 continue
             folders = folders_of(run)
             jobs = {key: folder.job for key, folder in folders.items()}
             idle = [key for key, folder in folders.items() if not folder.sources]
-            _warn_if_early(f"inputs.{name}", f"{writer}.{port}", jobs, idle, prefix=f"{run}:")
+            _warn_if_early(f"inputs.{name}", f"{writer}.{port or _DOCUMENTS}", jobs, idle, prefix=f"{run}:")
     jobs = {job.name: job for job in recipe.in_order()}
     absent = {name for name, urls in recipe.inputs.items() if not urls}
     idle = [name for name, job in jobs.items() if absent.issuperset(job.inputs.values())]
@@ -122,7 +112,7 @@ def _warn_if_early(
     is_rejected = source == _rejected_of(jobs[name])
     if not is_rejected and port != _port_of(jobs[name]):
         return
-    empty = {f"{each}.index" for each in idle if moved.first_name(jobs[each].entry) == _INDEX}
+    empty = {f"{each}.index" for each in idle if jobs[each].kind.role == "benchmark_index"}
     reached = [f"{name}.{_port_of(jobs[name])}"]
     steps = []
     clean = ""
@@ -142,7 +132,7 @@ def _warn_if_early(
 
 def _find_cleaning(job: Job, empty_indexes: set[str]) -> list[str]:
     """Return the names of the cleaning steps of a job."""
-    if moved.first_name(job.entry) == _DECONTAMINATE:
+    if job.kind.role == "decontamination":
         has_items = _option(job.config, "block", "index_path") or empty_indexes.isdisjoint(
             job.inputs.values()
         )
@@ -175,7 +165,7 @@ def _writes_documents(folder: JobFolder) -> bool:
         return f"{job.name}.{_port_of(job)}" in results_of([folder])
     # The ports of a custom entry are unknown until it is complete, and it may be the one that cleans.
     reads_documents = any(source.endswith(f".{_DOCUMENTS}") for source in job.inputs.values())
-    return "writer" in job.config or (reads_documents and not job.entry.startswith("tokenmill."))
+    return "writer" in job.config or (reads_documents and not job.kind.is_built_in)
 
 
 def _find_document_sources(draft: RecipeDraft, job: str) -> list[str]:
@@ -183,7 +173,7 @@ def _find_document_sources(draft: RecipeDraft, job: str) -> list[str]:
     inputs = draft.inputs_of(job)
     config = draft.jobs[job].get("config")
     keys = (_DOCUMENTS, "source", _option(config, "reader", "input"), _option(config, "documents_input"))
-    is_only = len(inputs) == 1 and draft.jobs[job].get("entry") == _PIPELINE
+    is_only = len(inputs) == 1 and draft.role_of(job) == "pipeline"
     return [str(source) for key, source in inputs.items() if is_only or key in keys]
 
 
@@ -206,5 +196,5 @@ def _is_run(path: str) -> bool:
     if path and "*" not in path and (storage.is_local(path) or path.startswith(_RUN_STORES)):
         with contextlib.suppress(StorageError, NetworkError):  # the listing of the input reports it
             has_record = is_run(path)
-            return has_record and bool(storage.list_names(storage.join(path, "jobs")))
+            return has_record and bool(list_folder_names(path))
     return False

@@ -13,9 +13,6 @@ from tokenmill.run_folder.ledger import input_files
 
 __all__ = ["with_scorer_workloads"]
 
-_TRAIN = "tokenmill.data.trained.train_scorer.run"
-_SCORE = "tokenmill.data.trained.train_scorer.run_score"
-
 
 def with_scorer_workloads(recipe: Recipe, keep: Collection[str], *, has_inputs: bool) -> Recipe:
     """Return the recipe with fastText's workload in the jobs that score by it.
@@ -27,7 +24,7 @@ def with_scorer_workloads(recipe: Recipe, keep: Collection[str], *, has_inputs: 
     """
     jobs = [
         _with_fasttext_workload(job)
-        if job.entry == _SCORE and job.name not in keep and _reads_fasttext(job, recipe, has_inputs)
+        if job.kind.role == "scoring" and job.name not in keep and _reads_fasttext(job, recipe, has_inputs)
         else job
         for job in recipe.jobs
     ]
@@ -44,7 +41,7 @@ def _reads_fasttext(job: Job, recipe: Recipe, has_inputs: bool) -> bool:
         return any(file.name.endswith(FILE_NAME) for file in files)
     trainer = next(other for other in recipe.jobs if other.name == source.partition(".")[0])
     encoder = trainer.inputs.get("model", "")
-    return trainer.entry == _TRAIN and not recipe.inputs.get(encoder, encoder)
+    return trainer.kind.role == "scorer" and not recipe.inputs.get(encoder, encoder)
 
 
 def _with_fasttext_workload(job: Job) -> Job:

@@ -17,7 +17,7 @@ from tokenmill.recipes import begun
 from tokenmill.recipes.editions import EDITION, file_of_edition
 from tokenmill.recipes.loading import find_recipe, load_edition, select_understood
 from tokenmill.recipes.robots import FOUND_INPUT
-from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.files.paths import is_run, list_folder_names
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.record.fields import RunChoices
@@ -45,7 +45,7 @@ def load_for_run(path: str, overrides: Sequence[str], run_dir: str) -> tuple[Rec
         from tokenmill.compat.unrecorded.editions import guess_choices, guess_current_choices
 
         if record.earlier_jobs or record.repeats:  # a repetition has the jobs of its original's release
-            folder_names = record.earlier_jobs or storage.list_names(storage.join(run_url, "jobs"))
+            folder_names = record.earlier_jobs or list_folder_names(run_url)
             choices, is_certain = guess_choices(url, parsed, run_url, folder_names)
         else:  # run_recipe began the run, which has had a record from the start
             choices = guess_current_choices(url, parsed, run_url)

@@ -1,8 +1,9 @@
 """A recipe laid out in a run folder: every job gets its identity, its folder and its sources."""
 
+import functools
 import hashlib
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
@@ -10,13 +11,23 @@ import tokenmill
 from tokenmill import moved, storage
 from tokenmill.errors import ConfigError, IdentityError
 from tokenmill.object_store.names import RECORD_JSON, RUN_JSON
-from tokenmill.run_folder.files.paths import is_job, is_run, locate_run_file
+from tokenmill.run_folder.files.paths import (
+    find_run,
+    is_job,
+    is_run,
+    locate_job_folder,
+    locate_run_file,
+    name_job,
+)
+from tokenmill.run_folder.files.places import describe_place, replace_paths
 from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.jobs.ports import declare_kind
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.reading import read_run
+from tokenmill.run_folder.reading import find_original, read_first_paths, read_run
 from tokenmill.run_folder.record.fields import EarlierJob
 from tokenmill.run_folder.record.stored import read_record
+from tokenmill.run_folder.removals import list_input_urls
 
 __all__ = ["Node", "lay_out", "refuse_foreign", "source_of", "write_run"]
 
@@ -51,6 +62,7 @@ def lay_out(recipe: Recipe, run_url: str) -> dict[str, Node]:
     """Nodes of a recipe in order of the graph; nothing is written."""
     nodes: dict[str, Node] = {}
     earlier = read_record(run_url).earlier_jobs
+    first_paths = read_first_paths(run_url)
     for job in recipe.in_order():
         sources: dict[str, Source] = {}
         identities: dict[str, str] = {}
@@ -62,28 +74,34 @@ def lay_out(recipe: Recipe, run_url: str) -> dict[str, Node]:
             else:
                 # an optional input that was not given has no source
                 sources |= {name: source} if (source := source_of(recipe, reference)) else {}
-                identities[name] = "\n".join(_identities(recipe, reference))
-        begun = _with_earlier_values(job, identities, earlier)
-        identity = identity_of(begun, identities)
-        folder = JobFolder(storage.join(run_url, "jobs", _name_folder(job, identity)))
+                identities[name] = "\n".join(replace_paths(_identities(recipe, reference), first_paths))
+        identify = functools.partial(_identify, input_identities=identities, first_paths=first_paths)
+        begun = _with_earlier_values(job, identify, earlier)
+        identity = identify(begun)
+        folder = JobFolder(locate_job_folder(run_url, _name_folder(job, identity)))
         nodes[job.name] = Node(
             job=begun, identity=identity, folder=folder, sources=sources, parents=recipe.parents(job)
         )
     return nodes
 
 
+def _identify(job: Job, input_identities: Mapping[str, str], first_paths: Mapping[str, str]) -> str:
+    """Return a job's identity, also if its config has the path of an input that has moved with the run."""
+    if first_paths:
+        job = replace(job, config=replace_paths(job.config, first_paths))
+    return identity_of(job, input_identities)
+
+
 def _name_folder(job: Job, identity: str) -> str:
     return f"{job.name}-{identity[:10]}"
 
 
-def _with_earlier_values(
-    job: Job, input_identities: Mapping[str, str], earlier: Mapping[str, EarlierJob]
-) -> Job:
+def _with_earlier_values(job: Job, identify: Callable[[Job], str], earlier: Mapping[str, EarlierJob]) -> Job:
     """Return the job with the values that the run's record has for it, if nothing else has changed."""
-    own = {name: values for name, values in earlier.items() if name.rpartition("-")[0] == job.name}
+    own = {name: values for name, values in earlier.items() if name_job(name) == job.name}
     if not own:
         return job
-    has_todays_sizes = _name_folder(job, identity_of(job, input_identities)) in own
+    has_todays_sizes = _name_folder(job, identify(job)) in own
     for name, values in own.items():
         sizes: dict[str, Any] = {
             key: size for key, size in values.shard_sizes.items() if not getattr(job.sharding, key)
@@ -92,7 +110,7 @@ def _with_earlier_values(
         if sizes and not has_todays_sizes:
             cut = replace(job, sharding=replace(job.sharding, **sizes), workload=None, sized=())
         for former in (_with_former_defaults(cut, values), cut):
-            if former is not job and _name_folder(job, identity_of(former, input_identities)) == name:
+            if former is not job and _name_folder(job, identify(former)) == name:
                 return former
     return job
 
@@ -156,6 +174,7 @@ def identity_of(job: Job, input_identities: Mapping[str, str]) -> str:
 
 
 def _identifying_options(entry: str, config: Mapping[str, object]) -> dict[str, object]:
+    # The name is a part of the digest. A role would need an import, on which no identity may depend.
     ignored = DIAGNOSTIC_OPTIONS if entry.startswith("tokenmill.alignment.") else ()
     return {key: value for key, value in config.items() if key not in ignored}
 
@@ -219,6 +238,23 @@ def _as_spelled(node: Node) -> Node:
     return replace(node, job=replace(node.job, entry=recorded)) if is_same else node
 
 
+def _with_kind(node: Node) -> Node:
+    """Return a node with the kind that its entry declares, if its job was not loaded from a recipe."""
+    job = node.job
+    if job.declared_kind:
+        return node
+    return replace(node, job=replace(job, declared_kind=declare_kind(job.entry, job.config, None)))
+
+
+def _describe_places(recipe: Recipe, run_url: str, before: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the keys of run.json by which its paths are found after a move."""
+    values = {"first_paths": before.get("first_paths"), "repeats": find_original(run_url)}
+    other_runs = [*map(find_run, list_input_urls(recipe)), str(values["repeats"])]
+    return {key: value for key, value in values.items() if value} | {
+        "place": describe_place(run_url, other_runs)
+    }
+
+
 def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
     """Record the run and its jobs.
 
@@ -228,14 +264,15 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
     refuse_foreign(recipe, run_url)
     url = locate_run_file(run_url)
     before: dict[str, Any] = read_run(run_url) if storage.exists(url) else {"created": time.time()}
-    nodes = {name: _as_spelled(node) for name, node in nodes.items()}
+    nodes = {name: _with_kind(_as_spelled(node)) for name, node in nodes.items()}
     for node in nodes.values():
         node.folder.write_job(node.job, node.identity, node.sources)
     rows = [
         {
             "name": node.job.name,
             "identity": node.identity,
-            "folder": f"jobs/{node.folder_name}",
+            "folder": locate_job_folder("", node.folder_name),
+            "kind": asdict(node.job.kind),
             "parents": list(node.parents),
         }
         for node in nodes.values()
@@ -264,6 +301,7 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
         "created": before["created"],
         "recipe": recorded,
         "jobs": rows,
+        **_describe_places(recipe, run_url, before),
         **{key: digests for key, digests in contents.items() if digests},
         **({"hardware": hardware} if hardware else {}),
         **({"tracking": tracking} if tracking else {}),

@@ -1,7 +1,7 @@
 """The ledger: the paths and records of a job's folder, which are the only source of truth.
 
     jobs/<name>-<identity>/
-      job.yaml             the job's definition; written as JSON, which is valid YAML
+      job.yaml             the job's definition, kind and sources; written as JSON, which is valid YAML
       plan.jsonl           the shards, written once
       submissions/<launch>/  intent, batch scripts, receipts
       leases/<launch>/     advisory: which task took which shard
@@ -23,6 +23,7 @@
       now.json             progress message of a running attempt
       stall.json           message of an attempt that has stalled on a document
       manifest.json        published when every shard is done; what the next job reads
+      readers/             other runs that read its results, for ``gc``
       released/            ports whose files were removed to save space
       withdrawn/           records that no longer count, as they were
 
@@ -55,10 +56,12 @@ from tokenmill.run_folder.files.commits import Commits, merge_commits
 from tokenmill.run_folder.files.latest import hide_latest, show_latest
 from tokenmill.run_folder.files.layout import PER_GROUP, FileLayout, is_reference, number_of, resolve
 from tokenmill.run_folder.files.marks import end_restoring, refuse_released
-from tokenmill.run_folder.files.paths import has_manifest, is_job
+from tokenmill.run_folder.files.paths import find_run, has_manifest, is_job, split_job_url
+from tokenmill.run_folder.files.places import Relocator, describe_place
 from tokenmill.run_folder.files.removal import Remover, withdraw_progress
 from tokenmill.run_folder.files.versions import build_version_keys
 from tokenmill.run_folder.jobs.job import Job, Resources, Sharding, Tolerance
+from tokenmill.run_folder.jobs.kinds import read_kind
 from tokenmill.run_folder.jobs.plan import Plan, dump_plan, load_header, load_plan, make_plan
 from tokenmill.run_folder.jobs.sources import (
     Source,
@@ -102,7 +105,12 @@ class JobFolder:
     @property
     def run_url(self) -> str:
         """Folder of the job's run; empty if it is in none."""
-        return self.url.rpartition("/jobs/")[0]
+        return split_job_url(self.url).run_url
+
+    @property
+    def folder_name(self) -> str:
+        """``NAME-IDENTITY``, which stays the same when the run is moved or copied."""
+        return split_job_url(self.url).folder_name
 
     def _read_optional(self, *parts: str) -> dict[str, Any] | None:
         url = self.at(*parts)
@@ -132,6 +140,8 @@ class JobFolder:
             "sources": {
                 name: json.loads(storage.dump_json(asdict(source))) for name, source in sources.items()
             },
+            "kind": asdict(job.kind),
+            "place": self._describe_place(sources),
         }
         if is_job(self.url):
             old = self.record["identity"]
@@ -145,12 +155,18 @@ class JobFolder:
                 )
             record["first_format"] = self._first_format
             record["revision"] = self.revision
+            # A plan of an earlier release has no place of its own.
+            record["first_home"] = self.record.get("first_home", self.relocator.home)
         self._write_record(record)
+
+    def _describe_place(self, sources: Mapping[str, Source]) -> dict[str, Any]:
+        urls = (url for source in sources.values() for url in source.urls)
+        return describe_place(self.run_url, map(find_run, urls))
 
     def _write_record(self, record: Mapping[str, Any]) -> None:
         text = json.dumps(record, indent=2, ensure_ascii=False)  # valid YAML, and fast to parse
         storage.write_atomic(self.at(JOB_YAML), text.encode() + b"\n")
-        for name in ("record", "job"):
+        for name in ("record", "job", "relocator"):
             self.__dict__.pop(name, None)
 
     @cached_property
@@ -193,12 +209,19 @@ class JobFolder:
         value["sharding"] = Sharding(**value["sharding"])
         value["resources"] = Resources(**value["resources"])
         value["tolerance"] = Tolerance(**value.get("tolerance", {}))  # missing in older records
-        return Job(**value)
+        kind = read_kind(self.record.get("kind"), value["entry"], value["config"])
+        return Job(**value, declared_kind=kind)
+
+    @cached_property
+    def relocator(self) -> Relocator:
+        """Finds the paths of job.yaml after a run has moved."""
+        return Relocator(self.run_url, self.record.get("place"), self.folder_name)
 
     @property
     def sources(self) -> dict[str, Source]:
-        """Sources of the inputs, as recorded."""
-        return {name: recorded_source(value) for name, value in self.record["sources"].items()}
+        """Sources of the inputs, where they are now."""
+        locate = self.relocator.locate
+        return {name: recorded_source(value, locate) for name, value in self.record["sources"].items()}
 
     # the plan
 
@@ -228,6 +251,7 @@ class JobFolder:
         shards = make_plan(self.job, files)
         inputs = digest_of(files)
         header = {"format": FORMAT, "identity": self.record["identity"], "inputs": inputs}
+        header["place"] = self._describe_place(self.sources)
         self._withdraw_stale(inputs, {file.url for listed in files.values() for file in listed})
         storage.publish_once(self.at("plan.jsonl"), dump_plan(header, shards, files))
 

@@ -3,8 +3,7 @@
 from tokenmill import storage
 from tokenmill.errors import InputError
 from tokenmill.run_folder.files.paths import is_run
-from tokenmill.run_folder.reading import folders_of
-from tokenmill.run_folder.record.stored import read_record
+from tokenmill.run_folder.reading import find_original, folders_of
 
 __all__: list[str] = []
 
@@ -16,7 +15,7 @@ def find_run_with_tokenizer(run: str) -> str:
         InputError: that original is gone.
     """
     seen = set()
-    while not _has_tokenizer(run) and (original := read_record(storage.absolute(run)).repeats):
+    while not _has_tokenizer(run) and (original := find_original(storage.absolute(run))):
         if original in seen or not is_run(original):  # moved folders can refer to each other
             raise InputError(
                 "this repetition has the tokenizer of its original run, which is not there",

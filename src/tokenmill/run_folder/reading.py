@@ -9,6 +9,7 @@ report.json, report.html
 """
 
 import contextlib
+import itertools
 import shlex
 import socket
 from collections.abc import Iterator, Mapping, Sequence
@@ -19,10 +20,21 @@ from tokenmill.errors import ConfigError, DivergenceError, InputError, Tokenmill
 from tokenmill.object_store.names import RUN_JSON
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.files.layout import locate_job
-from tokenmill.run_folder.files.paths import has_manifest, is_job, locate_run_file
+from tokenmill.run_folder.files.paths import (
+    has_manifest,
+    is_job,
+    is_run,
+    list_folder_names,
+    locate_job_folder,
+    locate_run_file,
+    name_job,
+    split_job_url,
+)
+from tokenmill.run_folder.files.places import Relocator, replace_paths
 from tokenmill.run_folder.jobs.sweep import recorded_sweep
 from tokenmill.run_folder.leases import is_running, machine_id
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.record.stored import read_record
 from tokenmill.values import unknown
 
 __all__ = [
@@ -39,16 +51,54 @@ __all__ = [
 
 DRIVER_SILENCE_SECONDS = 20.0
 """Time without a heartbeat after which a driver whose process cannot be seen is presumed dead."""
-_CHECK_ENTRIES = "tokenmill.doctor."
-"""Prefix of the entries that get a new folder at every call, although no option has changed."""
 
 
 def read_run(run_url: str) -> dict[str, Any]:
-    """Content of run.json.
+    """Content of run.json, with its inputs where they are now.
+
+    Its key ``first_paths`` has the path that each moved input had first, which identities keep.
 
     Raises:
         InputError: the folder is not a run.
     """
+    run = _read_run_file(run_url)
+    return _relocate(run, Relocator(run_url, run.get("place"))) if "recipe" in run else run
+
+
+def _relocate(run: dict[str, Any], relocator: Relocator) -> dict[str, Any]:
+    recipe = run["recipe"]
+    first_paths = run.get("first_paths", {})
+    # The folders come first, since only they can show a renamed run that has no recorded id.
+    texts = [result["folder"] for result in recipe.get("results", {}).values()]
+    content_keys = [key.split("\n") for key in run.get("first_contents", ())]
+    inputs = [*first_paths, *itertools.chain(*recipe.get("inputs", {}).values(), *content_keys)]
+    found = {text: relocator.locate(text) for text in dict.fromkeys([*texts, *inputs])}
+    found |= {"\n".join(key): "\n".join(found[path] for path in key) for key in content_keys}
+    moves = {old: new for old, new in found.items() if new != old}
+    for key in run.keys() & {"recipe", "first_contents", "earlier_contents"}:
+        run[key] = replace_paths(run[key], moves)
+    if moves:
+        firsts = {found[path]: first_paths.get(path, path) for path in inputs}
+        run["first_paths"] = {path: first for path, first in firsts.items() if path != first}
+    if "repeats" in run:
+        run["repeats"] = relocator.locate_run(run["repeats"])
+    return run
+
+
+def read_first_paths(run_url: str) -> dict[str, str]:
+    """Return the first path of each input that has moved with a run, which need not exist."""
+    return dict(read_run(run_url).get("first_paths", {})) if is_run(run_url) else {}
+
+
+def find_original(run_url: str) -> str:
+    """Return the present folder of the run that this one repeats; empty if it is no repetition."""
+    recorded = read_record(run_url).repeats
+    if recorded and is_run(run_url):
+        return str(read_run(run_url).get("repeats", recorded))
+    return recorded
+
+
+def _read_run_file(run_url: str) -> dict[str, Any]:
     url = locate_run_file(run_url)
     if not storage.exists(url):
         raise InputError(
@@ -68,11 +118,25 @@ def folders_of(run_url: str, job: str = "") -> dict[str, JobFolder]:
         InputError: the folder is not a run.
         ConfigError: no such job.
     """
-    rows = {row["name"]: row["folder"] for row in read_run(run_url)["jobs"]}
+    rows = {row["name"]: row["folder"] for row in _read_run_file(run_url)["jobs"]}
     if job and job not in rows:
         raise unknown("job", job, rows, run_url)
     base = storage.absolute(run_url)
     return {name: JobFolder(locate_job(base, rows[name])) for name in rows if name == (job or name)}
+
+
+def list_job_folders(run_url: str, job: str = "") -> list[JobFolder]:
+    """Return all job folders of a run, those of earlier options too; of one job if it is named."""
+    names = [name for name in list_folder_names(run_url) if job in ("", name_job(name))]
+    urls = [locate_job_folder(run_url, name) for name in names]
+    return [JobFolder(url) for url in urls if is_job(url)]
+
+
+def list_sibling_folders(job_url: str) -> list[JobFolder]:
+    """Return the other folders of a job in its run, which have other options or inputs."""
+    path = split_job_url(job_url)
+    folders = list_job_folders(path.run_url, path.job) if path.run_url else []
+    return [folder for folder in folders if folder.url != path.job_url]
 
 
 def find_replaced_folders(run_url: str) -> dict[str, list[JobFolder]]:
@@ -81,17 +145,15 @@ def find_replaced_folders(run_url: str) -> dict[str, list[JobFolder]]:
     A complete folder of other options is a result of its own, and is left out; so is an earlier check of
     ``doctor``. Read the attempts of these folders within ``skip_if_damaged``.
     """
-    root = storage.join(storage.absolute(run_url), "jobs")
-    current = {row["name"]: row["folder"].rpartition("/")[2] for row in read_run(run_url)["jobs"]}
+    current = {name: folder.url for name, folder in folders_of(run_url).items()}
     found: dict[str, list[JobFolder]] = {}
-    for name in storage.list_names(root):
-        job = name.rpartition("-")[0]
-        url = storage.join(root, name)
-        if current.get(job, name) == name:
+    for name in list_folder_names(storage.absolute(run_url)):
+        url = locate_job_folder(storage.absolute(run_url), name)
+        if current.get(name_job(name), url) == url:
             continue
         with skip_if_damaged(url):
             folder = JobFolder(url)
-            if not is_job(url) or has_manifest(url) or folder.job.entry.startswith(_CHECK_ENTRIES):
+            if not is_job(url) or has_manifest(url) or folder.job.kind.role == "check":
                 continue
             folder.launch_order()  # raises for a damaged record of a launch, which every caller would meet
             found.setdefault(folder.job.name, []).append(folder)
@@ -112,7 +174,7 @@ def skip_if_damaged(replaced_url: str) -> Iterator[None]:
 
 def diverged_jobs(run_url: str) -> set[str]:
     """Return the jobs of a sweep whose training has diverged, and all jobs that wait for one of them."""
-    run = read_run(run_url)
+    run = _read_run_file(run_url)
     found: set[str] = set()
     if (sweep := recorded_sweep(run)) is None:
         return found

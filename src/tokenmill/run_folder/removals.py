@@ -14,9 +14,9 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import IdentityError
 from tokenmill.run_folder.files.marks import mark_url
+from tokenmill.run_folder.files.paths import find_run, split_job_url
 from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.jobs.job import Job, Recipe
-from tokenmill.run_folder.jobs.ports import role_of_entry
 
 __all__: list[str] = []
 
@@ -28,14 +28,7 @@ STALE = f"{JOB_SUBFOLDER}/stale.json"
 ENTRY_LISTS = ("domains", "urls", "patterns", "texts", "ids")
 """The fields of a record that hold what the user has named."""
 RELEASED_MARK = storage.dump_json({"is_whole": True})
-_IN_RUN = re.compile(r"(.+)/(?:jobs/[^/]+-[0-9a-f]{10}|latest/[\w-]+)(?:/.*)?")
 _log = logging.getLogger("tokenmill.driver")
-
-
-def find_run(url: str) -> str:
-    """Return the run in whose jobs a path or glob lies, by its form alone; empty if there is none."""
-    match = _IN_RUN.fullmatch(url)
-    return match[1] if match else ""
 
 
 def has_removals(run_url: str) -> bool:
@@ -63,11 +56,8 @@ def differ_by_removals(
 
 
 def is_merge(job: Job) -> bool:
-    """Return whether a job merges token shards, in chunks whose borders a removal shifts.
-
-    A custom entry is not imported to find that out, since the run may be someone else's.
-    """
-    return job.entry.startswith("tokenmill.tokens.") and role_of_entry(job.entry).name == "tokens_merge"
+    """Return whether a job merges token shards, in chunks whose borders a removal shifts."""
+    return job.kind.is_built_in_for("tokens_merge")
 
 
 def is_unfinished(run_url: str) -> bool:
@@ -103,7 +93,7 @@ def copy_removals(run_url: str, new_url: str) -> None:
 def list_earlier_runs(recipe: Recipe) -> list[str]:
     """Return the runs whose corpus a recipe continues, by its input ``earlier``."""
     results = (recipe.results.get(text) for text in recipe.inputs.get("earlier", ()))
-    return [result.folder.rpartition("/jobs/")[0] for result in results if result]
+    return [split_job_url(result.folder).run_url for result in results if result]
 
 
 def inherit_removals(recipe: Recipe, run_url: str, *, has_begun: bool) -> None:

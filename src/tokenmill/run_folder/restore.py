@@ -21,6 +21,7 @@ from tokenmill.run_folder.files.marks import (
     FOLDER,
     RESTORING,
     end_restoring,
+    is_superseded,
     mark_url,
     released_ports,
     was_restored,
@@ -47,6 +48,8 @@ def needed_again(nodes: Mapping[str, Node]) -> dict[str, dict[str, str]]:
     for name, node in reversed(list(nodes.items())) if any(missing.values()) else ():
         for port in sorted(missing[name] & set(node.job.keep)):
             needed.setdefault(name, {})[port] = "the recipe keeps it now"
+        for port in sorted(each for each in missing[name] if is_superseded(node.folder.url, each)):
+            needed.setdefault(name, {})[port] = "the run has returned to its options"
         if name not in needed and (restoring[name] or _is_complete(node.folder)):
             continue
         for parent, _, read in (reference.partition(".") for reference in node.job.inputs.values()):

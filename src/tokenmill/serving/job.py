@@ -17,7 +17,7 @@ from tokenmill.errors import EndpointError
 from tokenmill.executors.machine_gpus import were_gpus_given
 from tokenmill.object_store.network.transport import probe_status
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 
 __all__ = ["ADDRESS_NAME", "ServeConfig", "is_healthy", "run"]
 
@@ -43,6 +43,7 @@ class ServeConfig:
     """Working directory, for relative paths in the arguments."""
 
 
+@role("server")
 @ports(lambda _: Ports(packages=("torch", "fastapi", "uvicorn")))
 def run(config: ServeConfig, task: Task) -> None:
     """Serve a model until the scheduler ends it.

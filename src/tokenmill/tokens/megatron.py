@@ -58,6 +58,7 @@ class MegatronImportConfig:
     """SHA-256 of the tokenizer.json that made the ids, in hexadecimal."""
 
 
+@role("tokens_export")
 @ports(lambda config: Ports(needs=(config.input,), gives=(config.port,)))
 @workload(lambda config: Workload(over=config.input, seconds_per_gb=4, memory_per_byte=0.1))
 def run_export(config: MegatronExportConfig, task: Task) -> None:

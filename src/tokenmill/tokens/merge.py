@@ -108,6 +108,7 @@ class _Header:
     has_provenance: bool = values.added(False)
 
 
+@role("tokens_order")
 @ports(lambda config: Ports(needs=(config.input,), gives=(_CHUNKS,)))
 @workload(
     lambda config: Workload(
@@ -133,6 +134,7 @@ def run_chunks(config: ShardMergeConfig, task: Task) -> None:
             task.counters.add("merge/chunks", len(last))
 
 
+@role("tokens_order")
 @ports(lambda config: Ports(needs=(_CHUNKS,), gives=("order",)))
 @workload(lambda config: Workload(over=_CHUNKS, seconds_per_gb=200, max_shards=1, outputs={"order": 2.5}))
 def run_order(config: ShardMergeConfig, task: Task) -> None:

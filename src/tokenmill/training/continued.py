@@ -31,6 +31,7 @@ from tokenmill.run_folder.jobs.job import Job, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import list_sibling_folders
 from tokenmill.tokens.shards import open_shards
 from tokenmill.training.checkpointing.previous_run import continued_step
 from tokenmill.training.planning.checks import check_training
@@ -251,9 +252,7 @@ def _read_last_state(folder: JobFolder) -> State | None:
 
 def _find_twins(job: Job, url: str, sources: Mapping[str, Source]) -> list[JobFolder]:
     """Return the other folders of a job that differ from it only in their ranks and skipped steps."""
-    parent, _, own_name = url.rpartition("/")
-    names = [name for name in storage.list_names(parent) if name.rpartition("-")[0] == job.name]
-    folders = [JobFolder(storage.join(parent, name)) for name in names if name != own_name]
+    folders = list_sibling_folders(url)
     begun = [folder for folder in folders if folder.num_shards() is not None]
     return [
         folder for folder in begun if (_unskipped(folder.job), folder.sources) == (_unskipped(job), sources)

@@ -13,7 +13,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import InputError
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 
 __all__ = ["SweepConfig", "run"]
 
@@ -31,6 +31,7 @@ def ports_of_sweep(config: SweepConfig) -> Ports:
     return Ports(needs=tuple(name for names in config.lines.values() for name in names), gives=("sweep",))
 
 
+@role("experiment")
 @ports(ports_of_sweep)
 def run(config: SweepConfig, task: Task) -> None:
     """Entry: plot the final held-out loss against the peak learning rate.

@@ -17,6 +17,7 @@ from tokenmill.operations.curves.logged_steps import keeping_diverged_steps
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
+from tokenmill.run_folder.starts import TrainingStart, record_start
 from tokenmill.telemetry import NoTracker, Tracker
 from tokenmill.tokens.shards import TokenShard, TokenSource, open_shards
 from tokenmill.training.checkpointing.branch import check_branch
@@ -56,7 +57,6 @@ from tokenmill.training.optimization.update import CURRENT_RULES
 from tokenmill.training.planning.auto_options import choose_options
 from tokenmill.training.planning.out_of_memory import guarding_memory
 from tokenmill.training.samples.advice import advising_on_data
-from tokenmill.training.samples.starts import TrainingStart, record_start
 from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.schedules.lr import learning_rate
 from tokenmill.training.tracking.tracked_job import track_job

@@ -1,27 +1,22 @@
 """The data sets behind a training's files: inputs of recipes, with the jobs that have processed them."""
 
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from tokenmill import storage
 from tokenmill.data.formats.reading import ReaderConfig
 from tokenmill.data.publishing.history import PastJob, read_result_history
-from tokenmill.inference.batch import job as batch_job
+from tokenmill.run_folder.files.paths import parse_job_path
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.jobs.plan import load_header
-from tokenmill.run_folder.jobs.ports import entry_name
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.lineage import find_job
 from tokenmill.training.samples.cuts import resolve_url
-from tokenmill.training.samples.job_files import find_job, read_inputs
+from tokenmill.training.samples.job_files import read_inputs
 from tokenmill.training_summary.lineage import list_writers, name_lost_results, name_model, name_served_model
 from tokenmill.training_summary.routes import InputRoute, list_given_routes, list_routes
 from tokenmill.values import build
 
 __all__: list[str] = []
-
-_GENERATING_ENTRY = entry_name(batch_job.run)
-_PORT = re.compile(r"/jobs/([^/]+)/data/([^/]+)/")
 
 
 @dataclass(eq=False, kw_only=True)
@@ -88,30 +83,26 @@ class DatasetFinder:
         header = load_header(folder.at("plan.jsonl"))
         rows = header["files"].get(name, ())
         versions = header.get("versions", {}).get(name) or [""] * len(rows)
-        known: dict[str, tuple[JobFolder | None, SourceDataset]] = {}
-        for index, ((planned, logical, size), version) in enumerate(zip(rows, versions, strict=True)):
-            url = planned
+        known: dict[str, SourceDataset] = {}
+        for index, ((url, logical, size), version) in enumerate(zip(rows, versions, strict=True)):
             parent = url.rpartition("/")[0]
             if parent not in known:
                 known[parent] = self._trace_file(folder, name, url)
-            writer, dataset = known[parent]
-            if writer and (inside := url.partition(f"/jobs/{writer.url.rpartition('/')[2]}/")[2]):
-                url = storage.join(writer.url, inside)  # the run may have been moved
             piece = Piece(
                 url=url, name=logical, file_index=index, start=0, end=size, num_bytes=size, version=version
             )
-            yield DocumentFile(piece=piece, reader=reader, dataset=dataset)
+            yield DocumentFile(piece=piece, reader=reader, dataset=known[parent])
 
-    def _trace_file(self, folder: JobFolder, name: str, url: str) -> tuple[JobFolder | None, SourceDataset]:
+    def _trace_file(self, folder: JobFolder, name: str, url: str) -> SourceDataset:
         writer = find_job(url, folder)
         if writer is None:
-            return None, self.of_files(folder, name)
+            return self.of_files(folder, name)
         results = folder.sources[name].results
         # A job that drops nothing may pass on the files of the job before it.
         named = list_writers(folder, name, ())
         last = named[0] if len(named) == len(results) == 1 and not _has_paths(folder, name) else writer
         ports = _list_ports(folder, name, last, [url])
-        return writer, self._build(folder, [], [(last, port) for port in ports])
+        return self._build(folder, [], [(last, port) for port in ports])
 
     def _build(
         self,
@@ -148,8 +139,8 @@ def _list_ports(folder: JobFolder, name: str, writer: JobFolder, urls: Sequence[
     """Return the ports of a job from which these files of an input come; an empty one if that is unknown."""
     job = writer.url.rpartition("/")[2]
     firsts = {url.rpartition("/")[0]: url for url in urls}
-    matches = [_PORT.search(resolve_url(url)) for url in firsts.values()]
-    ports = [match[2] for match in matches if match and match[1] == job]
+    paths = [parse_job_path(resolve_url(url)) for url in firsts.values()]
+    ports = [path.port for path in paths if path and path.port and path.folder_name == job]
     named = [each.port for each in folder.sources[name].results if each.folder.endswith(job)]
     return list(dict.fromkeys(ports or named)) or [""]
 
@@ -194,6 +185,6 @@ def _list_generators(reader: JobFolder, steps: Mapping[str, PastJob]) -> Iterabl
     text_keys = {"text", *(config.get("reader", {}).get("text_key") for config in configs)}
     for url, step in steps.items():
         is_text = "rows" in reader.sources or step.config.get("column") in text_keys
-        if step.entry == _GENERATING_ENTRY and step.port and is_text:
+        if step.kind.role == "batch_generation" and step.port and is_text:
             endpoint = step.config.get("endpoint")
             yield name_served_model(endpoint) if endpoint else name_model(JobFolder(url), "checkpoint")

@@ -7,15 +7,16 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tokenmill.checkpoint_index import INDEX_NAME, list_steps
-from tokenmill.data.publishing.history import locate_result, name_paths, public_name
+from tokenmill.data.publishing.history import name_paths, public_name
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.run_folder.files.paths import is_job
+from tokenmill.run_folder.files.paths import is_job, split_job_url
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.lineage import find_job, list_ancestors
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.training.samples.cuts import resolve_url
 from tokenmill.training.samples.history import Stretch, read_stretches
-from tokenmill.training.samples.job_files import find_job, read_inputs
+from tokenmill.training.samples.job_files import read_inputs
 
 __all__: list[str] = []
 
@@ -86,7 +87,7 @@ def name_model(folder: JobFolder, name: str) -> str:
         return name_input(folder, name)
     parent = parents[0]
     source = next((each for each in _MODEL_INPUTS if each in parent.sources), "")
-    if source and not _is_training(parent):
+    if source and not _has_trained(parent):
         return name_model(parent, source)
     return f"the model of the job {parent.job.name} in the run {name_run(parent.run_url)}"
 
@@ -100,9 +101,9 @@ def name_input(folder: JobFolder, name: str) -> str:
 def name_lost_results(folder: JobFolder, name: str) -> list[str]:
     """Return the public names of those results in an input whose jobs are gone."""
     results = folder.sources[name].results
-    lost = [each.folder for each in results if not is_job(locate_result(each, folder).url)]
+    lost = [each.folder for each in results if not is_job(each.folder)]
     return [
-        f"the result of the job {name_run(url).rpartition('-')[0]} in the run "
+        f"the result of the job {split_job_url(url).job} in the run "
         f"{name_run(JobFolder(url).run_url)}, which is gone"
         for url in lost
     ]
@@ -110,28 +111,28 @@ def name_lost_results(folder: JobFolder, name: str) -> list[str]:
 
 def list_writers(folder: JobFolder, name: str, pieces: Sequence[Piece]) -> list[JobFolder]:
     """Return the jobs that wrote an input, also if it names their files by a path."""
-    found = [locate_result(result, folder) for result in folder.sources[name].results]
+    found = [JobFolder(result.folder) for result in folder.sources[name].results]
     if not found:
         firsts = {piece.url.rpartition("/")[0]: piece.url for piece in pieces}
         found = [job for url in firsts.values() if (job := find_job(url, folder))]
     return list({job.url: job for job in found if is_job(job.url)}.values())
 
 
-def _is_tuning(folder: JobFolder) -> bool:
-    """No entry is imported for its role, since reading a run needs no trust."""
+def _has_tuned(folder: JobFolder) -> bool:
+    """Return whether a job has made steps on examples, as a custom entry without a role may have too."""
     if not {"checkpoint", "examples"} <= folder.sources.keys():
         return False
     counters = (folder.manifest() or {}).get("counters", {})
     return "train_steps" in counters or bool(list_steps(folder.at("progress")))
 
 
-def _is_training(folder: JobFolder) -> bool:
-    return _is_tuning(folder) or bool(read_stretches(folder))
+def _has_trained(folder: JobFolder) -> bool:
+    return _has_tuned(folder) or bool(read_stretches(folder))
 
 
 def _find_last_training(run_url: str) -> JobFolder:
-    folders = [each for each in folders_of(run_url).values() if is_job(each.url) and _is_training(each)]
-    earlier = {url for folder in folders for url in _list_ancestors(folder)}
+    folders = [each for each in folders_of(run_url).values() if is_job(each.url) and _has_trained(each)]
+    earlier = {each.url for each in list_ancestors(folders)}
     last = [folder for folder in folders if folder.url not in earlier]
     if len(last) > 1:
         names = [folder.job.name for folder in last]
@@ -147,23 +148,13 @@ def _find_last_training(run_url: str) -> JobFolder:
     return last[0]
 
 
-def _list_ancestors(folder: JobFolder) -> list[str]:
-    jobs = [folder]
-    for job in jobs:
-        for result in (result for source in job.sources.values() for result in source.results):
-            parent = locate_result(result, job)
-            if all(parent.url != known.url for known in jobs) and is_job(parent.url):
-                jobs.append(parent)
-    return [job.url for job in jobs[1:]]
-
-
 def _check_step(folder: JobFolder, step: int) -> None:
     stretches = read_stretches(folder)
     first = stretches[-1].start.step + 1 if stretches else 1
     last = 0
     if stretches:
         last = stretches[0].num_done
-    elif _is_tuning(folder):
+    elif _has_tuned(folder):
         last = (folder.manifest() or {}).get("counters", {}).get("train_steps") or _find_saved_step(folder)
     if not first <= step <= last:
         expected = f"{first} to {last}" if last >= first else "none, as this job has made no step"
@@ -190,7 +181,7 @@ def _visit(folder: JobFolder, step: int | None, lineage: Lineage) -> None:
         return
     lineage.visited.add((folder.url, step))
     stretches = read_stretches(folder)
-    if not stretches and not _is_tuning(folder):
+    if not stretches and not _has_tuned(folder):
         for name in _list_model_inputs(folder):
             _follow(folder, name, lineage)
         return

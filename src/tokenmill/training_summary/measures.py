@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from tokenmill.data.publishing.history import PastJob, locate_result
+from tokenmill.data.publishing.history import PastJob
 from tokenmill.html.units import counted
 from tokenmill.operations.report_sections.consent import SIGNALS, count_dropped
 from tokenmill.run_folder.ledger import JobFolder
@@ -117,7 +117,7 @@ def _describe_lists(url: str, steps: Mapping[str, PastJob], block: Mapping[str, 
     """Return the size of a blocklist, since one of a few entries protects against little."""
     folder = JobFolder(url)
     source = folder.sources.get(str(block.get("list_path")).removeprefix("input:").partition("/")[0])
-    writers = [locate_result(result, folder).url for result in source.results] if source else []
+    writers = [result.folder for result in source.results] if source else []
     compiled = [
         steps[each].counters for each in writers if each in steps and "urls/files" in steps[each].counters
     ]

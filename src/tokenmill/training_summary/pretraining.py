@@ -7,9 +7,10 @@ import numpy as np
 
 from tokenmill import storage
 from tokenmill.errors import FormatError, InputError
+from tokenmill.run_folder.files.paths import find_run
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.removals import find_run
+from tokenmill.run_folder.lineage import find_job
 from tokenmill.tokens.foreign import is_foreign
 from tokenmill.tokens.mixture import StagedMixture
 from tokenmill.tokens.packing import Array
@@ -18,7 +19,7 @@ from tokenmill.training.samples.corpus import list_pieces, open_input
 from tokenmill.training.samples.cuts import DatedCut, find_cuts, list_data_times, resolve_url
 from tokenmill.training.samples.former import as_read_at
 from tokenmill.training.samples.history import Stretch
-from tokenmill.training.samples.job_files import find_job, read_inputs
+from tokenmill.training.samples.job_files import read_inputs
 from tokenmill.training.schedules.mixture import mixture_stages
 from tokenmill.training.streams import IN_BLOCKS, build_stream
 from tokenmill.training_summary.attribution import Attribution, ShardFamily

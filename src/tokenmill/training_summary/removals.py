@@ -7,8 +7,9 @@ from typing import Any
 
 from tokenmill.data.removal.record import Removal, read_removals
 from tokenmill.data.stats.groups import domain_of
+from tokenmill.run_folder.files.paths import find_run
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.removals import find_run, refuse_unfinished
+from tokenmill.run_folder.removals import refuse_unfinished
 from tokenmill.training.samples.cuts import resolve_url
 from tokenmill.training_summary.lineage import name_run
 

@@ -10,8 +10,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from tokenmill import config, storage
-from tokenmill.data.publishing.history import find_documents_input, locate_result, name_paths
+from tokenmill.data.publishing.history import find_documents_input, name_paths
 from tokenmill.listing.options import split_options
+from tokenmill.run_folder.files.paths import split_job_url
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import read_run
@@ -50,7 +51,7 @@ class InputRoute:
 def list_routes(folder: JobFolder, port: str) -> list[InputRoute]:
     """Return the routes of the documents of a job's port; an empty one stands for all ports."""
     if folder.manifest() is None:
-        name = folder.url.rpartition("/")[2].rpartition("-")[0]
+        name = split_job_url(folder.url).job
         return [InputRoute(name=f"the result of the job {name}, whose run is gone")]
     job = folder.job
     name = find_documents_input(job)
@@ -58,7 +59,7 @@ def list_routes(folder: JobFolder, port: str) -> list[InputRoute]:
     if name in folder.sources:
         routes = list_given_routes(folder, name)
         for result in folder.sources[name].results:
-            routes += list_routes(locate_result(result, folder), result.port)
+            routes += list_routes(JobFolder(result.folder), result.port)
     passed = {folder.url} if port and not port.startswith("rejected") else set()
     return [
         replace(route, jobs=(*route.jobs, folder.url), passed=route.passed | passed)

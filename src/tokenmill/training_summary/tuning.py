@@ -6,15 +6,10 @@ from typing import Any
 import numpy as np
 
 from tokenmill import storage
-from tokenmill.alignment import sft
 from tokenmill.alignment.configs import OfflineConfig
 from tokenmill.alignment.examples import Example, count_draws
-from tokenmill.alignment.preferences import dpo, reward_model
-from tokenmill.alignment.reinforcement import on_policy
 from tokenmill.errors import InputError
-from tokenmill.moved import first_name
 from tokenmill.operations.curves.reading import CurveReader
-from tokenmill.run_folder.jobs.ports import entry_name
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.training.samples.job_files import read_inputs
 from tokenmill.training_summary.datasets import DatasetFinder, SourceDataset
@@ -25,10 +20,10 @@ from tokenmill.training_summary.tally import ContentTally, InputCount
 __all__: list[str] = []
 
 _METHODS = {
-    entry_name(sft.run): "SFT",
-    entry_name(dpo.run): "preference tuning",
-    entry_name(reward_model.run): "reward modeling",
-    entry_name(on_policy.run): "reinforcement learning",
+    "sft": "SFT",
+    "dpo": "preference tuning",
+    "reward_model": "reward modeling",
+    "reinforcement": "reinforcement learning",
 }
 _TEACHING_INPUTS = {"teacher": "teacher", "reward_model": "reward model"}
 
@@ -37,7 +32,8 @@ def name_method(folder: JobFolder) -> str:
     """Return the kind of a fine-tuning."""
     if folder.job.config.get("method") == "distill":
         return "on-policy distillation"
-    return _METHODS.get(_name_entry(folder), "custom fine-tuning")
+    kind = folder.job.kind
+    return _METHODS[kind.role] if kind.is_built_in_for(*_METHODS) else "custom fine-tuning"
 
 
 def count_tuning(
@@ -52,7 +48,7 @@ def count_tuning(
         lengths = np.fromiter(_read_lengths(folder), np.int64)
     except InputError:
         lengths = np.zeros(0, np.int64)
-    if not len(lengths) or _name_entry(folder) not in _METHODS:
+    if not len(lengths) or not folder.job.kind.is_built_in_for(*_METHODS):
         reason = "its method is custom code" if len(lengths) else "its examples were released or deleted"
         tally.note(f"The tokens of the job {job} are in no count, since {reason}.")
         tally.add_unknown(dataset, "examples", 0, None, None)
@@ -85,10 +81,6 @@ def list_teachers(folder: JobFolder) -> Iterator[dict[str, str]]:
     for reward in folder.job.config.get("rewards") or ():
         if isinstance(reward, Mapping) and reward.get("kind") == "judge":
             yield {"model": name_served_model(reward["endpoint"]), "role": "judge"}
-
-
-def _name_entry(folder: JobFolder) -> str:
-    return next((each for each in _METHODS if first_name(each) == first_name(folder.job.entry)), "")
 
 
 def _read_lengths(folder: JobFolder) -> Iterator[int]:

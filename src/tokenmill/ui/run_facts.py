@@ -20,9 +20,11 @@ from tokenmill.evaluation.analysis.scorecard import benchmarks_of, primary_score
 from tokenmill.object_store.confinement import check_url
 from tokenmill.operations.curves.curve_files import read_last_value
 from tokenmill.run_folder.files.marks import released_ports
+from tokenmill.run_folder.files.paths import find_run
+from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import read_run
-from tokenmill.ui.score_labels import LEADERBOARD, format_value, is_share, name_models
+from tokenmill.ui.score_labels import format_value, is_share, name_models
 from tokenmill.ui.verdicts import read_verdict
 
 __all__: list[str] = []
@@ -30,7 +32,6 @@ __all__: list[str] = []
 _UNREADABLE = (TokenmillError, OSError, LookupError, TypeError, ValueError, AttributeError)
 """Errors of files that are missing, damaged, or written by another program."""
 _HUB_MODEL = re.compile(r"hf://([^/]+/[^/@]+)|.*/models--(.+?)--([^/]+)/snapshots/")
-_JOB_OF_RUN = re.compile(r"/jobs/[\w-]+-[0-9a-f]{10}(/.*)?$|:[\w-]+\.[\w-]+$")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,7 +68,7 @@ def read_facts(url: str) -> RunFacts:
         recipe = redactor_of(url).value(record["recipe"])
         facts = RunFacts(base_model=_find_base_model(recipe), options=_read_options(recipe, record))
         models = (url for name, urls in recipe["inputs"].items() if _is_model(name) for url in urls)
-        facts = replace(facts, source_runs=[_JOB_OF_RUN.sub("", url).rstrip("/") for url in models])
+        facts = replace(facts, source_runs=[(find_run(url) or url).rstrip("/") for url in models])
         folders = {row["name"]: JobFolder(storage.join(url, row["folder"])) for row in record["jobs"]}
         for folder in folders.values():
             check_url(folder.url)
@@ -76,8 +77,9 @@ def read_facts(url: str) -> RunFacts:
         losses = (read_last_value(folder.url, "heldout_loss") for folder in gangs)
         facts = replace(facts, heldout_loss=next((loss for loss in losses if loss is not None), None))
         facts = replace(facts, num_parameters=next(filter(None, map(_count_parameters, gangs)), None))
-        names = [job["name"] for job in recipe["jobs"] if job["entry"].startswith("tokenmill.evaluation.")]
-        return _add_scores(facts, {name: folders[name] for name in names}, name_models(recipe))
+        kinds = read_kinds(record)
+        names = [name for name, kind in kinds.items() if kind.writes_scores]
+        return _add_scores(facts, {name: folders[name] for name in names}, name_models(recipe, kinds))
     except _UNREADABLE as error:
         what = error.what if isinstance(error, TokenmillError) else "a file is missing or damaged"
         return replace(facts, problem=f"not all columns could be read: {what}")
@@ -106,8 +108,11 @@ def _read_options(recipe: Mapping[str, Any], record: Mapping[str, Any]) -> dict[
     """Return the options by job; those of a sweep have the values of all its members."""
     copies = (record.get("sweep") or {}).get("jobs", {})
     values: dict[str, dict[str, dict[str, None]]] = {}
+    kinds = read_kinds(record)
     for job in recipe["jobs"]:
-        if job["entry"] == LEADERBOARD:  # its options only repeat the names of the models
+        if kinds[job["name"]].is_built_in_for(
+            "leaderboard"
+        ):  # its options only repeat the names of the models
             continue
         origin = copies.get(job["name"], {}).get("origin", job["name"])
         group = values.setdefault(f"jobs.{origin}.config", {})
@@ -138,7 +143,7 @@ def _name_model(url: str) -> str:
     """
     if match := _HUB_MODEL.match(url):
         return match[1] or f"{match[2]}/{match[3]}"
-    return _JOB_OF_RUN.sub("", url).rstrip("/").rpartition("/")[2]
+    return (find_run(url) or url).rstrip("/").rpartition("/")[2]
 
 
 def _list_outputs(folder: JobFolder, port: str) -> Iterator[tuple[str, str]]:

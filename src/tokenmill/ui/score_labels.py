@@ -4,15 +4,13 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from tokenmill.evaluation.analysis import leaderboard
 from tokenmill.evaluation.analysis.scorecard import find_row, percent, primary_score
 from tokenmill.evaluation.metrics import Estimate
 from tokenmill.evaluation.results import show
-from tokenmill.run_folder.jobs.ports import entry_name
+from tokenmill.run_folder.jobs.kinds import JobKind
 
 __all__: list[str] = []
 
-LEADERBOARD = entry_name(leaderboard.run)
 _SHARE = re.compile(r"(acc|accuracy|exact_match|word_f1|pass_at|majority_at)([_,].*)?|pass@.*|\d+")
 """Further metrics that are shares; a number is a context length."""
 
@@ -37,11 +35,11 @@ def format_value(value: float, *, in_percent: bool) -> str:
     return format_score({"value": value, "stderr": None}, in_percent=True) if in_percent else f"{value:.4g}"
 
 
-def name_models(recipe: Mapping[str, Any]) -> dict[str, str]:
+def name_models(recipe: Mapping[str, Any], kinds: Mapping[str, JobKind]) -> dict[str, str]:
     """Return the user's name for the model of each job that a leaderboard reads, in the user's order."""
-    jobs = {job["name"]: job for job in recipe["jobs"]}
+    jobs = {job["name"]: job for job in recipe["jobs"] if kinds[job["name"]].writes_scores}
     names: dict[str, str] = {}
-    for board in (job for job in jobs.values() if job["entry"] == LEADERBOARD):
+    for board in (job for job in jobs.values() if kinds[job["name"]].role == "leaderboard"):
         models = board["config"].get("models", {})
         for name in dict.fromkeys([*board["config"].get("columns", ()), *models]):
             ports = models.get(name, ())
@@ -56,7 +54,7 @@ def _find_evaluations(jobs: Mapping[str, Any], sources: Iterable[str]) -> Iterat
     """Yield the evaluations that have these outputs, and those whose results they merge."""
     for source in sources:
         job = jobs.get(source.partition(".")[0])
-        if job and job["entry"].startswith("tokenmill.evaluation."):
+        if job:
             yield job["name"]
             merged = (each for each in job["inputs"].values() if each.endswith((".results", ".details")))
             yield from _find_evaluations(jobs, merged)

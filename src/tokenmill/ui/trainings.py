@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from tokenmill.operations.curves.curve_files import list_curve_files
 from tokenmill.operations.curves.episode_files import list_episode_steps
 from tokenmill.operations.curves.logged_steps import list_step_files
+from tokenmill.run_folder.jobs.kinds import JobKind
 from tokenmill.ui.open_run import OpenRun
 from tokenmill.ui.query import Query
 
@@ -27,7 +28,7 @@ class ShownTraining:
     @property
     def has_samples(self) -> bool:
         """True if its steps lead back to their samples, which those of alignment do not."""
-        return not self._entry.startswith("tokenmill.alignment.")
+        return self._kind.stage != "alignment"
 
     @property
     def has_episodes(self) -> bool:
@@ -40,9 +41,9 @@ class ShownTraining:
         )
 
     @property
-    def _entry(self) -> str:
+    def _kind(self) -> JobKind:
         folder = self.run.now.folder(self.job)
-        return self.run.remember(("entry", self.job), folder.url, lambda: folder.job.entry)
+        return self.run.remember(("kind", self.job), folder.url, lambda: folder.job.kind)
 
 
 @dataclass(frozen=True, kw_only=True)

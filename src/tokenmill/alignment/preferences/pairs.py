@@ -27,7 +27,7 @@ from tokenmill.alignment.session import open_session
 from tokenmill.alignment.weights import Role
 from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 
 __all__ = ["ScoredSampling", "run"]
 
@@ -65,6 +65,7 @@ class ScoredSampling(SamplingOptions):
 
 @checker(check_alignment)
 @estimator(estimate_alignment, before_queue=True)
+@role("pairs")
 @ports(lambda config: config.ports("examples"))
 def run(config: ScoredSampling, task: Task) -> None:
     """Entry: pair the best and the worst answer of each prompt; prompts with equal rewards give no pair.

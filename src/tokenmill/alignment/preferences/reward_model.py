@@ -21,7 +21,7 @@ from tokenmill.alignment.session import open_session
 from tokenmill.alignment.weights import Role
 from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import ports
+from tokenmill.run_folder.jobs.ports import ports, role
 from tokenmill.tokens.special import SpecialTokens
 from tokenmill.values import check_range
 
@@ -73,6 +73,7 @@ def objective(
 
 @checker(check_alignment)
 @estimator(estimate_alignment, before_queue=True)
+@role("reward_model")
 @ports(lambda config: replace(config.ports(), gives=("reward_model", "metrics")))
 def run(config: RewardModelConfig, task: Task) -> None:
     """Entry: train a reward model on preferences, or resume; raises what ``loop.train`` raises."""

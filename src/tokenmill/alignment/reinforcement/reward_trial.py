@@ -13,6 +13,7 @@ from tokenmill.data.formats.reading import Account
 from tokenmill.errors import TokenmillError
 from tokenmill.evaluation.tasks.items import whole_file
 from tokenmill.executors.planning.estimate import InputOrigin
+from tokenmill.run_folder.jobs.ports import is_built_in
 from tokenmill.tokens.chat.row_formats import PublishedRow, RowError, renamed, row_errors
 
 __all__: list[str] = []
@@ -73,7 +74,7 @@ def read_rows_at(origin: InputOrigin | None) -> Iterator[Row]:
         yield from read_example_rows(files)
         return
     # A custom entry may make other columns.
-    if origin.role.name != "examples" or not origin.entry.startswith("tokenmill."):
+    if origin.role.name != "examples" or not is_built_in(origin.entry):
         return
     config, source = origin.build_options(), origin.inputs.get("rows")
     if not isinstance(config, PrepareConfig) or source is None:

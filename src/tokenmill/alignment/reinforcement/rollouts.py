@@ -51,8 +51,9 @@ from tokenmill.kernels.checking.fast_paths import job_scope, turn_off
 from tokenmill.parallel.devices import choose_dtype, dtype_name, log_device
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.parallel.parts import divide
+from tokenmill.run_folder.files.paths import split_job_url
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -76,11 +77,11 @@ def _pause(waited_seconds: float) -> None:
 
 def _check_samplers(trainer_url: str, trainer: str) -> None:
     """Raise JobError if every shard of the array that samples for a trainer has failed for good."""
-    run_url = trainer_url.rpartition("/jobs/")[0]
+    run_url = split_job_url(trainer_url).run_url
     with contextlib.suppress(InputError):  # a trainer that is called without a run
         for name, folder in folders_of(run_url).items():
             has_failed = 0 < (folder.num_shards() or 0) <= len(folder.quarantined())
-            if has_failed and folder.job.config.get("trainer") == trainer:
+            if has_failed and folder.job.kind.role == "sampler" and folder.job.partner == trainer:
                 raise JobError(
                     "the array that samples has failed, so no answers will come",
                     where=f"job {name}",
@@ -271,6 +272,7 @@ def _estimate(config: RolloutsConfig, request: EstimateRequest) -> JobEstimate:
 
 @checker(_check)
 @estimator(_estimate, before_queue=True)
+@role("sampler", partner_at="trainer")
 @ports(
     lambda _: Ports(
         needs=INPUTS,
@@ -296,7 +298,7 @@ def run(config: RolloutsConfig, task: Task) -> None:
     if not training.rollouts.num_parts:
         task.log.info("nothing to do: %s samples its own answers", config.trainer)
         return
-    trainer = folders_of(task.job_url.rstrip("/").rsplit("/", 2)[0], config.trainer)[config.trainer]
+    trainer = folders_of(task.run_url, config.trainer)[config.trainer]
     folder = _Folder(trainer.at("progress"), training.rollouts.num_parts)
     tokenizer = load_tokenizer(task.inputs("tokenizer")) if training.environment else None
     if training.rollouts.sampler == "vllm":

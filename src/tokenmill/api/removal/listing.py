@@ -16,8 +16,9 @@ from tokenmill.data.removal.scan import ScanResult
 from tokenmill.html.units import counted
 from tokenmill.operations.tables import print_table
 from tokenmill.run_folder.files.marks import released_ports
+from tokenmill.run_folder.files.paths import split_job_url
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.training.samples.starts import read_starts
+from tokenmill.run_folder.starts import read_starts
 
 __all__: list[str] = []
 
@@ -195,7 +196,7 @@ def _describe_training(training: Mapping[str, Any]) -> Iterator[str]:
         if training["clean_checkpoints"]:
             yield f"That of step {training['clean_checkpoints'][-1]:,} has not learned from them."
     if not training["is_complete"] and (training["checkpoints"] or training["clean_checkpoints"]):
-        run = shlex.quote(training["folder"].rpartition("/jobs/")[0])
+        run = shlex.quote(split_job_url(training["folder"]).run_url)
         yield (
             "It is stopped, and a removal changes the order of its samples, so it resumes only after: "
             f"tokenmill remove {run} --continue-training"

@@ -6,9 +6,10 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
 from tokenmill.data.removal.scan import ScanResult
+from tokenmill.run_folder.files.paths import find_run
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.removals import find_run
-from tokenmill.training.samples.cuts import is_training, resolve_url
+from tokenmill.run_folder.lineage import is_training
+from tokenmill.training.samples.cuts import resolve_url
 
 __all__: list[str] = []
 

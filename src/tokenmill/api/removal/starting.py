@@ -1,10 +1,10 @@
 """The check for removals at the start of every run, which costs a run without any next to nothing."""
 
 from tokenmill import storage
-from tokenmill.run_folder.files.paths import has_manifest
+from tokenmill.run_folder.files.paths import find_run, has_manifest
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Recipe
-from tokenmill.run_folder.removals import find_run, has_removals, list_input_urls, refuse_unfinished
+from tokenmill.run_folder.removals import has_removals, list_input_urls, refuse_unfinished
 from tokenmill.training.samples.cuts import refuse_changed_data
 
 __all__: list[str] = []

@@ -3,14 +3,13 @@
 import math
 from collections.abc import Iterator
 
-from tokenmill import storage
 from tokenmill.differences import find_differences
 from tokenmill.run_folder.changes import describe_changes
-from tokenmill.run_folder.files.paths import is_job
+from tokenmill.run_folder.files.paths import is_job, locate_job_folder, parse_job_path
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of, skip_if_damaged
 from tokenmill.run_folder.secrets.declared import build_redactor
-from tokenmill.training.samples.starts import read_starts
+from tokenmill.run_folder.starts import read_starts
 
 __all__: list[str] = []
 
@@ -32,10 +31,10 @@ def _trace_changes(name: str, last: JobFolder) -> Iterator[str]:
     while starts := [start for start in read_starts(folder.url) if start.step < step]:
         step = starts[-1].step
         # The run may have moved since, so only the name of the folder counts.
-        earlier_name = starts[-1].checkpoint.rpartition("/jobs/")[2].partition("/")[0]
-        earlier_url = storage.join(last.run_url, "jobs", earlier_name)
-        if not step or earlier_name.rpartition("-")[0] != name:
+        earlier_path = parse_job_path(starts[-1].checkpoint)
+        if not step or earlier_path is None or earlier_path.job != name:
             return
+        earlier_url = locate_job_folder(last.run_url, earlier_path.folder_name)
         if not is_job(earlier_url):
             if "checkpoint" not in folder.job.inputs:  # else it is a branch of another run's training
                 yield f"until step {step}, it had other options"

@@ -44,9 +44,7 @@ def check_rows(recipe: Recipe, run_dir: str) -> None:
 
 def _makes_examples(job: Job) -> bool:
     """Return whether a job reads rows with tokenmill's own code; a user's entry may have other options."""
-    if "rows" not in job.inputs or not job.entry.startswith("tokenmill."):
-        return False
-    return role_of_entry(job.entry).name == "examples"
+    return "rows" in job.inputs and job.kind.is_built_in_for("examples")
 
 
 def _check_job(node: Node, importer: Node, run_url: str) -> None:

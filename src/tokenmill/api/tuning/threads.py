@@ -91,7 +91,7 @@ def _with_count(job: Job, threads: int) -> Job:
 
 
 def _is_cpu_tuning(job: Job) -> bool:
-    is_tuning = job.entry.startswith("tokenmill.alignment.") and job.layout == "gang"
+    is_tuning = job.kind.is_built_in and job.kind.stage == "alignment" and job.layout == "gang"
     return is_tuning and job.config.get(_OPTION) == 1 and not job.resources.mean_gpus
 
 

@@ -23,7 +23,7 @@ from tokenmill.data.readers import ReaderConfig, account_of, open_piece, read_do
 from tokenmill.data.writers import PortWriter, WriterConfig
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.run_folder.jobs.job import Piece, Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.values import check_range
 
@@ -68,6 +68,7 @@ def _declare_workload(over: str, port: str) -> Workload:
     )
 
 
+@role("documents")
 @ports(lambda _: Ports(needs=("documents",), gives=("documents",)))
 @workload(lambda _: _declare_workload("documents", "documents"))
 def run_sort(config: SortFilesConfig, task: Task) -> None:
@@ -79,6 +80,7 @@ def run_sort(config: SortFilesConfig, task: Task) -> None:
         report_reading(task, account)
 
 
+@role("documents")
 @ports(lambda config: Ports(needs=(_SORTED,), gives=(config.writer.port,)))
 @workload(lambda config: _declare_workload(_SORTED, config.writer.port))
 def run_join(config: JoinFilesConfig, task: Task) -> None:

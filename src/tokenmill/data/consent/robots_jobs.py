@@ -21,7 +21,7 @@ from tokenmill.data.formats.warc import Response, read_responses
 from tokenmill.data.readers import account_of, open_piece
 from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.values import added
 
@@ -54,6 +54,7 @@ class RobotsJobConfig:
         list_crawlers(self.version, self.more_crawlers)
 
 
+@role("robots_records")
 @ports(lambda config: Ports(needs=("archives",), gives=("records",)))
 @workload(lambda config: _RECORDS)
 def run_records(config: RobotsJobConfig, task: Task) -> None:
@@ -128,6 +129,7 @@ def _keep_best(table: Any) -> Any:
     return table.filter(np.diff(table["key"].to_numpy(), prepend=-1) != 0)
 
 
+@role("tables")
 @ports(lambda config: Ports(needs=("records",), gives=("index",)))
 @workload(lambda config: _INDEX)
 def run_index(config: RobotsJobConfig, task: Task) -> None:

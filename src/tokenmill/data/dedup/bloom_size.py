@@ -16,7 +16,7 @@ from tokenmill.data.readers import ReaderConfig, account_of, read_documents, rep
 from tokenmill.data.text.plain import plain_of
 from tokenmill.errors import FormatError
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import workload
 
 __all__ = ["COUNTS", "CountConfig", "read_num_items", "run_count"]
@@ -38,6 +38,7 @@ class CountConfig:
     """Reader options."""
 
 
+@role("dedup_tables")
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=(COUNTS,)))
 @workload(lambda config: workloads.bloom_count(config.reader.input))
 def run_count(config: CountConfig, task: Task) -> None:

@@ -21,7 +21,7 @@ from tokenmill.data.pipeline import pieces_of
 from tokenmill.errors import FormatError
 from tokenmill.native import compiled
 from tokenmill.run_folder.jobs.job import Piece, Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import workload
 
 __all__ = ["BucketsConfig", "run_buckets"]
@@ -42,6 +42,7 @@ class BucketsConfig:
     """Memory for rows, in bytes: a larger part is processed in steps."""
 
 
+@role("dedup_buckets")
 @ports(lambda config: Ports(needs=(config.signatures, *filter(None, [config.index])), gives=("pairs",)))
 @workload(lambda config: workloads.buckets(config.signatures, config.memory_bytes))
 def run_buckets(config: BucketsConfig, task: Task) -> None:

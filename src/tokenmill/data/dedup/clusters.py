@@ -19,7 +19,7 @@ from tokenmill.data.dedup.tables import TableFile, table_writer
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.errors import FormatError
 from tokenmill.run_folder.jobs.job import Piece, Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import workload
 from tokenmill.values import check_range
 
@@ -45,6 +45,7 @@ class ClustersConfig:
         check_range(self, "memory_bytes", at_least=1)
 
 
+@role("dedup_tables")
 @ports(lambda config: Ports(needs=(config.pairs, config.signatures), gives=("clusters", "leaving")))
 @workload(lambda config: workloads.clusters(config.signatures, config.memory_bytes))
 def run_clusters(config: ClustersConfig, task: Task) -> None:

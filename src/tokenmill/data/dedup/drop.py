@@ -14,7 +14,7 @@ from tokenmill.data.pipeline import excerpt, pieces_of, run_blocks
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.writers import WriterConfig
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import workload
 from tokenmill.telemetry import Report
 
@@ -35,6 +35,7 @@ class DuplicateFilterConfig:
     """Output ports and format."""
 
 
+@role("dedup_filter")
 @ports(
     lambda config: Ports(
         needs=(config.reader.input, config.clusters), gives=(config.writer.port, config.writer.rejected_port)

@@ -25,7 +25,7 @@ from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.words import bytes_of
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import workload
 
 __all__ = ["ExactConfig", "UrlFormConfig", "run_hashes", "run_together"]
@@ -92,6 +92,7 @@ class ExactHasher:
         return bool(document.text)
 
 
+@role("dedup_tables")
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("signatures",)))
 @workload(lambda config: workloads.exact_hashes(config.reader.input))
 def run_hashes(config: ExactConfig, task: Task) -> None:
@@ -102,6 +103,7 @@ def run_hashes(config: ExactConfig, task: Task) -> None:
         write_signatures(output, signed)
 
 
+@role("dedup_tables")
 @ports(lambda config: Ports(needs=(config.reader.input,), takes=(INDEX,), gives=("clusters", "leaving")))
 @workload(lambda config: workloads.together(config.reader.input, 1, 1))
 def run_together(config: ExactConfig, task: Task) -> None:

@@ -31,7 +31,7 @@ from tokenmill.data.dedup.tables import TableFile
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Piece, Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import workload
 
 __all__ = ["DedupIndexConfig", "run_index"]
@@ -62,6 +62,7 @@ def _ports(config: DedupIndexConfig) -> Ports:
     return Ports(needs=(*inputs, *leaving), gives=("index",))
 
 
+@role("dedup_tables")
 @ports(_ports)
 @workload(lambda config: workloads.index(config.signatures or config.index, config.memory_bytes))
 def run_index(config: DedupIndexConfig, task: Task) -> None:

@@ -41,7 +41,7 @@ from tokenmill.data.words import normalise
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import workload
 from tokenmill.values import check_range
 
@@ -118,6 +118,7 @@ class LineFilterConfig:
     """Output ports and format."""
 
 
+@role("dedup_tables")
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("hashes",)))
 @workload(lambda config: workloads.hashes(config.reader.input, "lines", "hashes"))
 def run_hashes(config: HashesConfig, task: Task) -> None:
@@ -181,6 +182,7 @@ def domain_of(url: str) -> str:
     return host.removeprefix("www.")
 
 
+@role("dedup_tables")
 @ports(lambda config: Ports(needs=(config.input,), gives=("repeats",)))
 @workload(lambda config: workloads.repeats(config.input, "lines"))
 def run_repeats(config: LineRepeatsConfig, task: Task) -> None:
@@ -218,6 +220,7 @@ def repeats(rows: Rows, config: LineRepeatsConfig) -> Rows:
     return sort_rows(np.ascontiguousarray(rows[is_removed][:, ::-1]))
 
 
+@role("dedup_filter")
 @ports(
     lambda config: Ports(
         needs=(config.reader.input, config.repeats), gives=(config.writer.port, config.writer.rejected_port)

@@ -35,7 +35,7 @@ from tokenmill.data.words.hashes import Hashes
 from tokenmill.native import compiled, compiled_lean, optional
 from tokenmill.native.arrays import copy_into
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import workload
 from tokenmill.values import check_range
 
@@ -150,6 +150,7 @@ def _is_prose(words: Hashes) -> bool:
     return numbers * 10 < len(words)
 
 
+@role("minhash")
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("signatures",)))
 @workload(lambda config: workloads.minhash(config.reader.input, config.num_bands, config.rows_per_band))
 def run_signatures(config: SignaturesConfig, task: Task) -> None:
@@ -169,6 +170,7 @@ def run_signatures(config: SignaturesConfig, task: Task) -> None:
         )
 
 
+@role("dedup_tables")
 @ports(lambda config: Ports(needs=(config.reader.input,), takes=(INDEX,), gives=("clusters", "leaving")))
 @workload(lambda config: workloads.together(config.reader.input, config.num_bands, config.rows_per_band))
 def run_together(config: SignaturesConfig, task: Task) -> None:

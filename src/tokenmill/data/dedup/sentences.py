@@ -33,7 +33,7 @@ from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.native import compiled
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import workload
 
 __all__ = [
@@ -115,6 +115,7 @@ def span_hashes(words: Hashes, firsts: Places, span_sentences: int) -> Hashes:
     return hashes
 
 
+@role("dedup_tables")
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("spans",)))
 @workload(lambda config: workloads.hashes(config.reader.input, "sentences", "spans"))
 def run_spans(config: SpansConfig, task: Task) -> None:
@@ -169,6 +170,7 @@ def _spans(documents: Iterable[Document], span_sentences: int, made: int, guard:
     return ordered
 
 
+@role("dedup_tables")
 @ports(lambda config: Ports(needs=(config.spans, *filter(None, [config.earlier])), gives=("repeats",)))
 @workload(lambda config: workloads.repeats(config.spans, "sentences"))
 def run_repeats(config: SpanRepeatsConfig, task: Task) -> None:
@@ -203,6 +205,7 @@ def _check_earlier(task: Task, config: SpanRepeatsConfig, made: int) -> None:
         )
 
 
+@role("dedup_filter")
 @ports(
     lambda config: Ports(
         needs=(config.reader.input, config.repeats), gives=(config.writer.port, config.writer.rejected_port)

@@ -47,7 +47,7 @@ from tokenmill.data.text.plain import plain_of, source_pieces
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import workload
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -179,6 +179,7 @@ def _ports(config: SuffixesConfig | SubstringFilterConfig, *inputs: str, gives: 
     return Ports(needs=(config.reader.input, *inputs, *wanted), takes=(config.tokenizer,), gives=gives)
 
 
+@role("dedup_tables")
 @ports(lambda config: _ports(config, gives=("suffixes",)))
 @workload(lambda config: workloads.hashes(config.reader.input, config.unit, "suffixes"))
 def run_suffixes(config: SuffixesConfig, task: Task) -> None:
@@ -223,6 +224,7 @@ def run_suffixes(config: SuffixesConfig, task: Task) -> None:
     task.counters.add("suffixes/suffixes", count)
 
 
+@role("dedup_tables")
 @ports(lambda config: Ports(needs=(config.suffixes,), gives=("repeats",)))
 @workload(lambda config: workloads.repeats(config.suffixes, "bytes"))
 def run_repeats(config: SubstringsConfig, task: Task) -> None:
@@ -374,6 +376,7 @@ def _all_but_first(windows: _Windows) -> Rows:
     return np.stack([documents[starts >> _POSITION_BITS], starts & _POSITION_MASK, ends], axis=1)
 
 
+@role("dedup_filter")
 @ports(lambda config: _ports(config, config.repeats, gives=(config.writer.port, config.writer.rejected_port)))
 @workload(lambda config: workloads.removal(config.reader.input, config.unit, config.writer))
 def run_filter(config: SubstringFilterConfig, task: Task) -> None:

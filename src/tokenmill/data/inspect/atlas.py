@@ -30,7 +30,7 @@ from tokenmill.html import page
 from tokenmill.html.markup import Html, tag
 from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 
 __all__ = ["AtlasConfig", "run", "sample"]
 
@@ -82,6 +82,7 @@ class Atlas:
     """Words of each cluster."""
 
 
+@role("inspection")
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("map",)))
 def run(config: AtlasConfig, task: Task) -> None:
     """Entry: draw the map of the documents (sharding mode whole).

@@ -26,7 +26,7 @@ from tokenmill.data.stats.groups import domain_of
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 
 __all__ = ["Hit", "SearchIndexConfig", "run", "search"]
 
@@ -62,6 +62,7 @@ class Hit:
     """Part of its text around the matches, as HTML with ``<b>``; its start if nothing of it matches."""
 
 
+@role("inspection")
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("index",)))
 def run(config: SearchIndexConfig, task: Task) -> None:
     """Entry: index the documents of a shard into one file."""

@@ -2,15 +2,12 @@
 
 import logging
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
-from tokenmill import storage
 from tokenmill.errors import InputError
 from tokenmill.html.markup import Html, join, tag
 from tokenmill.run_folder.files.marks import released_ports
-from tokenmill.run_folder.files.paths import is_job
-from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder, input_files
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import TokenShard
@@ -62,7 +59,7 @@ def _tokenizer_of(folder: JobFolder) -> Tokenizer | None:
     missing = []
     for name, source in folder.sources.items():
         try:
-            files = input_files(_move_to_run(source, folder.run_url), name)
+            files = input_files(source, name)
         except InputError as error:  # the documents may be gone, and only the tokenizer is needed
             missing.append(f"input {name}: {error}")
             continue
@@ -71,14 +68,6 @@ def _tokenizer_of(folder: JobFolder) -> Tokenizer | None:
     if missing:
         _log.warning("the tokens of job %s are not shown: %s", folder.job.name, "\n".join(missing))
     return None
-
-
-def _move_to_run(source: Source, run_url: str) -> Source:
-    """Return a source with its job's folder in this run, which may have moved since it was recorded."""
-    if not source.folder:
-        return source
-    moved = storage.join(run_url, "jobs", source.folder.rpartition("/")[2])
-    return replace(source, folder=moved) if is_job(moved) else source
 
 
 def _view(

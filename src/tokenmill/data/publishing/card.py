@@ -11,7 +11,6 @@ from typing import Any
 
 import yaml
 
-from tokenmill.data.decontaminate_jobs import run_index
 from tokenmill.data.publishing.columns import FIXED, describe_type, name_columns
 from tokenmill.data.publishing.history import History, PastJob, public_name
 from tokenmill.data.publishing.survey import Survey
@@ -20,7 +19,7 @@ from tokenmill.html.markdown import escape_markdown, write_table
 from tokenmill.object_store.hub import HubPath
 from tokenmill.operations.funnel import blocks_of
 from tokenmill.operations.report_sections.consent import SIGNALS, count_dropped
-from tokenmill.run_folder.jobs.ports import entry_name
+from tokenmill.run_folder.jobs.ports import is_built_in
 
 __all__ = ["CardFacts", "find_warnings", "write_card"]
 
@@ -189,7 +188,7 @@ def _funnel(history: History) -> Iterator[str]:
     if not any("pii/documents_in" in step.counters and step.port == "documents" for step in steps):
         yield "**No removal of personal data (PII) is on record.**"
     for step in history.steps.values():
-        if step.entry == entry_name(run_index) and set(step.inputs.values()) == {"none"}:
+        if step.kind.role == "benchmark_index" and set(step.inputs.values()) == {"none"}:
             yield escape_markdown(
                 f"The recipe {step.recipe} was given no benchmarks, so it decontaminated nothing."
             )
@@ -260,7 +259,7 @@ def _step_rows(step: PastJob) -> Iterator[tuple[str, str, str]]:
     blocks = [block for block in step.config.get("blocks") or () if isinstance(block, Mapping)]
     settings = [f"{name}: {label}" for name, label in step.inputs.items()]
     # The options of custom code may be anything, such as the key of a service.
-    if step.entry.startswith("tokenmill."):
+    if is_built_in(step.entry):
         settings += _settings(step.config)
     if settings or not blocks:
         yield step.name, "read" if blocks else ".".join(step.entry.split(".")[-2:]), "; ".join(settings)

@@ -12,8 +12,9 @@ from tokenmill import storage
 from tokenmill.listing.crawl import SCHEME
 from tokenmill.listing.locations import read_pin
 from tokenmill.listing.options import split_options
-from tokenmill.run_folder.files.paths import is_job
+from tokenmill.run_folder.files.paths import find_run, split_job_url
 from tokenmill.run_folder.jobs.job import Job
+from tokenmill.run_folder.jobs.kinds import JobKind
 from tokenmill.run_folder.jobs.plan import load_header
 from tokenmill.run_folder.jobs.sizes import measured_input
 from tokenmill.run_folder.jobs.sources import Source
@@ -37,6 +38,7 @@ class PastJob:
     """The public name of each input that no job wrote."""
     port: str = ""
     """The port by which the documents left it; empty for a job beside their way."""
+    kind: JobKind = field(default_factory=JobKind)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,21 +76,15 @@ def read_result_history(folder: JobFolder, port: str) -> History:
     return history
 
 
-def locate_result(result: Source, reader: JobFolder) -> JobFolder:
-    """Return the job that wrote an input of another; their run may have been moved since."""
-    moved = storage.join(reader.run_url, "jobs", result.folder.rpartition("/")[2])
-    return JobFolder(moved if not is_job(result.folder) and is_job(moved) else result.folder)
-
-
 def _follow(folder: JobFolder, name: str, history: History, *, has_documents: bool) -> None:
     source = folder.sources[name]
     if has_documents and (label := name_paths(source, folder.run_url)):
         rows = load_header(folder.at("plan.jsonl"))["files"][name]
-        runs = tuple(f"{JobFolder(result.folder).run_url}/jobs/" for result in source.results)
-        sizes = [size for url, _, size in rows if not url.startswith(runs)]
+        runs = {JobFolder(result.folder).run_url for result in source.results}
+        sizes = [size for url, _, size in rows if find_run(url) not in runs]
         history.origins.append(Origin(name=label, num_files=len(sizes), num_bytes=sum(sizes)))
     for result in source.results:
-        _visit(locate_result(result, folder), (result.port or "all") if has_documents else "", history)
+        _visit(JobFolder(result.folder), (result.port or "all") if has_documents else "", history)
 
 
 def _visit(folder: JobFolder, port: str, history: History) -> None:
@@ -97,7 +93,7 @@ def _visit(folder: JobFolder, port: str, history: History) -> None:
         return
     manifest = folder.manifest()
     if manifest is None:
-        history.lost.append(folder.url.rpartition("/")[2].rpartition("-")[0])
+        history.lost.append(split_job_url(folder.url).job)
         return
     job = folder.job
     sources = folder.sources
@@ -116,6 +112,7 @@ def _visit(folder: JobFolder, port: str, history: History) -> None:
         counters=manifest["counters"],
         inputs={name: label for name, label in inputs.items() if label},
         port=port,
+        kind=job.kind,
     )
 
 

@@ -16,7 +16,7 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.html import units
 from tokenmill.object_store.hub import HubPath
 from tokenmill.run_folder.jobs.job import Piece, Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.run_folder.ledger import JobFolder, input_files
 from tokenmill.run_folder.reading import folders_of
@@ -74,6 +74,7 @@ class DatasetPublishConfig:
         Destination(self.folder)
 
 
+@role("dataset_survey")
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("survey",)))
 @workload(lambda config: Workload(seconds_per_gb=30, outputs={"survey": 0}))
 def run_survey(config: SurveyConfig, task: Task) -> None:
@@ -87,6 +88,7 @@ def run_survey(config: SurveyConfig, task: Task) -> None:
         file.write(storage.dump_json(survey.record()))
 
 
+@role("dataset_survey")
 @ports(lambda config: Ports(needs=("survey",), gives=("schema",)))
 def run_schema(config: SchemaConfig, task: Task) -> None:
     """Entry: merge the surveys (sharding mode whole).
@@ -109,6 +111,7 @@ def _merge(pieces: Sequence[Piece]) -> Survey:
     return survey
 
 
+@role("publication")
 @ports(lambda config: Ports(needs=("dataset", "schema"), gives=("card",), writes_outside=True))
 @workload(
     lambda config: Workload(

@@ -19,7 +19,8 @@ from tokenmill.data.removal.files import RunFiles, path_in_run
 from tokenmill.data.removal.record import read_removals
 from tokenmill.data.removal.request import Request
 from tokenmill.data.text.plain import plain_of
-from tokenmill.run_folder.removals import find_run, refuse_unfinished
+from tokenmill.run_folder.files.paths import find_run
+from tokenmill.run_folder.removals import refuse_unfinished
 
 __all__: list[str] = []
 

@@ -10,7 +10,7 @@ from typing import Literal
 
 from tokenmill import storage
 from tokenmill.object_store.names import MANIFEST_JSON, RUN_JSON
-from tokenmill.run_folder.files.paths import is_job
+from tokenmill.run_folder.files.paths import is_job, list_folder_names, locate_job_folder
 from tokenmill.run_folder.jobs.plan import load_header
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
@@ -90,8 +90,8 @@ class RunFiles:
             os.path.normpath(storage.absolute(run_url)) if storage.is_local(run_url) else run_url.rstrip("/")
         )
         self.current = [folder.url.rpartition("/")[2] for folder in folders_of(self.url).values()]
-        names = dict.fromkeys([*self.current, *storage.list_names(storage.join(self.url, "jobs"))])
-        folders = {name: JobFolder(storage.join(self.url, "jobs", name)) for name in names}
+        names = dict.fromkeys([*self.current, *list_folder_names(self.url)])
+        folders = {name: JobFolder(locate_job_folder(self.url, name)) for name in names}
         self.jobs = {name: folder for name, folder in folders.items() if is_job(folder.url)}
         self.links: list[str] = []
         self.readers: dict[str, list[str]] = defaultdict(list)

@@ -25,6 +25,7 @@ from tokenmill.data.removal.workers import Workers
 from tokenmill.errors import FormatError
 from tokenmill.run_folder.files.latest import show_latest
 from tokenmill.run_folder.files.marks import mark_url
+from tokenmill.run_folder.files.paths import locate_job_folder
 from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.removals import FOLDER, RELEASED_MARK, STALE, UNFINISHED
@@ -150,12 +151,12 @@ def finish_removal(run_url: str, write_report: Callable[[], None]) -> None:
         journal = storage.read_json(storage.join(run_url, _JOURNAL))
         remover = Remover(run_url, ".+")
         for job in journal["released"]:
-            JobFolder(storage.join(run_url, "jobs", os.path.basename(job))).upgrade()
+            JobFolder(locate_job_folder(run_url, os.path.basename(job))).upgrade()
         for path, name in journal["moves"].items():
             _move(remover, storage.join(run_url, _STAGED, os.path.basename(name)), path)
         remover.remove_all(journal["deleted"])
         for job in journal["released"]:
-            show_latest(storage.join(run_url, "jobs", os.path.basename(job)))
+            show_latest(locate_job_folder(run_url, os.path.basename(job)))
         if "report.html" in journal["deleted"]:
             write_report()
         if removal := find_unfinished(run_url):

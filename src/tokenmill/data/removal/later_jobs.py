@@ -18,7 +18,7 @@ def read_run_rules(task: Task) -> Rules | None:
 
     They are no part of any config, so that the run's jobs keep their identities.
     """
-    run_url = task.job_url.rpartition("/jobs/")[0]
+    run_url = task.run_url
     return _read_rules(run_url, task.attempt.partition("-")[0]) if run_url else None
 
 

@@ -34,7 +34,7 @@ from tokenmill.data.tokenize import TokenizeConfig, encode_documents, load_token
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, FormatError, InputError, VersionError
 from tokenmill.run_folder.jobs.job import Piece, Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.tokens.usual_sizes import BYTES_PER_TOKEN
 
@@ -95,6 +95,7 @@ class BucketSelectConfig:
     """Output ports and format."""
 
 
+@role("tables")
 @ports(lambda config: Ports(needs=(config.reader.input,), takes=("tokenizer",), gives=("histograms",)))
 @workload(
     lambda config: Workload(
@@ -233,6 +234,7 @@ def _merge(task: Task) -> _Corpus:
     return corpus
 
 
+@role("tables")
 @ports(lambda _: Ports(needs=("histograms",), gives=("plan",)))
 @workload(lambda _: Workload(seconds_per_gb=100, memory_bytes=1_000_000_000, outputs={"plan": 0}))
 def run_plan(config: BucketPlanConfig, task: Task) -> None:
@@ -326,6 +328,7 @@ def _warn(task: Task, corpus: _Corpus, config: BucketPlanConfig) -> None:
         task.report.note("Warnings of the buckets", *warnings, kind="warning")
 
 
+@role("documents")
 @ports(
     lambda config: Ports(
         needs=(config.reader.input, "plan"), gives=(config.writer.port, config.writer.rejected_port)

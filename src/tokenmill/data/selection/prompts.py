@@ -26,7 +26,7 @@ from tokenmill.data.selection.topics import Topics
 from tokenmill.data.writers import PortWriter
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 
 __all__ = ["Audience", "PromptFormat", "PromptsConfig", "cut", "run_prompts"]
@@ -147,6 +147,7 @@ class PromptsConfig:
         ]
 
 
+@role("documents")
 @ports(lambda config: Ports(needs=(config.reader.input, config.topics), gives=("documents",)))
 @workload(lambda _: Workload(seconds_per_gb=2000, max_shard_bytes=256_000_000))
 def run_prompts(config: PromptsConfig, task: Task) -> None:

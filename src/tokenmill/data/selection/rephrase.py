@@ -20,7 +20,7 @@ from tokenmill.data.selection.copies import copy_id, number_at
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 
 __all__ = ["CleanRewrite", "Rewrite", "RewritePromptsConfig", "run_prompts"]
@@ -88,6 +88,7 @@ class RewritePromptsConfig:
             raise ConfigError("invalid rewrites", where="rewrites", expected=expected, got=str(names))
 
 
+@role("documents")
 @ports(
     lambda config: Ports(
         needs=(config.reader.input,), gives=(config.writer.port, config.writer.rejected_port)

@@ -21,7 +21,7 @@ from tokenmill.data.selection.topics import Topics, TopicsShape, find_topics
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 
 __all__ = ["TopicFilterConfig", "TopicsConfig", "run_filter", "run_topics"]
@@ -63,6 +63,7 @@ class TopicFilterConfig:
     """Output ports and format."""
 
 
+@role("data_model")
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("topics",)))
 def run_topics(config: TopicsConfig, task: Task) -> None:
     """Entry: find the topics of all documents (sharding mode whole).
@@ -87,6 +88,7 @@ def run_topics(config: TopicsConfig, task: Task) -> None:
     task.counters.add("topics/topics", len(topics.labels))
 
 
+@role("documents")
 @ports(
     lambda config: Ports(
         needs=(config.reader.input, config.topics), gives=(config.writer.port, config.writer.rejected_port)

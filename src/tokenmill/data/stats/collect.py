@@ -27,7 +27,7 @@ from tokenmill.data.tokenize import load_tokenizer
 from tokenmill.errors import ConfigError
 from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.tokens.tokenizer import END_TOKEN
@@ -98,6 +98,7 @@ def _workload(config: StatisticsConfig) -> Workload:
     )
 
 
+@role("inspection")
 @ports(
     lambda config: Ports(
         needs=(config.reader.input, *filter(None, [config.tokenizer_input])), gives=("tallies", "values")
@@ -201,6 +202,7 @@ def _table_of(rows: list[dict[str, Any]], schema: Any) -> Any:
     return pyarrow.Table.from_arrays(arrays, schema=schema)
 
 
+@role("inspection")
 @ports(lambda config: Ports(needs=(config.input,), gives=("summary",)))
 @workload(lambda config: Workload(over=config.input, seconds_per_gb=40, max_shards=1, outputs={"summary": 0}))
 def run_merge(config: SummaryConfig, task: Task) -> None:

@@ -17,7 +17,7 @@ from tokenmill.data.selection.prompts import cut
 from tokenmill.data.writers import PortWriter
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.values import check_range
 
@@ -70,6 +70,7 @@ class RatingSampleConfig:
             raise ConfigError("the template lacks a part", where="template", expected=" ".join(missing))
 
 
+@role("documents")
 @ports(lambda config: Ports(needs=(config.reader.input, "rubric"), gives=("documents",)))
 @workload(lambda config: Workload(over=config.reader.input, seconds_per_gb=40, outputs={"documents": 0}))
 def run_sample(config: RatingSampleConfig, task: Task) -> None:

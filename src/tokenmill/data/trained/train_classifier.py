@@ -22,7 +22,7 @@ from tokenmill.data.trained import fasttext_training as training
 from tokenmill.data.trained.fasttext_model import FastTextModel
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.values import check_range
 
 __all__ = ["TrainClassifierConfig", "run"]
@@ -62,6 +62,7 @@ class TrainClassifierConfig:
         check_range(self, "heldout_share", at_least=0, below=1)
 
 
+@role("data_model")
 @ports(lambda config: Ports(needs=tuple(config.labels), gives=("model",)))
 def run(config: TrainClassifierConfig, task: Task) -> None:
     """Entry: train on all documents (sharding mode whole).

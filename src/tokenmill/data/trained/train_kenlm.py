@@ -20,7 +20,7 @@ from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 
 __all__ = ["TrainKenlmConfig", "run"]
 
@@ -50,6 +50,7 @@ class TrainKenlmConfig:
     """Folder for intermediate files, several times as large as the text; empty: the system's."""
 
 
+@role("data_model")
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("model",)))
 def run(config: TrainKenlmConfig, task: Task) -> None:
     """Entry: train on the lines of all documents (sharding mode whole).

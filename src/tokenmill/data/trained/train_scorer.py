@@ -42,7 +42,7 @@ from tokenmill.data.trained.ratings import parse_rating
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.values import check_range
 
@@ -103,6 +103,7 @@ class _Rated:
     is_heldout: bool
 
 
+@role("scorer")
 @ports(lambda config: Ports(needs=(config.reader.input,), takes=("model",), gives=("model",)))
 @workload(lambda config: Workload(over=config.reader.input, memory_bytes=3_000_000_000, memory_per_byte=10))
 def run(config: TrainScorerConfig, task: Task) -> None:
@@ -294,6 +295,7 @@ class _FastTextScorer(Filter):
         return "low_score" if config.min_score is not None and score < config.min_score else None
 
 
+@role("scoring")
 @ports(
     lambda config: Ports(
         needs=(config.reader.input, "scorer"), gives=(config.writer.port, config.writer.rejected_port)

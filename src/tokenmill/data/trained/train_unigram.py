@@ -8,7 +8,7 @@ from tokenmill.data.readers import ReaderConfig, account_of, read_documents, rep
 from tokenmill.data.words import split_words
 from tokenmill.errors import InputError
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 
 __all__ = ["TrainUnigramConfig", "run"]
 
@@ -27,6 +27,7 @@ class TrainUnigramConfig:
     """Maximum number of words in the table; the most frequent are kept."""
 
 
+@role("data_model")
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("unigrams",)))
 def run(config: TrainUnigramConfig, task: Task) -> None:
     """Entry: count the lower-cased words of all documents (sharding mode whole).

@@ -2,11 +2,12 @@
 
 from tokenmill.doctor.recipe.config import JobCheckConfig
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 
 __all__: list[str] = []
 
 
+@role("check")
 @ports(lambda config: Ports(packages=("torch",)))
 def run(config: JobCheckConfig, task: Task) -> None:
     """Entry: build a job's models as it would, and record their first-step checks.

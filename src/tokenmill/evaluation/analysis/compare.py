@@ -29,7 +29,7 @@ from tokenmill.evaluation.analysis.signal import (
 )
 from tokenmill.evaluation.uncertainty import t_critical_value
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.telemetry import Report
 from tokenmill.values import unknown
 
@@ -71,6 +71,7 @@ def ports_of_comparison(config: CompareConfig) -> Ports:
     return Ports(needs=needs, gives=("comparison",))
 
 
+@role("analysis")
 @ports(ports_of_comparison)
 def run(config: CompareConfig, task: Task) -> None:
     """Entry: compare the data sets.

@@ -20,7 +20,7 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.results import RESULTS_VERSION
 from tokenmill.evaluation.tasks.early_signal import EARLY_SIGNAL
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 
 __all__ = ["HistoryConfig", "metric_name", "run"]
 
@@ -60,6 +60,7 @@ class HistoryConfig:
             )
 
 
+@role("analysis")
 @ports(lambda _: Ports(needs=("results",), gives=("results",)))
 def run(config: HistoryConfig, task: Task) -> None:
     """Entry: read every file; sharding whole.

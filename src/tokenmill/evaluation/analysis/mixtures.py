@@ -16,7 +16,7 @@ from tokenmill import storage
 from tokenmill.errors import InputError
 from tokenmill.evaluation.uncertainty import t_critical_value
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.training.mixing.design import DEFAULT_UNIT
 from tokenmill.values import check_range
 
@@ -36,6 +36,7 @@ class MixtureComparisonConfig:
         check_range(self, "confidence", above=0, below=1)
 
 
+@role("analysis")
 @ports(lambda _: Ports(needs=("runs",), gives=("comparison",)))
 def run(config: MixtureComparisonConfig, task: Task) -> None:
     """Entry: report whether the fitted mixture has a lower loss than each other one (sharding mode whole).

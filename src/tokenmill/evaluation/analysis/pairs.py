@@ -18,7 +18,7 @@ from tokenmill.evaluation.metrics import Estimate, Record, choice_scores
 from tokenmill.evaluation.results import read_details
 from tokenmill.evaluation.uncertainty import difference, interval
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 
 __all__ = ["Pairs", "PairsConfig", "changed_items", "compare_pairs", "pair", "run", "table_of"]
 
@@ -41,6 +41,7 @@ class PairsConfig:
     """Pair items by id even if their prompts differ, for example with and without letters."""
 
 
+@role("evaluation_part")
 @ports(lambda _: Ports(needs=("first", "second"), gives=("pairs",)))
 def run(config: PairsConfig, task: Task) -> None:
     """Entry: compare; inputs ``first`` and ``second`` are details, sharding whole.

@@ -20,7 +20,7 @@ from tokenmill.evaluation.analysis.leaderboard import model_of
 from tokenmill.evaluation.analysis.signal import training_of
 from tokenmill.evaluation.analysis.tracking import scores_of
 from tokenmill.run_folder.jobs.job import Piece, Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.tracking import TrackerKind
 from tokenmill.training.tracking.target import check_destination, check_package, find_target
 from tokenmill.training.tracking.tracked_job import send_steps
@@ -53,6 +53,7 @@ class PublishConfig:
             )
 
 
+@role("analysis")
 @ports(lambda _: Ports(needs=("results",), takes=("tables",), gives=("published",), writes_outside=True))
 def run(config: PublishConfig, task: Task) -> None:
     """Entry: copy results and log them to trackers; sharding whole.

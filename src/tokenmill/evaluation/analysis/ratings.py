@@ -23,7 +23,7 @@ from tokenmill.evaluation.metrics import Estimate
 from tokenmill.evaluation.tasks.items import read_lines
 from tokenmill.evaluation.uncertainty import interval
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.values import check_range
 
 __all__ = ["RatingsConfig", "run"]
@@ -67,6 +67,7 @@ class RatingsConfig:
         check_range(self, "prior_ties", "elo_step", "elo_orders", above=0)
 
 
+@role("analysis")
 @ports(lambda _: Ports(needs=("votes",), gives=("ratings",)))
 def run(config: RatingsConfig, task: Task) -> None:
     """Entry: rate all models that the votes name.

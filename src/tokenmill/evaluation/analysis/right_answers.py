@@ -16,7 +16,7 @@ from tokenmill.evaluation.tasks.manager import OTHERS, AnyBenchmark, TaskManager
 from tokenmill.evaluation.tasks.questions import Question, Row
 from tokenmill.evaluation.tasks.suites import PromptingConfig
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.mixing.answers import RightAnswers, write_answers
@@ -38,6 +38,7 @@ class RightAnswersConfig:
         check_range(self, "max_items", at_least=0)
 
 
+@role("evaluation_part")
 @ports(lambda _: Ports(needs=("tokenizer",), takes=("items", "tasks"), gives=("answers",)))
 def run(config: RightAnswersConfig, task: Task) -> None:
     """Entry: encode the benchmarks, if any; the subtasks of each are pooled (sharding mode whole).

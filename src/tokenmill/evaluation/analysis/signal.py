@@ -23,7 +23,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import IdentityError, InputError
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.telemetry import Report
 
 __all__ = [
@@ -98,6 +98,7 @@ def ports_of_signal(config: SignalConfig) -> Ports:
     return Ports(needs=tuple(names) or ("results",), gives=("signal",))
 
 
+@role("analysis")
 @ports(ports_of_signal)
 def run(config: SignalConfig, task: Task) -> None:
     """Entry: measure every task and metric.

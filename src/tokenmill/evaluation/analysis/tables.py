@@ -19,7 +19,7 @@ from tokenmill.evaluation.results import read_details
 from tokenmill.evaluation.scoring import encode_choices, encode_span
 from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Piece, Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -51,6 +51,7 @@ class TablesConfig:
     """Config of ``run``; it has no options."""
 
 
+@role("evaluation_part")
 @ports(lambda _: Ports(needs=("details",), takes=("tokenizer",), gives=("tables",)))
 def run(config: TablesConfig, task: Task) -> None:
     """Entry: write the details of one or more evaluations as tables; sharding whole.

@@ -23,7 +23,7 @@ from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.endpoint import Endpoint, TextPrompt
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.chat.parsing import final_answer
 from tokenmill.values import plain
 
@@ -80,6 +80,7 @@ class _AnswerPair:
         return hashlib.sha256(storage.dump_json(shown)).hexdigest()
 
 
+@role("evaluation_part")
 @ports(lambda config: Ports(needs=tuple(config.models.values()) or ("details",), gives=("votes", "unclear")))
 def run(config: VotingConfig, task: Task) -> None:
     """Entry: judge the generated answers of every pair of models; sharding whole.

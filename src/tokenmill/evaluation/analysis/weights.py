@@ -25,7 +25,7 @@ from tokenmill.inference.quantization.quantised import kept_bytes
 from tokenmill.inference.requests import Ids, ScoreRequest
 from tokenmill.models.stored import find_model
 from tokenmill.run_folder.jobs.job import Piece, Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import open_shards
 from tokenmill.values import added
@@ -87,6 +87,7 @@ def _inputs(config: WeightsConfig) -> Ports:
     )
 
 
+@role("analysis")
 @ports(_inputs)
 def run(config: WeightsConfig, task: Task) -> None:
     """Compare formats; inputs as the config names them, and ``heldout``.

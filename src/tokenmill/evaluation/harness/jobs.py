@@ -29,7 +29,7 @@ from tokenmill.inference.configs import EngineConfig
 from tokenmill.models.origins import check_model_inputs
 from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Piece, Task
-from tokenmill.run_folder.jobs.ports import Ports, entry_name, ports
+from tokenmill.run_folder.jobs.ports import Ports, entry_name, ports, role
 
 __all__ = ["HarnessAnswersConfig", "HarnessScoresConfig", "harness_jobs", "run_answers", "run_scores"]
 
@@ -102,6 +102,7 @@ def harness_jobs(
 
 
 @checker(check_model_inputs)
+@role("evaluation_part")
 @ports(
     lambda _: Ports(needs=("requests", "checkpoint", "tokenizer"), gives=("answers",), packages=("torch",))
 )
@@ -127,6 +128,7 @@ def run_answers(config: HarnessAnswersConfig, task: Task) -> None:
         _write_details(task, f"answers/{task.shard_name}.jsonl", header, records)
 
 
+@role("evaluation_part")
 @ports(lambda _: Ports(needs=("requests", "answers"), gives=("details", "results")))
 def run_scores(config: HarnessScoresConfig, task: Task) -> None:
     """Have lm-eval score the answers of all shards; sharding whole.

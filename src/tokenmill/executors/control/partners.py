@@ -72,7 +72,7 @@ class MachineRoom:
         if self._gpus is None or not job.resources.mean_gpus:
             return num_tasks
         # An evaluation of a training's checkpoints waits for them, and must not take the training's GPUs.
-        followed = str(job.config.get("folder")) if "last_step" in job.config else ""
+        followed = job.partner if job.kind.role == "checkpoint_evaluation" else ""
         if followed in self._nodes and self._is_open(followed) and not self._is_running(followed, live):
             return 0
         if awaited := self._find_awaited(live):

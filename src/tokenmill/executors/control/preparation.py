@@ -8,10 +8,11 @@ from tokenmill.run_folder.changes import is_outdated, warn_of_changes
 from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.graph import DIAGNOSTIC_OPTIONS, Node, write_run
 from tokenmill.run_folder.jobs.job import Recipe
-from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.lineage import register_reader
 from tokenmill.run_folder.pins import pin_inputs
+from tokenmill.run_folder.reading import find_original, list_job_folders
 from tokenmill.run_folder.record.stored import record_choices
-from tokenmill.run_folder.removals import inherit_removals, list_earlier_runs
+from tokenmill.run_folder.removals import inherit_removals, list_earlier_runs, list_input_urls
 from tokenmill.run_folder.restore import restore_released
 
 __all__ = ["prepare_run"]
@@ -24,14 +25,16 @@ def prepare_run(
     changed = {name for name, node in nodes.items() if _may_now_succeed(node)}
     # A trainer has failed with the array that samples for it, so a changed array gives it another try.
     served_anew = [
-        node.job.config.get("trainer")
+        node.job.partner
         for node in nodes.values()
-        if "definition" in node.job.config and not is_job(node.folder.url)
+        if node.job.kind.role == "sampler" and not is_job(node.folder.url)
     ]
     record_choices(
         run_url, recipe.choices
     )  # first, or a new run that is interrupted would pass for an old one
     write_run(recipe, run_url, nodes)
+    if not is_successor and not find_original(run_url):  # a repetition leaves its original as it is
+        register_reader(run_url, list_input_urls(recipe))
     if list_earlier_runs(recipe):
         inherit_removals(recipe, run_url, has_begun=_has_begun(run_url))
     restore_released(nodes)
@@ -51,10 +54,7 @@ def prepare_run(
 
 def _has_begun(run_url: str) -> bool:
     """Return whether any job of a run has been launched, also under an earlier config."""
-    jobs_url = storage.join(run_url, "jobs")
-    return any(
-        JobFolder(storage.join(jobs_url, name)).launch_order() for name in storage.list_names(jobs_url)
-    )
+    return any(folder.launch_order() for folder in list_job_folders(run_url))
 
 
 def _may_now_succeed(node: Node) -> bool:

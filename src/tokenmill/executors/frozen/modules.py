@@ -211,7 +211,7 @@ def _loaded_names(job: Job, jobs: Mapping[str, Job]) -> list[str]:
         if key not in MODEL_INPUTS and port != "checkpoint":
             continue
         parent = jobs.get(source)
-        if parent is None or not parent.entry.startswith("tokenmill."):  # no config tells its layers
+        if parent is None or not parent.kind.is_built_in:  # no config tells its layers
             return list(job.allow_modules)
         names += [name for name in _dotted_names(parent.config) if is_among(name, job.allow_modules)]
         names += _loaded_names(parent, jobs)

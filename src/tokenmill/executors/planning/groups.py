@@ -93,13 +93,11 @@ class JobGroup:
 def find_trainer(job: Job) -> str:
     """Return the name of the job for which this one samples; empty if it is no sampler."""
     definition = job.config.get("definition")
-    if "trainer" not in job.config or not isinstance(definition, Mapping):
+    if job.kind.role != "sampler" or not isinstance(definition, Mapping):
         return ""
     rollouts = (definition.get("config") or {}).get("rollouts") or {}
     # Without these the trainer samples by itself, and the job ends at once.
-    return (
-        str(job.config["trainer"]) if rollouts.get("num_parts") or rollouts.get("sampler") == "vllm" else ""
-    )
+    return job.partner if rollouts.get("num_parts") or rollouts.get("sampler") == "vllm" else ""
 
 
 class JobPair(NamedTuple):

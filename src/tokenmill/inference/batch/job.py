@@ -10,7 +10,7 @@ from tokenmill.executors.planning.estimate import checker
 from tokenmill.inference.batch.config import BatchConfig
 from tokenmill.models.origins import check_model_inputs
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 
 __all__ = ["run"]
@@ -30,6 +30,7 @@ def _ports(config: BatchConfig) -> Ports:
 
 
 @checker(check_model_inputs)
+@role("batch_generation")
 @ports(_ports)
 @workload(lambda _: Workload(max_shard_bytes=1_000_000))
 def run(config: BatchConfig, task: Task) -> None:

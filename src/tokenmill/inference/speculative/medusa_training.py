@@ -22,7 +22,7 @@ from tokenmill.inference.speculative.medusa import PREFIX, MedusaHeads
 from tokenmill.kernels.adamw import AdamWConstants, Tensors, update_together
 from tokenmill.models.origins import check_model_inputs
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.shards import TokenShard, open_shards
 from tokenmill.values import check_range
 
@@ -57,6 +57,7 @@ class MedusaConfig:
 
 
 @checker(check_model_inputs)
+@role("draft_heads")
 @ports(lambda _: Ports(needs=("checkpoint", "tokens"), gives=("heads",), packages=("torch",)))
 def run(config: MedusaConfig, task: Task) -> None:
     """Train heads, or resume their training: ``heads/``, a checkpoint of only the heads.

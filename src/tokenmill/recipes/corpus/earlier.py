@@ -18,7 +18,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from tokenmill import moved, storage
+from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inputs.finder import InputFinder, input_url
 from tokenmill.listing.input_files import short_names
@@ -26,7 +26,7 @@ from tokenmill.listing.locations import list_input
 from tokenmill.listing.options import split_options
 from tokenmill.recipes.code.inputs import list_by_repository
 from tokenmill.recipes.draft import RecipeDraft, paths_of
-from tokenmill.recipes.given_tokenizer import IMPORTER, TRAINER, replacing_inputs
+from tokenmill.recipes.given_tokenizer import replacing_inputs
 from tokenmill.recipes.run_documents import resolve_run_folder
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import Job, Recipe
@@ -36,7 +36,6 @@ from tokenmill.run_folder.reading import folders_of, read_run
 __all__: list[str] = []
 
 INPUT = "earlier"
-_PIPELINE = "tokenmill.data.pipeline.run"
 _SIGNATURES = "tokenmill.data.dedup.minhash.run_signatures"
 _BUCKETS = "tokenmill.data.dedup.minhash.run_buckets"
 _HASH_OPTIONS = (
@@ -98,7 +97,10 @@ def continue_earlier_runs(draft: RecipeDraft) -> RecipeDraft:
 
 def _find_buckets(draft: RecipeDraft, where: str) -> str:
     """Return the job that compares signatures."""
-    found = [name for name, job in draft.jobs.items() if job.get("entry") == _BUCKETS]
+    found = [name for name in draft.jobs if draft.role_of(name) == "dedup_buckets"]
+    # Exact deduplication compares its hashes with the same entry.
+    hashes = {f"{name}.signatures" for name in draft.jobs if draft.role_of(name) == "dedup_tables"}
+    found = [name for name in found if hashes.isdisjoint(draft.inputs_of(name).values())]
     if len(found) != 1 or "index" in draft.inputs_of(found[0]):
         raise ConfigError(
             "the recipe cannot be deduplicated against earlier runs",
@@ -163,7 +165,7 @@ def _read_run(text: str, draft: RecipeDraft) -> _EarlierRun:
             fix=f"--set inputs.{INPUT}=RUN, with the folder that was given as --run-dir",
         )
     folders = folders_of(url)
-    signing = _select(folders, _SIGNATURES)
+    signing = [folder for folder in folders.values() if folder.job.kind.role == "minhash"]
     chosen = [folder for folder in signing if not match or folder.job.name == match[2]]
     if len(chosen) != 1:
         choices = " or ".join(f"{url}:{folder.job.name}.signatures" for folder in signing)
@@ -182,13 +184,16 @@ def _read_run(text: str, draft: RecipeDraft) -> _EarlierRun:
     return _EarlierRun(url=url, folders=folders, signatures=chosen[0])
 
 
-def _select(folders: Mapping[str, JobFolder], *entries: str) -> list[JobFolder]:
-    return [folder for folder in folders.values() if moved.first_name(folder.job.entry) in entries]
+def _list_tokenizer_jobs(run: _EarlierRun) -> list[JobFolder]:
+    folders = run.folders.values()
+    return [each for each in folders if each.job.kind.is_built_in_for("tokenizer", "tokenizer_import")]
 
 
 def _refuse_other_hashes(runs: Sequence[_EarlierRun], signing: str, where: str, recipe: Recipe) -> None:
     """Refuse signatures that cannot be compared; the job that compares them would do so only hours later."""
-    ours = next((job.config for job in recipe.jobs if job.name == signing and job.entry == _SIGNATURES), None)
+    ours = next(
+        (job.config for job in recipe.jobs if job.name == signing and job.kind.role == "minhash"), None
+    )
     if ours is None:
         return
     for run in runs:
@@ -219,7 +224,7 @@ def _warn_of_other_languages(run: _EarlierRun, recipe: Recipe) -> None:
 
 def _list_languages(jobs: Iterable[Job]) -> set[str]:
     """Return the languages that the blocks ``language`` of some pipelines keep."""
-    blocks = (block for job in jobs if job.entry == _PIPELINE for block in job.config["blocks"])
+    blocks = (block for job in jobs if job.kind.role == "pipeline" for block in job.config["blocks"])
     return {name for block in blocks if block.get("kind") == "language" for name in block["languages"]}
 
 
@@ -311,7 +316,7 @@ def _with_tokenizer(draft: RecipeDraft, runs: Sequence[_EarlierRun], where: str)
     """Give the recipe the tokenizer of the runs, unless the user names one."""
     by_checksum: dict[str, str] = {}
     for run in runs:
-        for folder in _select(run.folders, TRAINER, IMPORTER):
+        for folder in _list_tokenizer_jobs(run):
             result = f"{run.url}:{folder.job.name}.tokenizer"
             by_checksum.setdefault(_read_checksum(folder) or result, result)
     for name in replacing_inputs(draft.jobs, draft.inputs):

@@ -31,8 +31,6 @@ from tokenmill.recipes.references import resolve_input_references
 
 __all__: list[str] = []
 
-_PIPELINE = "tokenmill.data.pipeline.run"
-_ITEM_INDEX = "tokenmill.data.decontaminate_jobs.run_index"
 _QUALITY_KINDS = tuple(cls().kind for cls in QUALITY_FILTERS)
 _log = logging.getLogger("tokenmill.driver")
 
@@ -119,7 +117,7 @@ def _list_blocks(draft: RecipeDraft) -> list[_Block]:
     for job, values in draft.jobs.items():
         options = values.get("config")
         blocks = options.get("blocks") if isinstance(options, Mapping) else None
-        if values.get("entry") != _PIPELINE or not isinstance(blocks, list | tuple):
+        if draft.role_of(job) != "pipeline" or not isinstance(blocks, list | tuple):
             continue
         for index, block in enumerate(blocks):
             if isinstance(block, Mapping):
@@ -290,6 +288,6 @@ def _check_splitter(draft: RecipeDraft, splitter: str, language: NamedLanguage) 
 def _with_item_languages(draft: RecipeDraft, labels: Sequence[str]) -> RecipeDraft:
     for name, job in draft.jobs.items():
         options = job.get("config") or {}
-        if labels and job.get("entry") == _ITEM_INDEX and isinstance(options, Mapping):
+        if labels and draft.role_of(name) == "benchmark_index" and isinstance(options, Mapping):
             draft = draft.with_job(name, {**job, "config": {"document_languages": list(labels), **options}})
     return draft

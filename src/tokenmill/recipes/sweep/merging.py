@@ -8,7 +8,6 @@ import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
-from tokenmill import moved
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.sweep.section import SweepSection, short_hash
 from tokenmill.run_folder.jobs.budget import BudgetSplit
@@ -20,11 +19,6 @@ __all__ = ["Member", "MergedMembers"]
 Member = tuple[int, ...]
 """For each axis of a sweep, the index of its value."""
 _MAX_NAME = 64
-_JOB_FIELDS = {
-    "tokenmill.evaluation.follow.run": "folder",
-    "tokenmill.alignment.reinforcement.rollouts.run": "trainer",
-}
-"""Entries that run beside another job -> the field of their config that names it; no role has one."""
 
 
 class MergedMembers:
@@ -152,7 +146,7 @@ class MergedMembers:
             inputs=inputs,
             after=tuple(self.name_of(name, member) for name in job.after),
         )
-        if field := _job_field(job):
+        if field := job.kind.partner_at:
             named = {field: self.name_of(job.config[field], member)}
             former = {**job.former_config, **named} if job.former_config else job.former_config
             job = replace(job, config={**job.config, **named}, former_config=former)
@@ -196,13 +190,9 @@ def _request(part: object) -> tuple[int, ...]:
     return part.resources.gpus, part.resources.memory_bytes, part.resources.time_seconds
 
 
-def _job_field(job: Job) -> str:
-    return _JOB_FIELDS.get(moved.current_name(job.entry), "")
-
-
 def _named_by(job: Job) -> Iterator[str]:
     """Yield the names of the jobs and recipe inputs that a job reads, waits for or runs beside."""
     yield from (reference.partition(".")[0] for reference in job.inputs.values())
     yield from job.after
-    if field := _job_field(job):
+    if field := job.kind.partner_at:
         yield job.config[field]

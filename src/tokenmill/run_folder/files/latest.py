@@ -18,14 +18,19 @@ from tokenmill import storage
 from tokenmill.object_store.names import MANIFEST_JSON
 from tokenmill.run_folder.files.layout import MAX_ENTRIES, locate_job, subfolder_of
 from tokenmill.run_folder.files.marks import released_ports
-from tokenmill.run_folder.files.paths import has_manifest, locate_run_file
+from tokenmill.run_folder.files.paths import (
+    has_manifest,
+    locate_run_file,
+    name_job,
+    parse_latest_path,
+    split_job_url,
+)
 from tokenmill.run_folder.files.removal import Remover
 
 __all__ = ["pinned", "refresh_latest", "show_latest"]
 
 _MARK = ".folder"
 """File with the name of the job folder to which the links of a job lead."""
-_BELOW_PORT = re.compile(r"(.+/latest/[\w-]+/[^/*?\[]+)(/.+)")
 _log = logging.getLogger("tokenmill.driver")
 
 
@@ -34,10 +39,11 @@ def pinned(url: str) -> str:
 
     Otherwise a job that has read half of its input could continue with the output of another config.
     """
-    match = _BELOW_PORT.fullmatch(url)
-    if match is None or not storage.is_local(url) or not os.path.islink(match[1]):
+    path = parse_latest_path(url)
+    if path is None or not (path.port and path.inner and storage.is_local(url)):
         return url
-    return os.path.realpath(match[1]) + match[2]
+    link = url.removesuffix(f"/{path.inner}")
+    return f"{os.path.realpath(link)}/{path.inner}" if os.path.islink(link) else url
 
 
 def refresh_latest(run_url: str) -> set[str]:
@@ -59,8 +65,8 @@ def refresh_latest(run_url: str) -> set[str]:
 
 def show_latest(job_url: str) -> None:
     """Link the outputs of a job if it is complete and belongs to the current config of its run."""
-    run_url, _, job_folder = job_url.removesuffix("/").rpartition("/jobs/")
-    name = job_folder.rpartition("-")[0]
+    run_url, job_folder, _ = split_job_url(job_url)
+    name = name_job(job_folder)
     if not storage.is_local(job_url) or _current_folders(run_url).get(name) != job_url:
         return
     if not has_manifest(job_url):
@@ -89,9 +95,9 @@ def show_latest(job_url: str) -> None:
 
 def hide_latest(job_url: str) -> None:
     """Remove the links to the outputs of a job."""
-    run_url, _, job_folder = job_url.removesuffix("/").rpartition("/jobs/")
+    run_url, job_folder, _ = split_job_url(job_url)
     if run_url and storage.is_local(job_url):
-        folder = os.path.join(storage.local_path(run_url), "latest", job_folder.rpartition("-")[0])
+        folder = os.path.join(storage.local_path(run_url), "latest", name_job(job_folder))
         if _linked_folder(folder) == job_folder:
             with _log_os_errors(folder):
                 _remove_links(folder)

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from tokenmill import storage
 from tokenmill.errors import FormatError
-from tokenmill.run_folder.files.paths import locate_run_file
+from tokenmill.run_folder.files.paths import JOB_FOLDER, locate_run_file, parse_job_path
 
 __all__ = [
     "MAX_ENTRIES",
@@ -35,10 +35,7 @@ _MAX_OUTPUTS = 8000
 _FLAT_RANKS = 64
 """Ranks of a gang whose files are beside those of other attempts."""
 _SUBFOLDER = re.compile(r"(/\d{5,})?(/\d{5,}-\d+)?$")
-_IN_JOB = re.compile(r".*/jobs/([\w-]+-[0-9a-f]{10}/.+)")
 _UP = "../"
-JOB_FOLDER = r"jobs/[^/]+-[0-9a-f]{10}"
-"""Pattern of the path of a job's folder in its run."""
 
 
 def locate_job(run_url: str, folder: str) -> str:
@@ -154,9 +151,9 @@ def reference_to(url: str) -> str:
     >>> reference_to("/runs/a/jobs/clean-0123456789/data/documents/x")
     '../clean-0123456789/data/documents/x'
     """
-    match = _IN_JOB.fullmatch(url)
-    assert match is not None, "only outputs of jobs are referred to"
-    return _UP + match[1]
+    path = parse_job_path(url)
+    assert path is not None, "only outputs of jobs are referred to"
+    return f"{_UP}{path.folder_name}/{path.inner}"
 
 
 def resolve(job_url: str, *parts: str) -> str:

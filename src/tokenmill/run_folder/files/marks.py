@@ -1,9 +1,11 @@
 """Marks of released ports in a job's folder, and the error for one that is needed; see ``release``."""
 
+import contextlib
 import shlex
 
 from tokenmill import storage
 from tokenmill.errors import InputError
+from tokenmill.run_folder.files.paths import split_job_url
 from tokenmill.run_folder.files.removal import Remover
 
 __all__ = [
@@ -32,6 +34,21 @@ def released_ports(job_url: str) -> set[str]:
     return {name.removesuffix(".json") for name in names if name.endswith(".json")}
 
 
+def mark_superseded(job_url: str, port: str) -> None:
+    """Mark a port as released until its job is a part of the run again."""
+    storage.write_atomic(
+        mark_url(job_url, port), storage.dump_json({"is_whole": True, "is_superseded": True})
+    )
+
+
+def is_superseded(job_url: str, port: str) -> bool:
+    """Whether a released port has that mark, also while it is being computed again."""
+    for folder in (job_url, storage.join(job_url, "withdrawn")):
+        with contextlib.suppress(InputError):
+            return bool(storage.read_json(mark_url(folder, port)).get("is_superseded"))
+    return False
+
+
 def was_restored(job_url: str) -> bool:
     """Whether released outputs of a job were computed again, so that older plans name other files."""
     return bool(storage.list_names(storage.join(job_url, "withdrawn", FOLDER)))
@@ -48,8 +65,9 @@ def refuse_released(job_url: str, port: str, where: str, *, is_same_run: bool = 
     released = sorted(each for each in released_ports(job_url) if port in ("", each))
     if not released:
         return
-    run, _, folder = job_url.rpartition("/jobs/")
-    job, run = folder.rpartition("-")[0], shlex.quote(run)
+    path = split_job_url(job_url)
+    job = path.job
+    run = shlex.quote(path.run_url)
     keep = shlex.quote(f"jobs.{job}.keep=[{released[0]}]")
     again = f"tokenmill resume {run}" if is_same_run else f"the command that made {run}, with --set {keep},"
     raise InputError(

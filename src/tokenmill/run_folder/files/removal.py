@@ -27,7 +27,7 @@ from tokenmill.object_store import lookup
 from tokenmill.object_store.beneath import LinkError, open_beneath
 from tokenmill.object_store.names import JOB_YAML, MANIFEST_JSON
 from tokenmill.run_folder.files.events import Event, record_event
-from tokenmill.run_folder.files.layout import JOB_FOLDER
+from tokenmill.run_folder.files.paths import name_job, parse_job_path, split_job_url
 
 __all__: list[str] = []
 
@@ -55,7 +55,7 @@ ANY_JOB_FILE = "|".join(
     [
         JOB_FILE,
         r"(attempts|curves|done|exchange|flight_recorder|folded|heartbeats|leases|logs|progress)/.+",
-        r"(episodes|quarantine|released|removed|status|submissions|verdicts|withdrawn)/.+",
+        r"(episodes|quarantine|readers|released|removed|status|submissions|verdicts|withdrawn)/.+",
         r"(cancelled|forgiven|last_failure|last_modules|modules|now|pause|stall|starts)\.json",
         rf"{re.escape(JOB_YAML)}|{re.escape(MANIFEST_JSON)}|plan\.jsonl",
     ]
@@ -64,7 +64,6 @@ ANY_JOB_FILE = "|".join(
 RECORDED_OUTPUT = rf"(?=data/)({JOB_FILE})|progress/.+"
 """Pattern of the paths in a commit record; an entry chooses the names of the files that it adopts."""
 FOREIGN = "tokenmill does not write such a file"
-_IN_JOB = re.compile(rf"(.*/)?({JOB_FOLDER}(?:/.*)?)", re.DOTALL)
 _log = logging.getLogger("tokenmill.removal")
 
 
@@ -109,10 +108,10 @@ class Remover:
         self._names = re.compile(names, re.DOTALL)
         self._root = folder_url.removeprefix("file://").rstrip("/")
         self._above: list[str] = []
-        in_job = _IN_JOB.fullmatch(self._root)
+        in_job = parse_job_path(self._root)
         if in_job and not is_state:
-            self._root = os.path.dirname(in_job[1] or "./")
-            self._above = in_job[2].split("/")
+            self._root = in_job.run_url or ("/" if os.path.isabs(self._root) else ".")
+            self._above = in_job._replace(run_url="").url.split("/")
 
     def remove(self, path: str, *, dry_run: bool = False) -> bool:
         """Remove a file if it exists; return False, and report it, if it must stay."""
@@ -196,7 +195,7 @@ class Remover:
             text = f"{url} is not removed: {reason}"
             _log.warning("%s", text)
             if link and self._above:
-                job = self._above[1].rpartition("-")[0]
+                job = name_job(self._above[1])
                 record_event(self._root, Event(kind="low_disk", job=job, text=text, key=link))
         return False
 
@@ -250,7 +249,7 @@ def withdraw_progress(job_url: str, url: str, target: str) -> None:
             "The files behind it stay, and new ones are written to the run's own disk"
         )
         _log.warning("%s", text)
-        record_event(job_url.rpartition("/jobs/")[0], Event(kind="low_disk", text=text, key=text))
+        record_event(split_job_url(job_url).run_url, Event(kind="low_disk", text=text, key=text))
     if os.path.lexists(progress / name):
         with contextlib.suppress(FileNotFoundError):  # another rank has moved it
             os.renames(progress / name, job / target / name)

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError
-from tokenmill.run_folder.files.paths import locate_run_file
+from tokenmill.run_folder.files.paths import locate_run_file, split_job_url
 from tokenmill.values import check_range
 
 __all__ = ["Hardware", "read_hardware", "read_run_hardware"]
@@ -68,8 +68,8 @@ class Hardware:
 
 def read_hardware(job_url: str) -> Hardware | None:
     """Return the GPUs that the run of a job's folder was planned for; None if it has recorded none."""
-    run_url, separator, _ = job_url.rpartition("/jobs/")
-    return read_run_hardware(run_url) if separator else None
+    run_url = split_job_url(job_url).run_url
+    return read_run_hardware(run_url) if run_url else None
 
 
 def read_run_hardware(run_url: str) -> Hardware | None:

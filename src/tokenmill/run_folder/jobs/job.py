@@ -26,8 +26,10 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError, StorageError
 from tokenmill.run_folder.files.events import Event, EventKind, plain_details, record_event
 from tokenmill.run_folder.files.layout import output_subfolder, reference_to
+from tokenmill.run_folder.files.paths import split_job_url
 from tokenmill.run_folder.jobs.budget import BudgetSplit
 from tokenmill.run_folder.jobs.hardware import Hardware
+from tokenmill.run_folder.jobs.kinds import JobKind, read_kind
 from tokenmill.run_folder.jobs.sweep import Sweep
 from tokenmill.run_folder.jobs.workload import Workload
 from tokenmill.run_folder.record.fields import RunChoices
@@ -274,6 +276,8 @@ class Job:
     """Typical cost per byte; the entry's own when a recipe is loaded, unless the recipe gives one."""
     sized: tuple[str, ...] = ()
     """Set when a recipe is loaded: the resources that it leaves open, and that are chosen for a launch."""
+    declared_kind: JobKind | None = field(default=None, compare=False)
+    """Set when a recipe is loaded: the role and the ports that its entry declares. Read it as ``kind``."""
 
     def __post_init__(self) -> None:
         for key in ("sized", "release", "keep", "allow_modules"):  # records hold plain values
@@ -295,9 +299,20 @@ class Job:
                     fix=f"--set jobs.{self.name}.layout=gang",
                 )
 
+    @property
+    def kind(self) -> JobKind:
+        """Its role and the content of its ports."""
+        return self.declared_kind or read_kind(None, self.entry, self.config)
+
+    @property
+    def partner(self) -> str:
+        """The job that it runs beside, such as the trainer of a sampler; empty if there is none."""
+        return str(self.config.get(self.kind.partner_at, ""))
+
     def recorded(self) -> dict[str, Any]:
         """Return the values for a run folder, without the empty ones that earlier releases would refuse."""
         values = {key: value for key, value in asdict(self).items() if value or key != "allow_modules"}
+        del values["declared_kind"]  # it is stored beside the job, where earlier releases ignore it
         for key in ("section", "gpu_check_seconds", "threads"):
             if getattr(self.resources, key) == getattr(Resources, key):
                 del values["resources"][key]
@@ -512,6 +527,11 @@ class Task:
         return f"{self.shard.index:05d}"
 
     @property
+    def run_url(self) -> str:
+        """Folder of the job's run; empty if it is in none."""
+        return split_job_url(self.job_url).run_url
+
+    @property
     def progress_url(self) -> str:
         """Folder that outlives attempts, for a gang's intermediate checkpoints."""
         return storage.join(self.job_url, "progress")
@@ -593,7 +613,7 @@ class Task:
         self.log.warning("%s", text)
         details = plain_details({"attempt": self.attempt, **details}, self.redact)
         event = Event(kind=kind, text=self.redact(text), job=self.job.name, key=key, details=details)
-        record_event(self.job_url.rpartition("/jobs/")[0], event)
+        record_event(self.run_url, event)
 
     @contextlib.contextmanager
     def doing(self, kind: str, name: str, size: float = 1.0) -> Iterator[None]:

@@ -19,6 +19,8 @@ from typing import Any, overload
 from tokenmill import paths, storage
 from tokenmill.errors import InputError, StorageError
 from tokenmill.listing.input_files import InputFile
+from tokenmill.run_folder.files.paths import parse_job_path
+from tokenmill.run_folder.files.places import Relocator
 from tokenmill.run_folder.jobs.job import Job, Piece, Shard
 from tokenmill.run_folder.jobs.sizes import expected_shards, measured_input, target_bytes
 
@@ -304,14 +306,24 @@ def load_plan(url: str) -> tuple[dict[str, Any], Plan]:
         StorageError: it is damaged.
     """
     first, *rows = storage.read_bytes(url).splitlines()
-    header = _parse(first, url)
+    header = _relocate(_parse(first, url), url)
     return header, Plan(header, rows)
 
 
 def load_header(url: str) -> dict[str, Any]:
     """Header of a plan; raises as ``load_plan``."""
     with storage.open_input(url) as file:
-        return _parse(file.readline(), url)
+        return _relocate(_parse(file.readline(), url), url)
+
+
+def _relocate(header: dict[str, Any], url: str) -> dict[str, Any]:
+    """Return a header with its files where they are now."""
+    if path := parse_job_path(url):
+        relocator = Relocator(path.run_url, header.get("place"), path.folder_name)
+        for rows in header.get("files", {}).values():
+            for row, found in zip(rows, relocator.locate_files(row[0] for row in rows), strict=True):
+                row[0] = found
+    return header
 
 
 def _parse(line: bytes, url: str) -> dict[str, Any]:

@@ -10,10 +10,11 @@ tokenizer a job will write. An entry without a declaration is not checked.
 
 import difflib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import Any, TypeVar, cast
+from dataclasses import dataclass, field, replace
+from typing import Any, TypeVar, cast, get_args
 
 from tokenmill.errors import ConfigError, MissingExtraError
+from tokenmill.run_folder.jobs.kinds import ROLE_FACTS, JobKind, PortContent, read_kind
 from tokenmill.values import Place, load_entry, nearest, unknown
 
 __all__ = [
@@ -82,6 +83,15 @@ class Ports:
     """Optional packages that the entry requires."""
     writes_outside: bool = False
     """Whether the job writes outside the run's folder, so that ``repeat`` runs it only on request."""
+    contents: Mapping[str, PortContent] = field(default_factory=dict)
+    """The content of output ports, where the role does not say it; ``remove`` and ``gc`` go by it."""
+
+    def __post_init__(self) -> None:
+        for port, content in self.contents.items():
+            if port not in self.gives:
+                raise unknown("port", port, self.gives, "contents in @ports")
+            if content not in get_args(PortContent):
+                raise unknown("content", content, get_args(PortContent), "contents in @ports")
 
     def check_inputs(self, given: Sequence[str], place: Place) -> None:
         """Check the input names of the job at ``place`` in a recipe against the declared ones.
@@ -152,13 +162,15 @@ class EntryRole:
     """The part that an entry plays in a recipe. Unlike its ports, it does not depend on the config."""
 
     name: str = ""
-    """A key of ``ROLES``; empty for an entry that declares no role."""
+    """A key of ``ROLES`` or ``ROLE_FACTS``; empty for an entry that declares no role."""
     model_from: str = ""
     """The input whose model the job passes on, with the same sizes and the same tokenizer."""
     tokenizer_from: str = ""
     """The input whose tokenizer the job passes on in its port ``tokenizer``."""
     config_at: str = ""
     """The field of the entry's config that holds the options of the role; empty: the config itself."""
+    partner_at: str = ""
+    """The field of the entry's config that names the job beside which it runs."""
 
     @property
     def options_key(self) -> str:
@@ -167,7 +179,7 @@ class EntryRole:
 
 
 def role(
-    name: str, *, model_from: str = "", tokenizer_from: str = "", config_at: str = ""
+    name: str, *, model_from: str = "", tokenizer_from: str = "", config_at: str = "", partner_at: str = ""
 ) -> Callable[[Function], Function]:
     """Return a decorator that declares the role of an entry; the arguments are those of ``EntryRole``.
 
@@ -180,10 +192,14 @@ def role(
         )
 
     def mark(function: Function) -> Function:
-        if name not in ROLES:
+        if name not in (ROLE_FACTS if is_built_in(entry_name(function)) else ROLES):
             raise unknown("role", name, ROLES, f"@role of {entry_name(function)}")
         function.__dict__["role"] = EntryRole(
-            name=name, model_from=model_from, tokenizer_from=tokenizer_from, config_at=config_at
+            name=name,
+            model_from=model_from,
+            tokenizer_from=tokenizer_from,
+            config_at=config_at,
+            partner_at=partner_at,
         )
         return function
 
@@ -212,3 +228,23 @@ def role_of_entry(entry: str) -> EntryRole:
 def entry_name(function: Callable[..., None]) -> str:
     """Return the dotted name by which a recipe names an entry."""
     return f"{function.__module__}.{function.__name__}"
+
+
+def is_built_in(entry: str) -> bool:
+    """Return whether an entry is tokenmill's own, and so may be imported without the user's trust."""
+    return entry.startswith("tokenmill.")
+
+
+def declare_kind(entry: str, config: Mapping[str, Any], declared: Ports | None) -> JobKind:
+    """Return the kind of a job from the role of its entry, which is imported, and from its ports."""
+    own = role_of_entry(entry)
+    if own.name:
+        kind = JobKind(
+            role=own.name, is_built_in=is_built_in(entry), config_at=own.config_at, partner_at=own.partner_at
+        )
+    else:
+        kind = read_kind(None, entry, config)
+    if declared is None:
+        return kind
+    contents = {port: kind.find_content(port) for port in declared.gives if port}
+    return replace(kind, contents={**contents, **declared.contents})

@@ -8,6 +8,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import InputError
 from tokenmill.listing.input_files import InputFile
+from tokenmill.run_folder.files.paths import locate_job_folder, split_job_url
 
 __all__ = ["Source", "digest_of"]
 
@@ -26,15 +27,29 @@ class Source:
     """Parts of a recipe input that combines results of other runs, and paths."""
 
     @property
+    def label(self) -> str:
+        """The path of a job's port without the job's identity, from which logical names are taken."""
+        path = split_job_url(self.folder)
+        return f"{locate_job_folder(path.run_url, path.job)}/{self.port}"
+
+    @property
+    def urls(self) -> list[str]:
+        """The job folders and the paths of all its parts."""
+        return [url for part in (self, *self.parts) for url in (part.folder, *part.paths) if url]
+
+    @property
     def results(self) -> tuple["Source", ...]:
         """Parts that are outputs of jobs, in this run or another."""
         return tuple(part for part in (self, *self.parts) if part.folder)
 
 
-def recorded_source(value: Mapping[str, Any]) -> Source:
-    """Source of an input from its record in job.yaml."""
-    parts = tuple(recorded_source(part) for part in value.get("parts", ()))  # missing in older records
-    return Source(folder=value["folder"], port=value["port"], paths=tuple(value["paths"]), parts=parts)
+def recorded_source(value: Mapping[str, Any], locate: Callable[[str], str] = str) -> Source:
+    """Source of an input from its record in job.yaml; ``locate`` returns where a path is now."""
+    parts = tuple(
+        recorded_source(part, locate) for part in value.get("parts", ())
+    )  # missing in older records
+    paths = tuple(map(locate, value["paths"]))
+    return Source(folder=locate(value["folder"]), port=value["port"], paths=paths, parts=parts)
 
 
 def digest_of(files: Mapping[str, Sequence[InputFile]]) -> str:
@@ -64,7 +79,7 @@ def files_of_parts(
     parts: Sequence[Source], list_files: Callable[[Source], list[InputFile]]
 ) -> list[InputFile]:
     """Files of all parts; if there are several, each part has a folder in the logical names."""
-    ports = [f"{part.folder.rpartition('-')[0]}/{part.port}" for part in parts if part.folder]
+    ports = [part.label for part in parts if part.folder]
     labels = [*differences(ports), "paths"]  # only the last part may be paths
     renamed = []
     for part, label in zip(parts, labels, strict=False):

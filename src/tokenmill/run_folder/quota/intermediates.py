@@ -19,7 +19,6 @@ from tokenmill.run_folder.jobs.ports import check_port, ports_of
 
 __all__ = ["releases", "with_release"]
 
-_DATA_ENTRIES = "tokenmill.data."
 _WORKING_PORTS = (
     *("signatures", "pairs", "clusters", "leaving", "hashes", "spans", "suffixes", "repeats", "filters"),
     "tallies",
@@ -32,7 +31,8 @@ def with_release(recipe: Recipe) -> Recipe:
     Raises:
         ConfigError: ``keep`` or ``release`` names a port that its job does not have.
     """
-    loaded = {job.name: _load(job) for job in recipe.jobs if job.entry.startswith(_DATA_ENTRIES)}
+    data_jobs = [job for job in recipe.jobs if job.kind.is_built_in and job.kind.stage == "data"]
+    loaded = {job.name: _load(job) for job in data_jobs}
     writers = {name: config.writer for name, (config, _) in loaded.items() if hasattr(config, "writer")}
 
     def is_intermediate(job: Job, port: str) -> bool:

@@ -21,7 +21,7 @@ from tokenmill.run_folder.files.commits import Commits
 from tokenmill.run_folder.files.latest import show_latest
 from tokenmill.run_folder.files.layout import is_reference, locate_job, resolve
 from tokenmill.run_folder.files.marks import FOLDER, mark_url, released_ports
-from tokenmill.run_folder.files.paths import has_manifest, locate_run_file
+from tokenmill.run_folder.files.paths import has_manifest, locate_run_file, split_job_url
 from tokenmill.run_folder.files.removal import RECORDED_OUTPUT, Remover
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.quota.intermediates import releases
@@ -52,7 +52,7 @@ class ReleasedPort:
 def release_ready(job_url: str) -> None:
     """Release what the run of a job asks for and no longer needs; a failure is logged, for the next call."""
     with _logging_errors():
-        run_url = job_url.rpartition("/jobs/")[0]
+        run_url = split_job_url(job_url).run_url
         jobs, urls = _recorded(run_url)
         for each in _release(jobs, urls, is_early=False, dry_run=False):
             _log.info("%s.%s is released: %s bytes", each.job, each.port, f"{each.num_bytes:,}")
@@ -71,7 +71,7 @@ def mark_unread(job_url: str) -> frozenset[str]:
     """Mark and return the ports of a job that are released and that no job reads; a failure is logged."""
     marked = set()
     with _logging_errors():
-        jobs, urls = _recorded(job_url.rpartition("/jobs/")[0])
+        jobs, urls = _recorded(split_job_url(job_url).run_url)
         for (name, port), readers in releases(jobs).items():
             if urls[name] == job_url and not readers:
                 _mark(job_url, port, is_whole=False)

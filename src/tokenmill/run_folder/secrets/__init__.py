@@ -30,7 +30,7 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError
 from tokenmill.html.units import printable
 from tokenmill.native.folders import user_cache
-from tokenmill.run_folder.files.paths import locate_run_file
+from tokenmill.run_folder.files.paths import locate_run_file, split_job_url
 from tokenmill.run_folder.secrets.streams import filter_stream
 
 __all__ = [
@@ -277,8 +277,8 @@ def files_of_run(run_url: str) -> dict[str, str]:
 
 def files_of_job(job_url: str) -> dict[str, str]:
     """Names and files of the secrets of the run that a job's folder belongs to."""
-    run_url, separator, _ = job_url.rpartition("/jobs/")
-    return files_of_run(run_url) if separator else {}
+    run_url = split_job_url(job_url).run_url
+    return files_of_run(run_url) if run_url else {}
 
 
 def known_values(files: Mapping[str, str]) -> list[str]:

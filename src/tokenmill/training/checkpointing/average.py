@@ -14,7 +14,7 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.models.continued import without_origin
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.run_folder.jobs.job import Piece, Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.training.checkpointing.masters import exact_name
 from tokenmill.values import build, check_range, plain
 
@@ -46,6 +46,7 @@ class AverageConfig:
         check_range(self, "weights", above=0, finite=True)
 
 
+@role("average")
 @ports(lambda config: Ports(needs=config.inputs, gives=("checkpoint",), packages=("torch",)))
 def run(config: AverageConfig, task: Task) -> None:
     """Entry: write the weighted mean of checkpoints of one model and tokenizer (sharding mode whole).

@@ -14,8 +14,7 @@ from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.quota.sharing import share_file
-from tokenmill.run_folder.reading import folders_of
-from tokenmill.run_folder.record.stored import read_record
+from tokenmill.run_folder.reading import find_original, folders_of
 
 __all__: list[str] = []
 
@@ -25,7 +24,7 @@ _PART_ROWS = 1024
 def stores_compactly(task: Task) -> bool:
     """Return false if an earlier release began the job or its original, whose bytes are written again."""
     folder = JobFolder(task.job_url)
-    original = read_record(folder.run_url).repeats if is_run(folder.run_url) else ""
+    original = find_original(folder.run_url) if is_run(folder.run_url) else ""
     if original and is_run(original):
         folder = folders_of(original).get(task.job.name, folder)
     return folder.revision > 3

@@ -34,9 +34,11 @@ from tokenmill.run_folder.jobs.job import Job, Task
 from tokenmill.run_folder.jobs.plan import load_header
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.lineage import find_job
+from tokenmill.run_folder.reading import list_sibling_folders
 from tokenmill.run_folder.removals import differ_by_removals
+from tokenmill.run_folder.starts import ANCESTORS
 from tokenmill.training.samples.cuts import refuse_changed_data
-from tokenmill.training.samples.job_files import find_job
 from tokenmill.training.samples.skipping import SKIP_OPTIONS, SkippedData
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.values import build
@@ -46,8 +48,6 @@ if TYPE_CHECKING:
 
 __all__ = ["ANCESTORS", "PreviousRun", "continued_step", "dtype_of", "find_previous_run", "find_successor"]
 
-ANCESTORS = "ancestors"
-"""Counter of a checkpoint: names of the job folders whose training it continues."""
 _MAX_SHOWN = 3
 _Differences = dict[str, tuple[Any, Any]]
 """Dotted key -> our value and that of the other run."""
@@ -72,11 +72,11 @@ class PreviousRun:
 
     def advice(self, job: Job) -> str:
         """Message with the obstacle, and the options that continue from this checkpoint anyway."""
-        start = "trainer.start" if "trainer" in job.config else "start"
         return (
             f"an earlier training has done {self.step} steps, but {self.obstacle}. To continue from them "
             f"anyway, add earlier: {self.url} to the inputs of the recipe, and run it with "
-            f"--set jobs.{job.name}.inputs.checkpoint=earlier --set jobs.{job.name}.config.{start}=state"
+            f"--set jobs.{job.name}.inputs.checkpoint=earlier "
+            f"--set jobs.{job.name}.{job.kind.options_key}.start=state"
         )
 
 
@@ -142,7 +142,7 @@ def continued_step(job: Job, url: str, sources: Mapping[str, Source]) -> int:
         job=job,
         has_inputs_of=lambda other: other.sources == sources,
         differences=differences,
-        skipped=SkippedData.parse(job.config.get("trainer", job.config)),
+        skipped=SkippedData.parse(job.kind.select_options(job.config)),
     )
     found = _successor(current) if known_steps(storage.join(url, "progress")) else _longest(current)
     return found.step if found and not found.obstacle else 0
@@ -154,7 +154,7 @@ def dtype_of(state: State) -> str:
 
 
 def _learned(job: Job) -> dict[str, Any]:
-    return build(TrainerConfig, job.config.get("trainer", job.config), job.name).learned()
+    return build(TrainerConfig, job.kind.select_options(job.config), job.name).learned()
 
 
 def _current(task: Task, identity: "RunIdentity") -> _Current | None:
@@ -213,10 +213,8 @@ def _successor(
 
 def _sibling_folders(current: _Current) -> Iterator[JobFolder]:
     """Folders of the run that belong to the same job with another config or other inputs."""
-    parent, _, own_name = current.url.rpartition("/")
-    for name in storage.list_names(parent):
-        folder = JobFolder(storage.join(parent, name))
-        if name == own_name or name.rpartition("-")[0] != current.job.name or folder.num_shards() is None:
+    for folder in list_sibling_folders(current.url):
+        if folder.num_shards() is None:
             continue
         if moved.first_name(folder.job.entry) == moved.first_name(current.job.entry):
             yield folder

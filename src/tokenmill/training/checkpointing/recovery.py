@@ -235,7 +235,7 @@ class Recovery:
         ) from cause
 
     def _run_folder(self) -> str:
-        run_url = self._task.job_url.rpartition("/jobs/")[0] if self._task else ""
+        run_url = self._task.run_url if self._task else ""
         return shlex.quote(run_url or "RUN")
 
     def _skip_command(self, step: int) -> str:

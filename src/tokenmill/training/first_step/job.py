@@ -24,6 +24,7 @@ from tokenmill.kernels.checking.verdicts import (
 )
 from tokenmill.kernels.jit import reporting_compilations
 from tokenmill.parallel.collectives import Group, gather_objects
+from tokenmill.run_folder.files.paths import parse_job_path
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.first_step.check import check_workload
 from tokenmill.training.first_step.passes import CheckWorkload
@@ -102,7 +103,8 @@ class JobCheck:
         if verdict.outcome == "passed":
             self._task.log.info("%s", text)
         elif self._everyone.rank == 0:
-            key = f"{self._url.rpartition('/jobs/')[2]}/{subject}"
+            path = parse_job_path(self._url)
+            key = f"{path.folder_name}/{path.inner}/{subject}" if path else f"{self._url}/{subject}"
             self._task.alert("first_step_check", text, key=key, outcome=verdict.outcome, off=verdict.off)
             self._task.report.note(f"First-step check of {self._task.job.name}", text, kind="warning")
         else:

@@ -15,7 +15,7 @@ import numpy as np
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import check_tokenizer, open_shards
 from tokenmill.training.mixing.answers import read_answers
@@ -68,6 +68,7 @@ def named_weights(names: Sequence[str], weights: Floats) -> dict[str, float]:
     return dict(zip(names, rounded.tolist(), strict=True))
 
 
+@role("experiment")
 @ports(lambda _: Ports(needs=("tokens",), takes=("targets", "answers", "tokenizer"), gives=("design",)))
 def run(config: SwarmDesignConfig, task: Task) -> None:
     """Entry: measure the sources and sample the mixtures of the swarm (sharding mode whole).

@@ -15,7 +15,7 @@ import numpy as np
 from tokenmill import storage
 from tokenmill.errors import InputError
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.training.mixing.design import DEFAULT_UNIT, min_runs, named_weights
 from tokenmill.training.mixing.regression import (
     Floats,
@@ -46,6 +46,7 @@ class MixtureFitConfig:
         check_range(self, "num_seeds", at_least=2)
 
 
+@role("experiment")
 @ports(lambda _: Ports(needs=("design", "runs"), gives=("weights", "fit", "design")))
 def run(config: MixtureFitConfig, task: Task) -> None:
     """Entry: fit a law for each target, and minimise their mean within the caps (sharding mode whole).

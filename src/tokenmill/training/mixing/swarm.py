@@ -9,7 +9,7 @@ from typing import Literal
 
 from tokenmill import storage
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.training.mixing.answers import AnswerWindows, read_answers
 from tokenmill.training.mixing.design import DEFAULT_UNIT
 from tokenmill.training.mixing.sources import folders_as_inputs
@@ -27,6 +27,7 @@ class SwarmConfig:
     """Device to train on."""
 
 
+@role("experiment")
 @ports(
     lambda _: Ports(
         needs=("design", "tokens"), takes=("targets", "answers"), gives=("runs",), packages=("torch",)

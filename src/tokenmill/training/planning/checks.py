@@ -18,6 +18,7 @@ from tokenmill.models.layers.named import BASES
 from tokenmill.models.origins import KnownModel, model_at, naming_job, positions_warning, token_inputs
 from tokenmill.models.presets import PRESETS, preset
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.jobs.ports import is_built_in
 from tokenmill.tokens.origins import Vocabulary, check_same, shards_at, tokenizer_at
 from tokenmill.tokens.special import END_TOKEN
 from tokenmill.training.custom.trial import measure_losses
@@ -249,7 +250,7 @@ def _check_state(origin: InputOrigin, prefix: str) -> None:
     if url := next((url for name, url in origin.files().items() if name.endswith(INDEX_NAME)), ""):
         if "counters" not in state_of(read_index(url)).extra:
             raise refuse_state_of_weights(url, prefix)
-    elif origin.entry.startswith("tokenmill.") and origin.role.name != "pretraining":
+    elif is_built_in(origin.entry) and origin.role.name != "pretraining":
         raise refuse_state_of_weights(f"job {origin.job}", prefix)
 
 

@@ -62,6 +62,7 @@ def run(config: SizingConfig, task: Task) -> None:
     choose(config, task)
 
 
+@role("experiment")
 @ports(lambda _: Ports(gives=("size",)))
 def run_vocabulary(config: SizingConfig, task: Task) -> None:
     """Entry: choose the size of the vocabulary for the same budget (sharding mode whole).

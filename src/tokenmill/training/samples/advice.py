@@ -30,7 +30,7 @@ def advising_on_data(
     except DivergenceError as error:
         if refused:
             step, samples = refused[-1]
-            run = task.job_url.rpartition("/jobs/")[0] or "RUN"
+            run = task.run_url or "RUN"
             show = f"tokenmill samples {shlex.quote(run)} {step} --job {shlex.quote(task.job.name)}"
             ranges = format_ranges([*skipped.samples, *(batch for _, batch in refused)])
             error.fill(

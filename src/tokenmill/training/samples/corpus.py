@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from tokenmill import storage
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.starts import TrainingStart
 from tokenmill.tokens.mixture import StagedMixture
 from tokenmill.tokens.provenance import DocumentOrigin, OriginFinder
 from tokenmill.tokens.ranges import map_reads
@@ -26,7 +27,6 @@ from tokenmill.training.mixing.sources import group_by_folder
 from tokenmill.training.samples.decoding import load_job_tokenizer
 from tokenmill.training.samples.former import as_read_at, find_in_present
 from tokenmill.training.samples.job_files import read_inputs
-from tokenmill.training.samples.starts import TrainingStart
 from tokenmill.training.schedules.mixture import mixture_stages
 from tokenmill.training.streams import IN_BLOCKS, ShardSpan, build_stream
 

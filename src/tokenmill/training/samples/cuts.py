@@ -18,11 +18,12 @@ from datetime import datetime
 from tokenmill import storage
 from tokenmill.data.removal.record import ShardCut, read_removals
 from tokenmill.errors import IdentityError
-from tokenmill.run_folder.files.paths import is_job
+from tokenmill.run_folder.files.paths import find_run, is_job
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.removals import JOB_SUBFOLDER, find_run
+from tokenmill.run_folder.lineage import is_pretraining
+from tokenmill.run_folder.removals import JOB_SUBFOLDER
+from tokenmill.run_folder.starts import TrainingStart, read_starts
 from tokenmill.training.samples.job_files import list_checkpoints, read_inputs
-from tokenmill.training.samples.starts import TrainingStart, read_starts
 
 __all__: list[str] = []
 
@@ -82,19 +83,13 @@ def find_data_time(folder: JobFolder, start: TrainingStart, step: int) -> float:
     return times[max(0, bisect.bisect_left(times, (step, -math.inf)) - 1)][1]
 
 
-def is_training(folder: JobFolder) -> bool:
-    """Return whether a job trains a model, by its records alone."""
-    return folder.job.entry.startswith("tokenmill.training.") or bool(read_starts(folder.url))
-
-
 def has_changed_data(folder: JobFolder) -> bool:
     """Return whether a removal has cut a training's shards since its start, and that is not accepted."""
     if not is_job(folder.url) or not storage.list_names(folder.at("progress")):
         return False
-    if not is_training(folder):
+    if not is_pretraining(folder):
         return False
-    config = folder.job.config
-    heldout = config.get("trainer", config).get("heldout_input", "heldout")
+    heldout = folder.job.kind.select_options(folder.job.config).get("heldout_input", "heldout")
     times = [
         *(start.time for start in read_starts(folder.url)),
         *(each["time"] for each in _read_accepted(folder)),
@@ -107,7 +102,7 @@ def refuse_changed_data(folder: JobFolder) -> None:
     """Raise ``IdentityError`` if a training would continue on other samples than it was begun with."""
     if has_changed_data(folder):
         run = shlex.quote(folder.run_url)
-        section = "config.trainer" if "trainer" in folder.job.config else "config"
+        section = folder.job.kind.options_key
         raise IdentityError(
             "documents were removed from this training's shards, so its samples have another order",
             where=folder.url,

@@ -6,10 +6,11 @@ from collections.abc import Iterator, Sequence
 from tokenmill.errors import ConfigError, FormatError, InputError, MissingExtraError
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.lineage import find_job
 from tokenmill.tokens.files import load_tokenizer, plain_name
 from tokenmill.tokens.special import END_TOKEN, PIECES_NAME, TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
-from tokenmill.training.samples.job_files import find_job, read_inputs
+from tokenmill.training.samples.job_files import read_inputs
 
 __all__: list[str] = []
 

@@ -7,7 +7,6 @@ step that failed or one of an earlier release, it follows from the schedule and 
 """
 
 import math
-from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -15,21 +14,20 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from tokenmill import storage
 from tokenmill.operations.curves.history import Curves
 from tokenmill.operations.curves.reading import CurveReader
 from tokenmill.run_folder.files.events import read_events
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.lineage import list_continued
+from tokenmill.run_folder.starts import TrainingStart, read_starts
 from tokenmill.training.checkpointing.previous_run import ANCESTORS
 from tokenmill.training.samples.job_files import (
     KeptCheckpoint,
     find_input_checkpoint,
-    find_job,
     list_checkpoints,
     read_inputs,
 )
 from tokenmill.training.samples.skipping import SkippedData
-from tokenmill.training.samples.starts import TrainingStart, read_starts
 from tokenmill.training.schedules.batch import BatchSchedule
 
 __all__: list[str] = []
@@ -162,16 +160,11 @@ def read_stretches(folder: JobFolder) -> list[Stretch]:
     found = _find_stretch(folder, math.inf)
     while found is not None:
         stretches.append(found)
-        parents = [_find_stretch(parent, found.start.step) for parent in _list_parents(found)]
+        parents = [
+            _find_stretch(parent, found.start.step) for parent in list_continued(found.folder, found.start)
+        ]
         found = next(filter(None, parents), None)
     return stretches
-
-
-def _list_parents(stretch: Stretch) -> Iterator[JobFolder]:
-    folder = stretch.folder
-    ancestors = reversed(stretch.start.counters.get(ANCESTORS, ()))
-    urls = [*(storage.join(folder.run_url, "jobs", name) for name in ancestors), stretch.start.checkpoint]
-    return filter(None, (find_job(url, folder) for url in urls if stretch.start.step))
 
 
 def _find_stretch(folder: JobFolder, last_step: float) -> Stretch | None:

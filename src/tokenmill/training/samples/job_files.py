@@ -1,19 +1,14 @@
 """The inputs and checkpoints of a job, from its records alone: none of its code is imported."""
 
-import os
-import re
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from tokenmill import storage
 from tokenmill.checkpoint_index import INDEX_NAME, State, list_steps, read_index, state_of, step_folder
-from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
 
 __all__: list[str] = []
-
-_IN_JOB = re.compile(r"(.*)/jobs/([^/]+-[0-9a-f]{10})(/.*|)")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -31,32 +26,10 @@ class KeptCheckpoint:
         return state_of(read_index(self.url))
 
 
-def find_job(url: str, near: JobFolder) -> JobFolder | None:
-    """Return the job whose folder holds a URL that the job ``near`` has recorded, if it still exists."""
-    match = _IN_JOB.fullmatch(os.path.realpath(url) if url.startswith("/") else url)
-    if match is None:
-        return None
-    # Records hold absolute URLs, and the run may have been moved since.
-    folders = [JobFolder(storage.join(run, "jobs", match[2])) for run in (match[1], near.run_url)]
-    return next((folder for folder in folders if is_job(folder.url)), None)
-
-
 def read_inputs(folder: JobFolder) -> dict[str, list[Piece]]:
     """Return the files of each input of a job's first shard, where they are now."""
     inputs = folder.plan()[0].inputs if folder.num_shards() else {}
-    own = {name for name, source in folder.sources.items() if source.folder}
-    return {
-        name: [_move_to_run(piece, folder.run_url) if name in own else piece for piece in pieces]
-        for name, pieces in inputs.items()
-    }
-
-
-def _move_to_run(piece: Piece, run_url: str) -> Piece:
-    match = _IN_JOB.fullmatch(piece.url)
-    if match is None or match[1] == run_url:
-        return piece
-    moved = storage.join(run_url, "jobs", match[2]) + match[3]
-    return replace(piece, url=moved) if storage.exists(moved) else piece
+    return {name: list(pieces) for name, pieces in inputs.items()}
 
 
 def list_checkpoints(folder: JobFolder) -> list[KeptCheckpoint]:

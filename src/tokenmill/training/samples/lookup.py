@@ -152,7 +152,7 @@ class SampleLookup:
         latest = self._stretches[0]
         if SkippedData.parse(latest.start.config).holds(step, batch):
             return ""
-        section = "config.trainer" if "trainer" in latest.folder.job.config else "config"
+        section = latest.folder.job.kind.options_key
         ranges = format_ranges([*SkippedData.parse(latest.start.config).samples, batch])
         return "--set " + shlex.quote(f"jobs.{self.job}.{section}.skip_samples={ranges}")
 
@@ -241,8 +241,8 @@ def _find_training(run_url: str, job: str) -> tuple[str, list[Stretch]]:
     if found:
         fix = f"name one: --job {shlex.quote(next(iter(found)))}"
         raise ConfigError("the run has several trainings", where=run_url, got=", ".join(found), fix=fix)
-    entries = [folder.job.entry for folder in folders.values() if folder.num_shards() is not None]
-    if any(entry.startswith("tokenmill.alignment.") for entry in entries):
+    kinds = [folder.job.kind for folder in folders.values() if folder.num_shards() is not None]
+    if any(kind.stage == "alignment" for kind in kinds):
         raise InputError(
             "samples are shown by step for pretraining, not for alignment",
             where=f"job {job}" if job else run_url,

@@ -13,7 +13,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import InputError
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.training.planning.size_choice import write_size
 from tokenmill.training.scaling.ladder import MIN_BUDGETS, sizes_of
 from tokenmill.training.scaling.laws import Law, fit_loss, fit_power, lowest_point
@@ -50,6 +50,7 @@ class LadderFitConfig:
         check_range(self, "num_ranks", at_least=1)
 
 
+@role("experiment")
 @ports(lambda _: Ports(needs=("rungs",), gives=("fit", "size")))
 def run(config: LadderFitConfig, task: Task) -> None:
     """Entry: fit loss, learning rate, batch size and width over compute (sharding mode whole).

@@ -11,7 +11,7 @@ from typing import Any, Literal
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.shards import open_shards
 from tokenmill.training.scaling.rules import Factors, TrainingBudget, flops_of, training_for
 from tokenmill.training.trainer_config import TrainerConfig
@@ -64,6 +64,7 @@ class LadderConfig:
         ]
 
 
+@role("experiment")
 @ports(lambda _: Ports(needs=("tokens", "heldout"), gives=("rungs",), packages=("torch",)))
 def run(config: LadderConfig, task: Task) -> None:
     """Entry: run this shard's share of the trainings (sharding mode count, best one shard for each).

@@ -11,7 +11,7 @@ from tokenmill import storage
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, MissingExtraError
 from tokenmill.installer import install_hint
-from tokenmill.run_folder.files.paths import locate_run_file
+from tokenmill.run_folder.files.paths import locate_run_file, split_job_url
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.jobs.tracking import TrackerKind, TrackingConfig
 from tokenmill.values import build
@@ -38,7 +38,7 @@ class TrackerTarget:
 
 def own_trackers(job: Job) -> list[TrackerKind]:
     """Return the trackers that a job's own options name, in any of their sections."""
-    if not job.entry.startswith("tokenmill."):
+    if not job.kind.is_built_in:
         return []
     sections = [job.config, *(each for each in job.config.values() if isinstance(each, Mapping))]
     return [kind for section in sections for kind in section.get("trackers", ())]
@@ -61,7 +61,7 @@ def find_target(
         part: the model, if the job evaluates several side by side.
         changes: values that replace those of the section.
     """
-    run_url, _, folder_name = job_url.rpartition("/jobs/")
+    run_url, folder_name, _ = split_job_url(job_url)
     url = locate_run_file(run_url)
     run = storage.read_json(url) if run_url and storage.exists(url) else {}
     options = build(TrackingConfig, {**run.get("tracking", {}), **(changes or {})}, "tracking")

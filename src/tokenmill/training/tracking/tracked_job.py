@@ -105,7 +105,7 @@ def track_job(
         for kind in (*target.options.trackers, *own)
         if kind == "tensorboard" or not target.options.offline
     ]
-    sync = f"tokenmill sync {shlex.quote(task.job_url.rpartition('/jobs/')[0] or 'RUN')}"
+    sync = f"tokenmill sync {shlex.quote(task.run_url or 'RUN')}"
 
     def alert(kind: str, problem: str) -> None:
         text = (

@@ -6,6 +6,7 @@ from typing import Any
 
 from tokenmill.html import units
 from tokenmill.html.markup import Html, choices, join, link, pill, tag
+from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.ui.catalog import RunCatalog
 from tokenmill.ui.open_run import OpenRun
 from tokenmill.ui.query import Query
@@ -69,9 +70,7 @@ def _choose_first_view(run: OpenRun) -> str:
     now = run.now
     if any(has_curves(run, job) for job in now.jobs):
         return "curves"
-    is_evaluation = any(
-        job["entry"].startswith("tokenmill.evaluation.") for job in now.record["recipe"]["jobs"]
-    )
+    is_evaluation = any(kind.stage == "evaluation" for kind in read_kinds(now.record).values())
     return "scores" if is_evaluation and now.summary.state == "complete" else "jobs"
 
 

@@ -10,6 +10,7 @@ from tokenmill.operations.report import add_curves
 from tokenmill.operations.report_sections.data import data_html
 from tokenmill.operations.report_sections.results import results_html
 from tokenmill.operations.report_sections.scheduler import scheduler_html
+from tokenmill.run_folder.jobs.kinds import read_kind
 from tokenmill.ui.open_run import OpenRun
 from tokenmill.ui.query import Query
 
@@ -40,7 +41,8 @@ def _draw_data(report: Mapping[str, Any]) -> Html:
     parts = [data_html(report)]
     for job in report["jobs"]:
         counters = job["counters"]
-        if job["entry"].startswith("tokenmill.alignment.") and counters.keys() & _EXAMPLE_COUNTS.keys():
+        kind = read_kind(job.get("kind"), job["entry"], {})
+        if kind.stage == "alignment" and counters.keys() & _EXAMPLE_COUNTS.keys():
             counts = [[f"{counters.get(key, 0):,}" for key in _EXAMPLE_COUNTS]]
             listed = table(list(_EXAMPLE_COUNTS.values()), counts, "scores")
             parts.append(section(f"Rows of the job {job['name']}", listed, figure_grid(job["figures"])))

@@ -13,6 +13,7 @@ from tokenmill.evaluation.analysis.scorecard import benchmarks_of, find_row, pri
 from tokenmill.html.markup import Html, join, link, note, section, table, tag
 from tokenmill.html.units import counted
 from tokenmill.run_folder.files.marks import released_ports
+from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.ui.catalog import RunCatalog
 from tokenmill.ui.open_run import OpenRun
 from tokenmill.ui.query import Query
@@ -84,14 +85,14 @@ def find_scored_models(run: OpenRun) -> list[ScoredModel]:
             # The job that merges a single shard repeats that shard's file.
             if not any((parent, digest) in found for parent in run.now.lineage(job)):
                 found[job, digest] = model
-    names = name_models(run.now.record["recipe"])
+    names = _name_models(run)
     order = list(names.values())
     return sorted(found.values(), key=lambda each: order.index(names[each.job]) if each.job in names else -1)
 
 
 def label_models(models: Sequence[ScoredModel]) -> list[str]:
     """Return the user's name for each model of a run; where that is not enough, its job and its own name."""
-    names = name_models(models[0].run.now.record["recipe"]) if models else {}
+    names = _name_models(models[0].run) if models else {}
     counts = Counter(names.get(each.job) for each in models)
     return [
         names[each.job]
@@ -99,6 +100,10 @@ def label_models(models: Sequence[ScoredModel]) -> list[str]:
         else label_of(each.job, each.name)
         for each in models
     ]
+
+
+def _name_models(run: OpenRun) -> dict[str, str]:
+    return name_models(run.now.record["recipe"], read_kinds(run.now.record))
 
 
 def _read_models(run: OpenRun, job: str) -> dict[str, ScoredModel]:
@@ -118,7 +123,7 @@ def _read_models(run: OpenRun, job: str) -> dict[str, ScoredModel]:
         try:
             known[digest] = ScoredModel(run=run, job=job, results=read_result(files[digest]))
         except (FormatError, StorageError):
-            if folder.job.entry.startswith("tokenmill."):
+            if folder.job.kind.is_built_in:
                 raise
             known[digest] = None  # a custom job may give any port this name
     return {digest: model for digest in files if (model := known[digest])}

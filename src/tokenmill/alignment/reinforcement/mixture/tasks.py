@@ -24,7 +24,7 @@ from tokenmill.data.readers import ReaderConfig, account_of, report_reading
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, checker
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 
 __all__: list[str] = []
 
@@ -79,6 +79,7 @@ def _check_environments(config: EnvironmentTasksConfig, *, has_input: bool) -> N
 
 
 @checker(_check)
+@role("task_rows")
 @ports(lambda _: Ports(takes=(_INPUT,), gives=("rows",)))
 def run(config: EnvironmentTasksConfig, task: Task) -> None:
     """Entry: write the rows of all environments; sharding whole.

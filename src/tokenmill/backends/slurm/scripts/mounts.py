@@ -26,6 +26,7 @@ from tokenmill.listing import crawl
 from tokenmill.listing.locations import list_input, read_pin
 from tokenmill.listing.options import split_options
 from tokenmill.run_folder import secrets
+from tokenmill.run_folder.files.paths import split_job_url
 from tokenmill.run_folder.files.versions import code_digest
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe
@@ -90,7 +91,7 @@ def _of_source(source: Source, run_url: str) -> Iterator[str]:
     """Local paths of an input, and all its files: a link or a paths file may lead elsewhere."""
     for part in (source, *source.parts):
         if part.folder and storage.is_local(part.folder):
-            yield storage.absolute(part.folder.rpartition("/jobs/")[0])
+            yield storage.absolute(split_job_url(part.folder).run_url)
         for text in part.paths:
             if not storage.is_local(text) and not text.startswith(crawl.SCHEME):  # a mirror may be a folder
                 continue

@@ -57,7 +57,7 @@ from tokenmill.data.words.hashes import Hashes
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.values import check_range
 
@@ -312,6 +312,7 @@ def _new_filter(config: BloomConfig, task: Task) -> Bloom:
     return Bloom(replace(config, expected_items=num_items))
 
 
+@role("dedup_tables")
 @ports(lambda config: _ports(config.bloom, needs=(config.reader.input,), gives=("filters",)))
 @workload(_fill_workload)
 def run_fill(config: FillConfig, task: Task) -> None:
@@ -351,6 +352,7 @@ def _report(task: Task, bloom: Bloom) -> None:
         )
 
 
+@role("dedup_filter")
 @ports(
     lambda config: _ports(
         config.bloom,

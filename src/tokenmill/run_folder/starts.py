@@ -15,6 +15,8 @@ from tokenmill.run_folder.jobs.job import Task
 
 __all__ = ["TrainingStart", "read_starts", "record_start"]
 
+ANCESTORS = "ancestors"
+"""Counter of a checkpoint: names of the job folders whose training it continues."""
 _NAME = "starts.json"
 _FORMAT = 1
 

@@ -1,0 +1,82 @@
+"""Imported models that ``gc --release`` removes: they come back from their source when a job needs them."""
+
+import contextlib
+import os
+from collections.abc import Collection, Iterable
+from dataclasses import replace
+
+from tokenmill import storage
+from tokenmill.listing.locations import list_input, needs_pin
+from tokenmill.operations.cleanup.needed import NeededResults, has_port
+from tokenmill.run_folder.changes import changed_inputs
+from tokenmill.run_folder.files.paths import has_manifest
+from tokenmill.run_folder.jobs.job import Job
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of
+
+__all__: list[str] = []
+
+
+def stat_imported_weights(run_url: str) -> dict[str, list[os.stat_result]]:
+    """Return the status of the files of each import of a local run, by its job and port."""
+    found: dict[str, list[os.stat_result]] = {}
+    folders = folders_of(run_url) if storage.is_local(run_url) else {}
+    for name, folder in folders.items():
+        manifest = folder.manifest()
+        for output in manifest["outputs"] if manifest and _is_import(folder.job) else ():
+            with contextlib.suppress(OSError):  # it is released already
+                status = os.lstat(storage.local_path(folder.at(output["path"])))
+                found.setdefault(f"{name}.{output['name'].partition('/')[0]}", []).append(status)
+    return found
+
+
+def with_released_imports(jobs: Iterable[Job], run_url: str, needed: NeededResults) -> tuple[Job, ...]:
+    """Return the jobs with the weights of those imports released that are no result and can be made again."""
+    free = _find_free_imports(run_url, needed)
+    return tuple(
+        replace(job, release=(*job.release, "checkpoint")) if job.name in free else job for job in jobs
+    )
+
+
+def stat_free_imports(run_url: str, needed: NeededResults) -> list[os.stat_result]:
+    """Return the status of the imported weights that ``--release`` would remove from a complete local run."""
+    folders = folders_of(run_url) if storage.is_local(run_url) else {}
+    if not folders or not all(has_manifest(folder.url) for folder in folders.values()):
+        return []
+    free = [
+        name for name in _find_free_imports(run_url, needed) if "checkpoint" not in folders[name].job.keep
+    ]
+    files = stat_imported_weights(run_url) if free else {}
+    return [status for name in free for status in files.get(f"{name}.checkpoint", ())]
+
+
+def _only_evaluates(folders: Collection[JobFolder]) -> bool:
+    """Return whether the jobs of a complete run are evaluations and their imports."""
+    if not all(has_manifest(folder.url) for folder in folders):
+        return False
+    others = [folder.job for folder in folders if not _is_import(folder.job)]
+    return bool(others) and all(job.kind.stage == "evaluation" for job in others)
+
+
+def _find_free_imports(run_url: str, needed: NeededResults) -> list[str]:
+    folders = folders_of(run_url)
+    models = [name for name, folder in folders.items() if has_port(folder, "checkpoint")]
+    # The last checkpoint is the run's model.
+    if models and not _only_evaluates(folders.values()):
+        models.pop()
+    imports = [name for name in models if _is_import(folders[name].job)]
+    return [name for name in imports if not needed.is_read(folders[name]) and _has_source(folders[name])]
+
+
+def _has_source(folder: JobFolder) -> bool:
+    """Return whether the model of an import is on the Hub, or on disk as it was."""
+    paths = folder.sources["model"].paths
+    if any(map(needs_pin, paths)):
+        return all(map(storage.is_hub_model, paths))
+    present = {file.url for path in paths for file in list_input(path)}
+    num_planned = len(folder.planned_files("model"))
+    return bool(present) and len(present) == num_planned and not changed_inputs(folder)
+
+
+def _is_import(job: Job) -> bool:
+    return "model" in job.inputs and job.kind.is_built_in_for("import")

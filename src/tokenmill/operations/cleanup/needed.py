@@ -1,0 +1,159 @@
+"""The job folders that some run still needs. In doubt a folder is needed, and a warning says why."""
+
+import functools
+import shlex
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+
+from tokenmill.errors import TokenmillError
+from tokenmill.object_store.names import RUN_JSON
+from tokenmill.run_folder.files.paths import has_manifest, is_job
+from tokenmill.run_folder.files.places import resolve_links
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.lineage import (
+    find_readers,
+    list_ancestors,
+    list_nearby_runs,
+    list_parents,
+    list_referred,
+    open_writers,
+)
+from tokenmill.run_folder.reading import folders_of, list_job_folders, read_run
+
+__all__: list[str] = []
+
+_UNREADABLE = (TokenmillError, OSError, LookupError, TypeError, ValueError, AttributeError)
+
+
+class _FolderSet:
+    """Job folders. One that is gone from its recorded place stands for all folders of its name."""
+
+    def __init__(self) -> None:
+        self._keys: set[str] = set()
+
+    def add(self, folders: Iterable[JobFolder]) -> None:
+        for folder in folders:
+            self._keys.add(resolve_links(folder.url) if is_job(folder.url) else folder.folder_name)
+
+    def __contains__(self, folder: JobFolder) -> bool:
+        return folder.folder_name in self._keys or resolve_links(folder.url) in self._keys
+
+
+@dataclass(kw_only=True)
+class _Uses:
+    """The results of the search."""
+
+    read: _FolderSet = field(default_factory=_FolderSet)
+    """Inputs of recipes, and bases of adapters."""
+    referred: _FolderSet = field(default_factory=_FolderSet)
+    """Jobs with files that are outputs of other jobs too."""
+    ancestors: _FolderSet = field(default_factory=_FolderSet)
+
+    def add(self, staying: Sequence[JobFolder], read: Sequence[JobFolder]) -> None:
+        """Add the results that recipes read, and all that these and the staying jobs need."""
+        kept = [*staying, *read]
+        self.read.add(read)
+        self.ancestors.add(list_ancestors(kept))
+        for folder in kept:
+            self.referred.add(list_referred(folder))
+            if has_port(folder, "adapter") and not has_port(folder, "checkpoint"):
+                self.read.add(list_parents(folder))
+
+
+class NeededResults:
+    """Searches some runs, the runs beside them and their noted readers, when it is first asked.
+
+    Args:
+        run_urls: the runs that ``gc`` works on.
+        problems: the reasons why ``run_urls`` may lack runs.
+        warn: gets each reason for keeping something in doubt.
+        drops_superseded: whether the superseded jobs of these runs go, and so need nothing themselves.
+    """
+
+    def __init__(
+        self,
+        run_urls: Sequence[str],
+        problems: Sequence[str],
+        warn: Callable[[str], None],
+        *,
+        drops_superseded: bool,
+    ) -> None:
+        self._run_urls = sorted(map(resolve_links, run_urls))
+        self._problems = list(problems)
+        self._warn = warn
+        self._drops_superseded = drops_superseded
+        self._lost_readers: dict[str, dict[str, str]] = {}
+
+    def is_read(self, folder: JobFolder) -> bool:
+        """Return whether a job's results are an input of a recipe or the base of an adapter, or may be."""
+        if self._uses is None:
+            return True
+        for run_url, note in self._lost_readers.pop(resolve_links(folder.url), {}).items():
+            self._warn(
+                f"warning: {folder.url} stays, since the run {run_url} has read it and is not found. If that "
+                f"run has moved, `tokenmill resume` in its new place notes it. If it is deleted:\n"
+                f"  fix: rm {shlex.quote(note)}"
+            )
+        return folder in self._uses.read
+
+    def needs_all_files(self, folder: JobFolder) -> bool:
+        """Return whether a superseded job must stay as it is."""
+        return self.is_read(folder) or self._uses is None or folder in self._uses.referred
+
+    def is_ancestor(self, folder: JobFolder) -> bool:
+        """Return whether a result that stays descends from a job, or may."""
+        return self._uses is None or folder in self._uses.ancestors
+
+    @functools.cached_property
+    def _uses(self) -> _Uses | None:
+        """None, after a warning, if a run cannot be read and so may need anything."""
+        uses = _Uses()
+        runs = list_nearby_runs(self._run_urls)
+        for url in runs:
+            try:
+                self._add_run(url, uses)
+                runs += sorted(self._find_readers(url, uses).difference(runs))
+            except _UNREADABLE:
+                self._problems.append(f"the {RUN_JSON} of {url} cannot be read, or one of its jobs")
+        for problem in self._problems:
+            self._warn(
+                f"warning: intermediate results, imports and superseded results stay, since an unknown run "
+                f"may read them: {problem}. Repair that folder, or move it elsewhere"
+            )
+        return None if self._problems else uses
+
+    def _find_readers(self, run_url: str, uses: _Uses) -> set[str]:
+        readers: set[str] = set()
+        for folder in list_job_folders(run_url):
+            found, lost = find_readers(folder)
+            readers.update(map(resolve_links, found))
+            if lost:
+                self._lost_readers[resolve_links(folder.url)] = lost
+                uses.add([], [folder])
+        return readers
+
+    def _add_run(self, run_url: str, uses: _Uses) -> None:
+        run = read_run(run_url)
+        if "tokenmill" not in run and "recipe" not in run:  # another program's
+            return
+        staying = list(folders_of(run_url).values())
+        if not (self._drops_superseded and run_url in self._run_urls and is_complete(run_url)):
+            staying = list_job_folders(run_url)
+        urls = [result["folder"] for result in run["recipe"].get("results", {}).values()]
+        urls += [url for given in run["recipe"]["inputs"].values() for url in given]
+        read = open_writers(urls)
+        for folder in staying:
+            own = {source.folder for source in folder.sources.values()}
+            read += [parent for parent in list_parents(folder) if parent.url not in own]
+        uses.add(staying, read)
+
+
+def is_complete(run_url: str) -> bool:
+    """Return whether all current jobs of a run are complete."""
+    return all(has_manifest(folder.url) for folder in folders_of(run_url).values())
+
+
+def has_port(folder: JobFolder, port: str) -> bool:
+    """Return whether a job is complete and has written to a port."""
+    outputs = (folder.manifest() or {}).get("outputs", ())
+    return any(output["name"].startswith(f"{port}/") for output in outputs)

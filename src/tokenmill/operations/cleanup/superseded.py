@@ -1,0 +1,105 @@
+"""Results of earlier options and inputs, which ``gc --superseded`` removes.
+
+A job that nothing descends from goes whole. An ancestor of a result that stays loses only its weights, since
+``training-summary``, ``samples`` and ``remove`` read its records and its data.
+"""
+
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+from tokenmill import storage
+from tokenmill.object_store.names import MANIFEST_JSON
+from tokenmill.operations.cleanup.needed import NeededResults, is_complete
+from tokenmill.run_folder.files.layout import is_reference
+from tokenmill.run_folder.files.marks import mark_superseded
+from tokenmill.run_folder.files.paths import has_manifest
+from tokenmill.run_folder.files.removal import ANY_JOB_FILE, CHECKPOINT_FILE, Remover
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of, list_job_folders
+from tokenmill.run_folder.starts import read_starts
+
+__all__: list[str] = []
+
+_CHECKPOINT = re.compile(rf"progress/(newest\.json|(step|best|merged)-[^/]+/(.+/)?{CHECKPOINT_FILE})")
+
+
+@dataclass(frozen=True)
+class SupersededJob:
+    """A job's folder of which all or a part can be removed."""
+
+    folder: JobFolder
+    weights: Sequence[str] = ()
+    """The paths of its weights, if only these go."""
+
+    @property
+    def urls(self) -> list[str]:
+        """The files and folders that go."""
+        return [self.folder.at(path) for path in self.weights] or [self.folder.url]
+
+    def remove(self) -> None:
+        """Remove them, in an order in which no interruption leaves the job complete but empty."""
+        remover = Remover(self.folder.url, ANY_JOB_FILE)
+        if not remover.is_inside():
+            return
+        if self.weights:
+            self.folder.upgrade()
+            for port in {port for port, _ in _list_outputs(self.folder, is_weights=True)}:
+                mark_superseded(self.folder.url, port)
+            # Without its index, nothing takes the rest of a checkpoint for a whole one.
+            remover.remove_all(sorted(self.weights, key=lambda path: (not path.endswith(".json"), path)))
+        elif remover.remove(MANIFEST_JSON):
+            for name in ("done", "progress", "data"):
+                remover.remove_tree(name)
+            remover.remove_tree()
+
+
+def list_earlier_jobs(run_url: str) -> list[JobFolder]:
+    """Return the job folders that are no part of a run as it is now."""
+    current = {folder.url for folder in folders_of(run_url).values()}
+    return [each for each in list_job_folders(storage.absolute(run_url)) if each.url not in current]
+
+
+def find_superseded(run_url: str, needed: NeededResults) -> tuple[list[SupersededJob], dict[str, str]]:
+    """Return what can go of a local run's earlier jobs, and by their URLs the reason for all that stays.
+
+    Nothing can go while a job is incomplete: it may continue from them, and they may hold the only model.
+    """
+    found = []
+    reasons = {}
+    for folder in list_earlier_jobs(run_url) if is_complete(run_url) else ():
+        if needed.needs_all_files(folder):
+            reasons[folder.url] = "another job or run may read its results"
+        elif not needed.is_ancestor(folder):
+            found.append(SupersededJob(folder))
+        else:
+            reasons[folder.url] = "its records and data are the history of a later result"
+            if weights := _list_weights(folder):
+                found.append(SupersededJob(folder, weights))
+    return found, reasons
+
+
+def _list_weights(folder: JobFolder) -> list[str]:
+    """Return the paths of a model's weights, if the job's other records have all of its history."""
+    kind = folder.job.kind
+    if not kind.is_built_in or kind.stage not in ("training", "alignment"):
+        return []
+    if kind.role == "pretraining":
+        if not read_starts(folder.url) or not storage.list_names(folder.at("curves")):
+            return []
+    elif not has_manifest(folder.url):
+        return []
+    root = storage.local_path(folder.url)
+    saved = (path.relative_to(root).as_posix() for path in root.glob("progress/**/*"))
+    paths = set(filter(_CHECKPOINT.fullmatch, saved))
+    paths |= {path for _, path in _list_outputs(folder, is_weights=True) if not is_reference(path)}
+    paths -= {path for _, path in _list_outputs(folder, is_weights=False)}
+    return sorted(path for path in paths if storage.exists(folder.at(path)))
+
+
+def _list_outputs(folder: JobFolder, *, is_weights: bool) -> Iterator[tuple[str, str]]:
+    """Yield the port and the path of a job's weights, or of its other outputs."""
+    for output in (folder.manifest() or {}).get("outputs", ()):
+        port = output["name"].partition("/")[0]
+        if (folder.job.kind.find_content(port) == "weights") == is_weights:
+            yield port, output["path"]

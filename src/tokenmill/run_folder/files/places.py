@@ -1,0 +1,179 @@
+"""Recorded paths, after a run or its whole project has been renamed, moved or copied.
+
+Records hold absolute paths, which tasks of earlier releases read. Each record also has its *place*: where
+the run lay when it was written, and which other runs it refers to. A reader compares that with the run's
+present folder, so nothing has to be rewritten, and a read-only copy works too.
+
+    a file of the run itself    is in the run's present folder
+    a file of another run       is in the run that was created at the same moment: at the same relative
+                                path, at the recorded path, or under another name beside either or this run
+    any other local input       is at the same relative path if it has moved along, and else as recorded
+"""
+
+import contextlib
+import itertools
+import os
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.errors import TokenmillError
+from tokenmill.listing.options import split_options
+from tokenmill.run_folder.files.paths import (
+    find_run,
+    is_job,
+    locate_job_folder,
+    locate_run_file,
+    parse_job_path,
+)
+
+__all__: list[str] = []
+
+
+def read_run_id(run_url: str) -> float | None:
+    """Return the moment at which a local run was created, which its copies share; None if it is unknown."""
+    if storage.is_local(run_url):
+        with contextlib.suppress(TokenmillError, OSError, LookupError, TypeError, ValueError):
+            return float(storage.read_json(locate_run_file(run_url))["created"])
+    return None
+
+
+def describe_place(run_url: str, other_runs: Iterable[str]) -> dict[str, Any]:
+    """Return the place of a record that is written now, and that refers to some other runs."""
+    ids = {url: read_run_id(url) for url in sorted(set(other_runs) - {"", run_url})}
+    known = {url: each for url, each in ids.items() if each is not None}
+    return {"home": storage.absolute(run_url) if run_url else "", "runs": known}
+
+
+def resolve_links(url: str) -> str:
+    """Return the one spelling of a local path by which it is compared; other URLs stay as they are."""
+    return os.path.realpath(storage.local_path(url)) if storage.is_local(url) else url
+
+
+def split_move(old: str, new: str) -> tuple[str, str]:
+    """Return the old and the new name of the folder whose move has turned one path into the other.
+
+    >>> split_move("/home/ann/first/runs/sft", "/scratch/second/runs/sft")
+    ('/home/ann/first', '/scratch/second')
+    """
+    while old != new and os.path.basename(old) == os.path.basename(new) != "":
+        old = os.path.dirname(old)
+        new = os.path.dirname(new)
+    return old, new
+
+
+class Relocator:
+    """Finds the paths of one record where they are now. A path that is not found stays as recorded.
+
+    Args:
+        run_url: the present folder of the run.
+        place: the record's place; None if an earlier release wrote it.
+        folder_name: the job that the record belongs to, if any.
+
+    Attributes:
+        home: the run's folder when the record was written.
+        has_moved: whether that is another folder than the present one.
+    """
+
+    def __init__(self, run_url: str, place: Mapping[str, Any] | None, folder_name: str = "") -> None:
+        self._run_url = storage.absolute(run_url)
+        self._has_ids = place is not None
+        if place is None:
+            from tokenmill.compat.unrecorded.homes import guess_home
+
+            place = {"home": run_url and guess_home(self._run_url, folder_name), "runs": {}}
+        self.home: str = place["home"]
+        self.has_moved = False
+        if run_url and self.home not in ("", self._run_url):
+            self.has_moved = resolve_links(self.home) != resolve_links(self._run_url)
+        self._ids: Mapping[str, float] = place["runs"]
+        self._runs: dict[str, str] = {}
+
+    def locate(self, text: str) -> str:
+        """Return the present form of a path, a glob, or ``RUN:job.port``."""
+        if not self._may_differ:
+            return text
+        if run_url := find_run(text):
+            path = parse_job_path(text)
+            return self.locate_run(run_url, path.folder_name if path else "") + text.removeprefix(run_url)
+        if not (self.has_moved and text.startswith("/")):
+            return text
+        location = split_options(text)[0]
+        moved = self.move_along(location)
+        old_root, _ = split_move(os.path.normpath(self.home), os.path.normpath(self._run_url))
+        is_in_moved_folder = os.path.normpath(location).startswith(f"{old_root}/")
+        if moved != location and (is_in_moved_folder or not _exists(location)) and _exists(moved):
+            return moved + text.removeprefix(location)
+        return text
+
+    def locate_files(self, urls: Iterable[str]) -> Iterator[str]:
+        """As ``locate`` for the files of one input, of which only the first in each folder is searched."""
+        folders: dict[str, str] = {}
+        for url in urls:
+            folder, slash, name = url.rpartition("/")
+            if folder not in folders:
+                folders[folder] = self.locate(url).rpartition("/")[0]
+            yield folders[folder] + slash + name
+
+    def locate_run(self, url: str, folder_name: str = "") -> str:
+        """Return the present folder of a run, which has a job's folder of this name if one is given."""
+        if os.path.normpath(url) == os.path.normpath(self.home):
+            return self._run_url if self.has_moved else url
+        if url not in self._runs:
+            self._runs[url] = self._search_run(url, folder_name) if storage.is_local(url) else url
+        return self._runs[url]
+
+    def move_along(self, path: str) -> str:
+        """Return the path that lies to the run's present folder as this one lay to its former folder."""
+        if not self.has_moved or not all(each.startswith("/") for each in (path, self.home, self._run_url)):
+            return path
+        moved = os.path.normpath(os.path.join(self._run_url, os.path.relpath(path, self.home)))
+        return path if moved == os.path.normpath(path) else moved
+
+    @property
+    def _may_differ(self) -> bool:
+        return self.has_moved or bool(self._ids) or not self._has_ids
+
+    def _search_run(self, url: str, folder_name: str) -> str:
+        expected = list(dict.fromkeys([self.move_along(url), url]))
+        beside = _list_neighbours([*expected, self._run_url])
+        if url in self._ids:
+            copies = (
+                each for each in itertools.chain(expected, beside) if read_run_id(each) == self._ids[url]
+            )
+        else:
+            # Without an id only the job's folder, whose name has its identity, shows a renamed run.
+            candidates = itertools.chain(expected, beside if folder_name else ())
+            copies = (each for each in candidates if read_run_id(each) is not None)
+        first = ""
+        for copy in copies:
+            if not folder_name or is_job(locate_job_folder(copy, folder_name)):
+                return copy
+            if url in self._ids or copy in expected:
+                first = first or copy
+        return first or url
+
+
+def _list_neighbours(urls: Iterable[str]) -> Iterator[str]:
+    for parent in dict.fromkeys(os.path.dirname(url) for url in urls if storage.is_local(url)):
+        with contextlib.suppress(TokenmillError):  # a colleague's folder may be closed
+            yield from (storage.join(parent, name) for name in storage.list_names(parent))
+
+
+def _exists(path: str) -> bool:
+    with contextlib.suppress(TokenmillError, OSError):
+        return storage.exists(path) or bool(storage.list_files(path))
+    return False
+
+
+def replace_paths(value: Any, paths: Mapping[str, str]) -> Any:
+    """Return plain values in which each text that is one of some paths is replaced, also as a key."""
+    if not paths:
+        return value
+    if isinstance(value, str):
+        return paths.get(value, value)
+    if isinstance(value, Mapping):
+        return {paths.get(key, key): replace_paths(item, paths) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [replace_paths(item, paths) for item in value]
+    return value

@@ -1,0 +1,177 @@
+"""The kind of a job: its role, what each of its ports holds, and the job that it runs beside.
+
+The driver takes the kind from the entry's declarations and records it with the job, outside its identity.
+So a command that reads a run imports no entry, which may be slow, missing, or another user's code.
+
+>>> kind = JobKind(role="sft", is_built_in=True)
+>>> kind.stage, kind.is_training, kind.find_content("adapter")
+('alignment', True, 'weights')
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+__all__: list[str] = []
+
+PortContent = Literal["documents", "tokens", "examples", "text", "weights", "tokenizer", "numbers", "unknown"]
+"""The content of a port. ``text`` is any other file that may quote its input, such as a model's answers.
+``numbers`` are files without text, such as hashes and scores."""
+RoleStage = Literal["", "data", "tokens", "training", "alignment", "evaluation", "inference", "check"]
+
+
+@dataclass(frozen=True)
+class RoleFacts:
+    """The facts that follow from a role."""
+
+    stage: RoleStage
+    content: PortContent
+    """The content of those ports of a built-in entry that ``ports`` does not name."""
+    ports: Mapping[str, PortContent] = field(default_factory=dict)
+
+
+_MODEL: Mapping[str, PortContent] = {
+    "checkpoint": "weights",
+    "checkpoints": "weights",
+    "adapter": "weights",
+    "tokenizer": "tokenizer",
+    "metrics": "numbers",
+}
+_SCORES: Mapping[str, PortContent] = {"details": "text", "results": "numbers"}
+ROLE_FACTS: Mapping[str, RoleFacts] = {
+    "": RoleFacts("", "unknown"),
+    "fetch": RoleFacts("data", "numbers"),
+    "pipeline": RoleFacts("data", "documents"),
+    "documents": RoleFacts("data", "documents"),
+    "scoring": RoleFacts("data", "documents"),
+    "decontamination": RoleFacts("data", "documents"),
+    "benchmark_index": RoleFacts("data", "numbers"),
+    "robots_records": RoleFacts("data", "numbers"),
+    "minhash": RoleFacts("data", "numbers"),
+    "dedup_buckets": RoleFacts("data", "numbers"),
+    "dedup_tables": RoleFacts("data", "numbers", {"suffixes": "text"}),
+    "dedup_filter": RoleFacts("data", "documents"),
+    "tables": RoleFacts("data", "numbers"),
+    "inspection": RoleFacts("data", "text"),
+    "data_model": RoleFacts("data", "weights"),
+    "scorer": RoleFacts("data", "weights"),
+    "encoder_import": RoleFacts("data", "weights"),
+    "dataset": RoleFacts("data", "documents"),
+    "dataset_survey": RoleFacts("data", "numbers"),
+    "publication": RoleFacts("data", "numbers"),
+    "tokenizer": RoleFacts("data", "tokenizer", {"tokenizer": "tokenizer"}),
+    "tokenizer_import": RoleFacts("data", "tokenizer", {"tokenizer": "tokenizer"}),
+    "tokens": RoleFacts("data", "tokens"),
+    "text_index": RoleFacts("data", "tokens"),
+    "tokens_order": RoleFacts("tokens", "numbers"),
+    "tokens_merge": RoleFacts("tokens", "tokens"),
+    "tokens_import": RoleFacts("tokens", "tokens"),
+    "tokens_export": RoleFacts("tokens", "tokens"),
+    "size": RoleFacts("training", "numbers"),
+    "experiment": RoleFacts("training", "numbers"),
+    "pretraining": RoleFacts("training", "weights", {**_MODEL, **_SCORES}),
+    "import": RoleFacts("training", "weights", _MODEL),
+    "new_tokens": RoleFacts("training", "weights", _MODEL),
+    "conversion": RoleFacts("training", "weights", _MODEL),
+    "average": RoleFacts("training", "weights"),
+    "export": RoleFacts("training", "weights"),
+    "task_rows": RoleFacts("alignment", "text"),
+    "examples": RoleFacts("alignment", "examples", {"examples": "examples", "tokenizer": "tokenizer"}),
+    "reference": RoleFacts("alignment", "examples", {"examples": "examples"}),
+    "pairs": RoleFacts("alignment", "examples"),
+    "sft": RoleFacts("alignment", "weights", _MODEL),
+    "dpo": RoleFacts("alignment", "weights", _MODEL),
+    "reward_model": RoleFacts("alignment", "weights", _MODEL),
+    "reinforcement": RoleFacts("alignment", "weights", _MODEL),
+    "sampler": RoleFacts("alignment", "numbers"),
+    "comparison": RoleFacts("alignment", "text"),
+    "evaluation": RoleFacts("evaluation", "text", _SCORES),
+    "evaluation_part": RoleFacts("evaluation", "text", _SCORES),
+    "checkpoint_evaluation": RoleFacts("evaluation", "text", _SCORES),
+    "analysis": RoleFacts("evaluation", "numbers"),
+    "leaderboard": RoleFacts("evaluation", "numbers"),
+    "generation": RoleFacts("inference", "text"),
+    "batch_generation": RoleFacts("inference", "documents", {"results": "text"}),
+    "draft_heads": RoleFacts("inference", "weights"),
+    "server": RoleFacts("inference", "numbers"),
+    "check": RoleFacts("check", "numbers"),
+}
+"""All roles. Those of ``ports.ROLES`` are for custom entries too, and the others only for built-in ones."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobKind:
+    """The recorded kind of a job."""
+
+    role: str = ""
+    """A key of ``ROLE_FACTS``; empty if the entry declares none."""
+    is_built_in: bool = False
+    """Whether the entry is tokenmill's own, so that its options and files are known."""
+    config_at: str = ""
+    """The field of the config that holds the role's options; empty: the config itself."""
+    partner_at: str = ""
+    """The field of the config that names the job beside which this one runs."""
+    contents: Mapping[str, PortContent] = field(default_factory=dict, hash=False)
+    """The content of each declared output port."""
+
+    @property
+    def stage(self) -> RoleStage:
+        """The step of building a model that the job belongs to."""
+        return self._facts.stage
+
+    @property
+    def is_tuning(self) -> bool:
+        """Whether the job fine-tunes a model."""
+        return self.role in ("sft", "dpo", "reward_model", "reinforcement")
+
+    @property
+    def is_training(self) -> bool:
+        """Whether the job pretrains or fine-tunes a model."""
+        return self.role == "pretraining" or self.is_tuning
+
+    @property
+    def writes_scores(self) -> bool:
+        """Whether its port ``results``, if it has one, holds benchmark results in tokenmill's format."""
+        return self.is_built_in and (self.stage == "evaluation" or self.role == "pretraining")
+
+    @property
+    def options_key(self) -> str:
+        """The dotted key of the role's options in a job, for fixes that can be typed."""
+        return f"config.{self.config_at}" if self.config_at else "config"
+
+    @property
+    def _facts(self) -> RoleFacts:
+        return ROLE_FACTS.get(self.role, ROLE_FACTS[""])  # a later release may have further roles
+
+    def is_built_in_for(self, *roles: str) -> bool:
+        """Return whether the entry is tokenmill's own for one of these roles."""
+        return self.is_built_in and self.role in roles
+
+    def find_content(self, port: str) -> PortContent:
+        """Return what an output port holds."""
+        if content := self.contents.get(port) or self._facts.ports.get(port):
+            return content
+        return self._facts.content if self.is_built_in else "unknown"
+
+    def select_options(self, config: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return the role's options from the job's config."""
+        options = config.get(self.config_at)
+        return options if isinstance(options, Mapping) else config
+
+
+def read_kind(recorded: Mapping[str, Any] | None, entry: str, config: Mapping[str, Any]) -> JobKind:
+    """Return a kind from its stored values, or the guess for a job that has none."""
+    if recorded:
+        return JobKind(**{key: value for key, value in recorded.items() if key in JobKind.__annotations__})
+    from tokenmill.compat.unrecorded.kinds import guess_kind
+
+    return JobKind(**guess_kind(entry, config))
+
+
+def read_kinds(run: Mapping[str, Any]) -> dict[str, JobKind]:
+    """Return the kind of each current job by its name, given the content of ``run.json``."""
+    recorded = {row["name"]: row.get("kind") for row in run["jobs"]}
+    return {
+        job["name"]: read_kind(recorded.get(job["name"]), job["entry"], job.get("config", {}))
+        for job in run["recipe"]["jobs"]
+    }

@@ -1,0 +1,166 @@
+"""The graph of jobs over all runs: which jobs a result came from, and which other runs read it.
+
+    parents     wrote a job's inputs, whether it names them as results or by paths     job.yaml, plan.jsonl
+    continued   trainings whose steps it has taken over                                starts.json
+    referred    hold files that are among its outputs                                  manifest.json
+
+Every folder is returned where it is now; see ``files.places``. No entry is imported.
+"""
+
+import glob
+import logging
+import os
+from collections.abc import Iterable
+
+from tokenmill import storage
+from tokenmill.errors import StorageError
+from tokenmill.run_folder.files.paths import (
+    JobPath,
+    is_job,
+    locate_job_folder,
+    locate_run_file,
+    parse_job_path,
+)
+from tokenmill.run_folder.files.places import Relocator, describe_place, read_run_id, resolve_links
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.quota.release import references_of
+from tokenmill.run_folder.reading import list_sibling_folders
+from tokenmill.run_folder.starts import ANCESTORS, TrainingStart, read_starts
+
+__all__: list[str] = []
+
+READERS = "readers"
+_log = logging.getLogger("tokenmill.driver")
+
+
+def is_pretraining(folder: JobFolder) -> bool:
+    """Return whether a job pretrains: by its role, or by the start that a wrapped trainer records."""
+    return folder.job.kind.role == "pretraining" or bool(read_starts(folder.url))
+
+
+def is_training(folder: JobFolder) -> bool:
+    """Return whether a job trains a model: by its role, or by its checkpoints if it declares none."""
+    if folder.job.kind.role:
+        return folder.job.kind.is_training
+    return any(name.startswith("step-") for name in storage.list_names(folder.at("progress")))
+
+
+def find_writer(url: str) -> JobPath | None:
+    """Return the place of a path in a job's folder, also if it leads there through links; else None."""
+    return parse_job_path(url) or parse_job_path(resolve_links(url))
+
+
+def find_job(url: str, near: JobFolder) -> JobFolder | None:
+    """Return the job whose folder holds a URL that the job ``near`` reads, if it still exists."""
+    path = find_writer(url)
+    if path is None:
+        return None
+    # The run is searched too, for a path in a file that has no place of its own.
+    urls = (path.job_url, locate_job_folder(near.run_url, path.folder_name))
+    return next((JobFolder(url) for url in urls if is_job(url)), None)
+
+
+def list_parents(folder: JobFolder) -> list[JobFolder]:
+    """Return the jobs that wrote a job's inputs, including those that are gone."""
+    urls = []
+    for name, source in folder.sources.items():
+        urls += source.urls
+        has_paths = any(part.paths for part in (source, *source.parts))
+        if has_paths and folder.num_shards() is not None:  # a glob or a folder of links may lead into runs
+            urls += {url.rpartition("/")[0]: url for url in folder.planned_files(name)}.values()
+    return open_writers(urls)
+
+
+def list_continued(folder: JobFolder, start: TrainingStart) -> list[JobFolder]:
+    """Return the trainings that exist and whose steps a start has taken over, the latest first."""
+    if not start.step:
+        return []
+    names = list(reversed(start.counters.get(ANCESTORS, ())))
+    urls = [locate_job_folder(folder.run_url, name) for name in names]
+    if loaded := find_writer(start.checkpoint):
+        # Only the name of the folder still holds after a move.
+        parents = [each.url for each in list_parents(folder) if each.folder_name == loaded.folder_name]
+        own = locate_job_folder(folder.run_url, loaded.folder_name)
+        urls = [*parents, *urls] if parents else [*urls, own]
+    return [JobFolder(url) for url in dict.fromkeys(urls) if is_job(url)]
+
+
+def list_referred(folder: JobFolder) -> list[JobFolder]:
+    """Return the jobs whose files a complete job passes on as its own outputs."""
+    return open_writers(folder.at(output["path"]) for output in references_of(folder.url))
+
+
+def open_writers(urls: Iterable[str]) -> list[JobFolder]:
+    """Return the jobs in whose folders some paths lie, including those that are gone."""
+    paths = filter(None, map(find_writer, urls))
+    return [JobFolder(url) for url in dict.fromkeys(path.job_url for path in paths)]
+
+
+def list_ancestors(folders: Iterable[JobFolder]) -> list[JobFolder]:
+    """Return each job that some jobs descend from once, in any run, including those that are gone."""
+    found: dict[str, JobFolder] = {}
+    pending = list(folders)
+    while pending:
+        for ancestor in _list_direct_ancestors(pending.pop()):
+            key = resolve_links(ancestor.url)
+            if key not in found:
+                found[key] = ancestor
+                pending.append(ancestor)
+    return list(found.values())
+
+
+def _list_direct_ancestors(folder: JobFolder) -> list[JobFolder]:
+    if not is_job(folder.url):
+        return []
+    starts = read_starts(folder.url)
+    continued = [each for start in starts for each in list_continued(folder, start)]
+    if not starts and folder.job.kind.role == "pretraining" and folder.done():
+        continued = list_sibling_folders(folder.url)  # without the record, it may have continued any of them
+    return [*list_parents(folder), *continued]
+
+
+def register_reader(run_url: str, input_urls: Iterable[str]) -> None:
+    """Note in the jobs of other local runs that this run reads them, so that ``gc`` finds it from there."""
+    run_id = read_run_id(run_url)
+    for writer in open_writers(filter(storage.is_local, input_urls)) if run_id else ():
+        if resolve_links(writer.run_url) == resolve_links(run_url) or not is_job(writer.url):
+            continue
+        url = writer.at(READERS, f"{run_id}.json")
+        try:
+            known = _read_note(writer, url) if storage.exists(url) else {}
+            copies = [each for each, is_found in known.items() if is_found]
+            place = describe_place(writer.run_url, [*copies, run_url])
+            storage.write_atomic(url, storage.dump_json(place))
+        except (StorageError, OSError) as error:  # a colleague's run may be read-only
+            _log.info("%s has no note of this run, so its `gc` may not see it: %s", writer.url, error)
+
+
+def find_readers(folder: JobFolder) -> tuple[list[str], dict[str, str]]:
+    """Return the runs that have noted that they read a job, and the note of each one that is not found."""
+    found = []
+    lost = {}
+    for name in storage.list_names(folder.at(READERS)):
+        url = folder.at(READERS, name)
+        for run_url, is_found in _read_note(folder, url).items():
+            if is_found:
+                found.append(run_url)
+            else:
+                lost[run_url] = url
+    return found, lost
+
+
+def _read_note(folder: JobFolder, url: str) -> dict[str, bool]:
+    """Return whether each run of a note is there, by its present folder."""
+    place = storage.read_json(url)
+    relocator = Relocator(folder.run_url, place)
+    present = {relocator.locate_run(run_url): run_id for run_url, run_id in place["runs"].items()}
+    return {run_url: read_run_id(run_url) == run_id for run_url, run_id in present.items()}
+
+
+def list_nearby_runs(run_urls: Iterable[str]) -> list[str]:
+    """Return some runs and the runs beside each of them, as real paths."""
+    found = set(map(resolve_links, run_urls))
+    for parent in {os.path.dirname(url) for url in found if storage.is_local(url)}:
+        paths = glob.glob(locate_run_file(os.path.join(glob.escape(parent), "*")))
+        found.update(resolve_links(os.path.dirname(path)) for path in paths)
+    return sorted(found)
