@@ -77,3 +77,24 @@ def test_no_module_decides_by_the_words_of_our_own_messages() -> None:
         "parallel/gpu_check.py": "CUDA",
     }
     assert find_modules("|".join(SEARCHES_OF_TEXT)) == set(whose_words)
+
+
+def outside_compat(modules: set[str]) -> set[str]:
+    return {name for name in modules if not name.startswith("compat/")}
+
+
+def test_only_paths_takes_the_paths_of_a_run_apart() -> None:
+    by_hand = r"""\(f?["']/jobs["'/]|(\brf?|re\.\w+\()["'].*\bjobs/|\[0-9a-f\]\{+10\}"""
+    assert outside_compat(find_modules(by_hand)) == {"run_folder/files/paths.py"}
+
+
+def test_no_module_takes_the_kind_of_a_job_from_the_name_of_its_entry() -> None:
+    entry = r"""(\.entry|\["entry"\]|get\("entry"\))"""
+    by_name = rf"""{entry}\)?(\.(starts|ends)with\(| [!=]= [_A-Zf"])|entry\.startswith\("tokenmill"""
+    other_questions = {
+        "executors/attempt.py": "whether a notebook may have defined it anew",
+        "run_folder/graph.py": "the identity, of which the name is a part",
+        "run_folder/jobs/ports.py": "whether the code is tokenmill's",
+        "values.py": "whose import has failed",
+    }
+    assert outside_compat(find_modules(by_name)) == set(other_questions)

@@ -394,16 +394,18 @@ def test_a_repetition_names_its_original_and_the_stored_results(monkeypatch):
     assert "options of a repetition cannot be changed" in refusal
     assert f"tokenmill resume {original} --set" in refusal
 
-    original.rename("moved")
+    original.rename("renamed")
     monkeypatch.setattr(
         "tokenmill.recipes.repetition._TRAININGS", (role_of_entry("lost_idea.entry.run").name,)
     )
+    mill("repeat again --dry-run")
+    os.renames("renamed", "far/moved")
     refusal = mill("repeat again --dry-run", 1).output
     assert "needs its original run" in refusal
     assert "begin a new run" in mill("resume again --set jobs.second.config.address=a", 1).output
     option = refusal.partition("fix: ")[2].partition(", where FOLDER")[0]
-    mill(f"repeat again --dry-run {option.replace('FOLDER', 'moved')}")
-    mill("repeat again --run-dir third --set inputs.stored:first:text=moved")
+    mill(f"repeat again --dry-run {option.replace('FOLDER', 'far/moved')}")
+    mill("repeat again --run-dir third --set inputs.stored:first:text=far/moved")
     assert read_result("third") == "in++"
 
 

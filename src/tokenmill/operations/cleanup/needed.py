@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from tokenmill.errors import TokenmillError
 from tokenmill.object_store.names import RUN_JSON
 from tokenmill.run_folder.files.paths import has_manifest, is_job
-from tokenmill.run_folder.files.places import resolve_links
+from tokenmill.run_folder.files.places import read_run_id, resolve_links
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import (
     find_readers,
@@ -26,17 +26,24 @@ _UNREADABLE = (TokenmillError, OSError, LookupError, TypeError, ValueError, Attr
 
 
 class _FolderSet:
-    """Job folders. One that is gone from its recorded place stands for all folders of its name."""
+    """Job folders, each of which stands for all that it could be mistaken for.
+
+    These are the same job in the copies of its run; and if the folder is gone, all folders of its name.
+    """
 
     def __init__(self) -> None:
-        self._keys: set[str] = set()
+        self._keys: set[tuple[float | None, str]] = set()
+        self._read_id = functools.cache(read_run_id)
 
     def add(self, folders: Iterable[JobFolder]) -> None:
         for folder in folders:
-            self._keys.add(resolve_links(folder.url) if is_job(folder.url) else folder.folder_name)
+            run_id = self._read_id(folder.run_url) if is_job(folder.url) else None
+            self._keys.add((run_id, folder.folder_name))
 
     def __contains__(self, folder: JobFolder) -> bool:
-        return folder.folder_name in self._keys or resolve_links(folder.url) in self._keys
+        return any(
+            (run_id, folder.folder_name) in self._keys for run_id in (None, self._read_id(folder.run_url))
+        )
 
 
 @dataclass(kw_only=True)

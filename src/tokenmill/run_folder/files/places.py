@@ -5,15 +5,14 @@ the run lay when it was written, and which other runs it refers to. A reader com
 present folder, so nothing has to be rewritten, and a read-only copy works too.
 
     a file of the run itself    is in the run's present folder
-    a file of another run       is in the run that was created at the same moment: at the same relative
-                                path, at the recorded path, or under another name beside either or this run
+    a file of another run       is in the run that was created at the same moment, under its name or another:
+                                at the same relative path, else at the recorded one, else beside this run
     any other local input       is at the same relative path if it has moved along, and else as recorded
 """
 
 import contextlib
-import itertools
 import os
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
@@ -42,7 +41,13 @@ def describe_place(run_url: str, other_runs: Iterable[str]) -> dict[str, Any]:
     """Return the place of a record that is written now, and that refers to some other runs."""
     ids = {url: read_run_id(url) for url in sorted(set(other_runs) - {"", run_url})}
     known = {url: each for url, each in ids.items() if each is not None}
-    return {"home": storage.absolute(run_url) if run_url else "", "runs": known}
+    inodes = {url: _read_inode(url) for url in known}
+    return {"home": storage.absolute(run_url) if run_url else "", "runs": known, "inodes": inodes}
+
+
+def _read_inode(run_url: str) -> int:
+    """Return the number by which a renamed run differs from its copies."""
+    return storage.local_path(run_url).stat().st_ino
 
 
 def resolve_links(url: str) -> str:
@@ -87,6 +92,7 @@ class Relocator:
         if run_url and self.home not in ("", self._run_url):
             self.has_moved = resolve_links(self.home) != resolve_links(self._run_url)
         self._ids: Mapping[str, float] = place["runs"]
+        self._inodes: Mapping[str, int] = place.get("inodes", {})
         self._runs: dict[str, str] = {}
 
     def locate(self, text: str) -> str:
@@ -100,7 +106,8 @@ class Relocator:
             return text
         location = split_options(text)[0]
         moved = self.move_along(location)
-        old_root, _ = split_move(os.path.normpath(self.home), os.path.normpath(self._run_url))
+        # The run may have been renamed as well, so its own name does not count.
+        old_root, _ = split_move(*(os.path.normpath(f"{url}/..") for url in (self.home, self._run_url)))
         is_in_moved_folder = os.path.normpath(location).startswith(f"{old_root}/")
         if moved != location and (is_in_moved_folder or not _exists(location)) and _exists(moved):
             return moved + text.removeprefix(location)
@@ -136,28 +143,38 @@ class Relocator:
 
     def _search_run(self, url: str, folder_name: str) -> str:
         expected = list(dict.fromkeys([self.move_along(url), url]))
-        beside = _list_neighbours([*expected, self._run_url])
-        if url in self._ids:
-            copies = (
-                each for each in itertools.chain(expected, beside) if read_run_id(each) == self._ids[url]
-            )
-        else:
-            # Without an id only the job's folder, whose name has its identity, shows a renamed run.
-            candidates = itertools.chain(expected, beside if folder_name else ())
-            copies = (each for each in candidates if read_run_id(each) is not None)
-        first = ""
-        for copy in copies:
-            if not folder_name or is_job(locate_job_folder(copy, folder_name)):
-                return copy
-            if url in self._ids or copy in expected:
-                first = first or copy
-        return first or url
+        if url not in self._ids:
+            return self._search_by_job(expected, folder_name) or url
+        for path in dict.fromkeys(
+            [*expected, os.path.join(os.path.dirname(self._run_url), os.path.basename(url))]
+        ):
+            if read_run_id(path) == self._ids[url]:
+                return path
+            copies = [each for each in _list_neighbours(path) if read_run_id(each) == self._ids[url]]
+            renamed = [each for each in copies if _read_inode(each) == self._inodes.get(url)]
+            with_job = [each for each in copies if is_job(locate_job_folder(each, folder_name))]
+            if copies:
+                return (renamed or with_job or copies)[0]
+        return url
+
+    def _search_by_job(self, expected: Sequence[str], folder_name: str) -> str:
+        """Find a run without a recorded id. Under a new name, only the folder of its job shows it."""
+        for path in expected:
+            if read_run_id(path) is not None:
+                return path
+        neighbours = (each for path in (*expected, self._run_url) for each in _list_neighbours(path))
+        for each in neighbours if folder_name else ():
+            if read_run_id(each) is not None and is_job(locate_job_folder(each, folder_name)):
+                return each
+        return ""
 
 
-def _list_neighbours(urls: Iterable[str]) -> Iterator[str]:
-    for parent in dict.fromkeys(os.path.dirname(url) for url in urls if storage.is_local(url)):
+def _list_neighbours(url: str) -> list[str]:
+    parent = os.path.dirname(url)
+    if storage.is_local(url):
         with contextlib.suppress(TokenmillError):  # a colleague's folder may be closed
-            yield from (storage.join(parent, name) for name in storage.list_names(parent))
+            return [storage.join(parent, name) for name in storage.list_names(parent)]
+    return []
 
 
 def _exists(path: str) -> bool:

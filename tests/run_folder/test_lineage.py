@@ -1,0 +1,209 @@
+"""Runs that are renamed, moved or copied, and what ``gc`` keeps for the results that descend from a job."""
+
+import json
+import os
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+from faults.sequences_files import digest_weights, list_jobs, stat_files
+from faults.sequences_recipes import TOKENS_PER_STEP, append_rows, write_project
+from typer.testing import CliRunner
+
+from tokenmill import cli, recipes
+from tokenmill.errors import ConfigError
+from tokenmill.run_folder.files.paths import parse_output
+from tokenmill.run_folder.graph import lay_out, write_run
+from tokenmill.run_folder.jobs.kinds import ROLE_FACTS, read_kind
+from tokenmill.run_folder.jobs.ports import ROLES, Ports, role_of_entry
+from tokenmill.run_folder.lineage import is_training, list_ancestors
+from tokenmill.run_folder.reading import folders_of
+
+COPY = """
+name: copy
+inputs: {pages: pages.jsonl}
+jobs:
+  read: {entry: tokenmill.data.pipeline.run, inputs: {source: pages}}
+  clean: {entry: tokenmill.data.pipeline.run, inputs: {source: read.documents}}
+"""
+FIRST = "run copy.yaml --run-dir runs/a"
+READER = "run copy.yaml --set inputs.pages=runs/a:clean.documents --run-dir"
+OTHER_OPTIONS = "--set jobs.clean.sharding.target_bytes=9999"
+
+
+def mill(line):
+    words = line.split() + (["--executor", "local"] if line.startswith(("run", "resume")) else [])
+    result = CliRunner().invoke(cli.app, words)
+    assert result.exit_code == 0, result.output
+    return result
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    folder = tmp_path / "project"
+    folder.mkdir()
+    monkeypatch.chdir(folder)
+    write_project(folder)
+    Path("copy.yaml").write_text(COPY)
+    return folder
+
+
+def undo_work(run):
+    """Leave the plans, as an interruption would."""
+    for job in list_jobs(Path(run)).values():
+        (job / "manifest.json").unlink()
+    shutil.rmtree(list_jobs(Path(run))["clean"] / "done")
+
+
+def drop_lineage(run):
+    """Leave the records as release 0.5 wrote them."""
+    for path in [
+        Path(run, "run.json"),
+        *Path(run).glob("jobs/*/job.yaml"),
+        *Path(run).glob("jobs/*/plan.jsonl"),
+    ]:
+        head, *rest = path.read_text().splitlines() if path.suffix == ".jsonl" else [path.read_text()]
+        kept = {
+            key: value
+            for key, value in json.loads(head).items()
+            if key not in ("place", "kind", "first_home")
+        }
+        path.write_text("\n".join([json.dumps(kept), *rest, ""]))
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("is_old", [False, True])
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_a_project_goes_on_in_another_folder_with_the_same_jobs(project, is_copy, is_old):
+    mill(f"{FIRST} --set inputs.pages={project}/pages.jsonl")
+    mill(f"{READER} runs/b")
+    before = sorted(Path("runs").glob("*/jobs/*"))
+    for run in ("runs/a", "runs/b") if is_old else ():
+        drop_lineage(run)
+    files = stat_files(project)
+    for name in ("second", "deep/third"):
+        move = shutil.copytree if is_copy else os.renames
+        move(Path.cwd(), project.parent / name, **({"symlinks": True} if is_copy else {}))
+        os.chdir(project.parent / name)
+        undo_work("runs/b")
+        for line in (
+            "resume runs/b",
+            "resume runs/a",
+            "resume runs/a --set clean.max_lost=3",
+            FIRST,
+            "verify runs/b",
+        ):
+            assert "has changed" not in mill(line).output
+        assert sorted(Path("runs").glob("*/jobs/*")) == before
+        ancestors = list_ancestors([folders_of("runs/b")["clean"]])
+        assert [Path(each.run_url) for each in ancestors] == [Path.cwd() / "runs" / run for run in "baa"]
+    assert not is_copy or stat_files(project) == files
+    append_rows(Path("pages.jsonl"), [{"text": "one more"}])
+    assert "inputs.pages has changed" in mill(FIRST).output
+
+
+def test_a_renamed_run_is_not_confused_with_a_new_one_of_its_name(project):
+    mill(FIRST)
+    mill(f"{READER} runs/b")
+    os.rename("runs/a", "runs/old")
+    mill(FIRST)
+    [url] = folders_of("runs/b")["read"].planned_files("source")
+    assert Path(url).is_relative_to(project / "runs/old")
+    assert Path(url).exists()
+
+
+@pytest.mark.not_quick
+def test_a_run_that_moves_alone_keeps_its_inputs(project):
+    mill(FIRST)
+    os.renames("runs/a", "runs/2026/a")
+    Path("runs/pages.jsonl").write_text('{"text": "another file at the same relative path"}')
+    before = list_jobs(Path("runs/2026/a"))
+    mill("resume runs/2026/a --set clean.max_lost=3")
+    assert list_jobs(Path("runs/2026/a")) == before
+    assert folders_of("runs/2026/a")["read"].sources["source"].paths == (f"{project}/pages.jsonl",)
+
+
+@pytest.mark.not_quick
+def test_gc_keeps_what_a_distant_or_lost_run_reads(project):
+    mill(FIRST)
+    mill(f"{READER} far/b")
+    read = list_jobs(Path("runs/a"))["clean"]
+    mill(f"{FIRST} {OTHER_OPTIONS}")
+    os.rename("far/b", "far/renamed")
+    assert "fix:" not in mill("gc runs --superseded").output
+    os.rename("far", "lost")
+    warning = mill("gc runs --superseded").output
+    assert (read / "manifest.json").exists()
+    os.remove(warning.partition("fix: rm ")[2].split()[0])
+    mill("gc runs --superseded")
+    assert not read.exists()
+
+
+@pytest.mark.not_quick
+def test_gc_releases_nothing_that_another_run_reads(project):
+    mill(FIRST)
+    mill("run copy.yaml --run-dir runs/b --set inputs.pages=runs/a:read.documents")
+    assert "another run may read" in mill("gc runs/a --release").output
+    assert all(map(os.path.exists, folders_of("runs/b")["read"].planned_files("source")))
+
+
+@pytest.mark.not_quick
+def test_an_ancestor_loses_only_its_weights_and_gets_them_back(project):
+    mill("run corpus.yaml --run-dir runs/corpus")
+    mill("run base.yaml --run-dir runs/a --set inputs.shards=runs/corpus:tokens.train")
+    first = list_jobs(Path("runs/a"))["train"]
+    weights = digest_weights(first)
+    mill("resume runs/a --set train.num_steps=6")
+    assert "history of a later result" in mill("gc runs --superseded").output
+    assert list(first.rglob("*.safetensors")) == []
+    assert json.loads(mill("training-summary runs/a --json").stdout)["tokens"] == 6 * TOKENS_PER_STEP
+    mill("samples runs/a 2")
+    mill("resume runs/a --set train.num_steps=4")
+    assert digest_weights(first) == weights
+
+
+@pytest.mark.not_quick
+def test_every_built_in_entry_has_a_role_and_older_folders_get_the_same():
+    source = Path(cli.__file__).parents[2]
+    entries = [
+        ".".join([*path.relative_to(source).with_suffix("").parts, name]).replace(".__init__", "")
+        for path in source.glob("tokenmill/**/*.py")
+        for name in re.findall(
+            r"^def (run\w*)\(\s*config: \w+, task: Task\s*\)", path.read_text(), re.MULTILINE
+        )
+        if path.parent.name != "testing" and path.name != "estimate.py"  # which has an example
+    ]
+    declared = {entry: role_of_entry(entry).name for entry in entries}
+    assert {"", *declared.values()} == ROLE_FACTS.keys() >= ROLES.keys()
+    assert [entry for entry, role in declared.items() if not role] == []
+    assert {entry: read_kind(None, entry, {}).role for entry in entries} == declared
+
+
+@pytest.mark.not_quick
+def test_a_training_with_benchmark_curves_is_recorded_as_a_training(tmp_path):
+    recipe = recipes.load_recipe("train-and-evaluate", need_inputs=False)
+    write_run(recipe, str(tmp_path), lay_out(recipe, str(tmp_path)))
+    [folder] = filter(is_training, folders_of(str(tmp_path)).values())
+    assert folder.job.entry == "tokenmill.evaluation.in_training.run"
+    assert folder.record["kind"]["contents"]["checkpoint"] == "weights"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "/x/jobs/a:pre-clean.documents",
+        "/x/jobs/a/latest/pre-clean/documents",
+        "/x/jobs/a/latest/pre-clean/documents/*.zst",
+        "/x/jobs/a/jobs/pre-clean-0123456789/data/documents/0.zst",
+        "/x/jobs/a/jobs/pre-clean-*/data/documents",
+    ],
+)
+def test_every_spelling_of_an_output(text):
+    assert parse_output(text)[:3] == ("/x/jobs/a", "pre-clean", "documents")
+
+
+@pytest.mark.parametrize("contents", [{"word": "text"}, {"words": "txt"}])
+def test_a_typo_in_declared_contents_is_refused(contents):
+    with pytest.raises(ConfigError, match="did you mean"):
+        Ports(gives=("words",), contents=contents)
