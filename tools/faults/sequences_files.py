@@ -34,6 +34,12 @@ def digest_weights(job: Path) -> str:
     ).hexdigest()
 
 
+def find_tokenizer(corpus: Path) -> Path:
+    """Return the file of a corpus's tokenizer."""
+    [path] = list_jobs(corpus)["tokenizer"].glob("data/tokenizer/tokenizer.*.json")
+    return path
+
+
 def stat_files(folder: Path) -> dict[Path, int]:
     """Return the time at which each file below a folder was written."""
     return {path: path.stat().st_mtime_ns for path in _list_files(folder)}
@@ -47,8 +53,7 @@ class MarkFinder:
     """Finds words in documents, Parquet files, token shards, examples and any plain file."""
 
     def __init__(self, corpus: Path) -> None:
-        [path] = list_jobs(corpus)["tokenizer"].glob("data/tokenizer/tokenizer.*.json")
-        self._tokenizer = Tokenizer.from_file(str(path))
+        self._tokenizer = Tokenizer.from_file(str(find_tokenizer(corpus)))
 
     def find(self, folder: Path, marks: Iterable[str]) -> list[Path]:
         """Return the files below a folder that hold one of some words."""

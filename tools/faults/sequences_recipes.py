@@ -79,10 +79,9 @@ RECIPES: dict[str, dict[str, Any]] = {
         "index": _job("data.text_index.run_index", documents="documents", tokenizer="copy.tokenizer"),
         "merge": _job("tokens.merge.run", tokens="shards"),
         "megatron": _job("tokens.megatron.run_export", {"port": "pairs"}, tokens="shards"),
-        # No run has the tokenizer of these, so a removal cannot search them and must name them.
         "shards-again": _job(
             "tokens.megatron.run_import",
-            {"vocab_size": 300, "end_id": 0, "tokenizer_sha256": "a" * 64},
+            {"vocab_size": 300, "end_id": 0},
             megatron="megatron.pairs",
         ),
         "encoder": _job("data.trained.encoder_files.run_import", model="export.model"),
