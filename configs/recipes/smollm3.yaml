@@ -67,7 +67,7 @@ jobs:
       batch_size: ${jobs.train.config.batch_size}
       microbatch_size: ${jobs.train.config.microbatch_size}
       num_steps: 4_704_000  # those of the main run count too
-      # The main run's shares come first, so that every source continues with its next unread sample.
+      # Tokens count from the start of the main run. Every source continues with its next unread sample.
       mixture: {web: "0:0.85 8T:0.75 10T:0.63", code: "0:0.12 8T:0.15 10T:0.24", maths: "0:0.03 8T:0.10 10T:0.13"}
       mask_documents: true
       num_workers: 2

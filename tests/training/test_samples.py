@@ -19,8 +19,10 @@ from typer.testing import CliRunner
 from tokenmill import cli
 from tokenmill.operations.curves.reading import CurveReader
 from tokenmill.run_folder.reading import folders_of
+from tokenmill.tokens.shards import document_at, open_shards
 from tokenmill.training.learner import Learner
 from tokenmill.training.parallel_model import ParallelModel
+from tokenmill.training.samples.removed import find_affected
 
 NUM_DOCUMENTS = 90
 MODEL = {"vocab_size": NUM_DOCUMENTS + 1, "hidden_size": 16, "num_layers": 1, "num_heads": 2}
@@ -245,6 +247,35 @@ def test_a_branch_with_other_options_leads_back_to_its_trunk(training):
         training.make_earlier()
     shutil.rmtree(training.job("train"))
     assert "a step after 8" in call("samples", training.run_dir, 8, code=1)
+
+
+@pytest.mark.not_quick
+def test_stages_with_their_own_shares_read_nothing_again(training):
+    sources = {"tokens": "merge.tokens", "other": "tokens.heldout"}
+    training.jobs["tokens"]["config"]["heldout_share"] = 0.5
+    first = training.jobs["train"]
+    first["config"] = TRAINER | {"batch_size": 2, "num_steps": 4}
+    guard = {"spike_factor": 3, "spike_window_steps": 2}
+    stages = [("second", "train", 10, {"other": 1}), ("third", "second", 14, {"tokens": 1, "other": 3})]
+    for name, parent, num_steps, mixture in stages:
+        config = {"start": "state", "num_steps": num_steps, "mixture": mixture, "guard": guard}
+        inputs = {key: sources[key] for key in mixture} | {"checkpoint": f"{parent}.checkpoint"}
+        training.jobs[name] = first | {"config": first["config"] | config, "inputs": inputs}
+    training.spike_passes = {9}
+    training.run()
+    training.jobs["third"]["config"]["num_steps"] = 17
+    training.run()
+    assert [each["step"] for each in training.passes] == [*range(1, 10), *range(9, 18)]
+    rows = [tuple(row) for each in training.passes for row in each["rows"]]
+    assert len(set(rows)) == len(rows)
+
+    for path in training.run_dir.glob("jobs/*/progress/step-*"):
+        shutil.rmtree(path)
+    shown = training.check("--job", "third")
+    document = shown["steps"][-1]["samples"][0]["documents"][0]
+    number = document_at(open_shards([document["shard"]])[0], document["first_token"])
+    affected = find_affected(folders_of(str(training.run_dir))["third"], {document["shard"]: {number}})
+    assert affected.steps.endswith("17")
 
 
 def test_names_survive_a_second_merge(training):

@@ -185,6 +185,16 @@ def test_several_epochs_of_a_mixture_in_phases(corpus, monkeypatch, packing, in_
     assert facts["distinct_tokens"] < facts["tokens"]
 
 
+@pytest.mark.not_quick
+def test_a_stage_with_its_own_shares(corpus):
+    inputs = {"tokens": "merge.tokens", "other": "tokens.heldout", "checkpoint": "train.checkpoint"}
+    decay = training(inputs, start="state", num_steps=11, mixture={"tokens": 1, "other": 1})
+    corpus.run(train=training(), decay=decay)
+    corpus.note_order("merge.tokens", "tokens.heldout")
+    facts = corpus.check()
+    assert facts["distinct_tokens"] == facts["tokens"]
+
+
 def test_rolled_back_steps_do_not_count(corpus, monkeypatch):
     backward = ParallelModel.backward
     factors = iter([1, 1, 1, 10, 1, 1, 1, 10])

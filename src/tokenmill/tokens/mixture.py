@@ -266,6 +266,7 @@ class StagedMixture:
         stages: first sample and weights from there on, in order, the first from 0 on; zero leaves a source
             out of a stage.
         seed: seed of the run.
+        offsets: samples to add to the position in each source, for a run that continues another mixture.
 
     Raises:
         ConfigError: the stages are not in order, or weights do not fit the sources.
@@ -273,7 +274,12 @@ class StagedMixture:
     """
 
     def __init__(
-        self, *, sizes: Mapping[str, int], stages: Sequence[tuple[int, Mapping[str, float]]], seed: int
+        self,
+        *,
+        sizes: Mapping[str, int],
+        stages: Sequence[tuple[int, Mapping[str, float]]],
+        seed: int,
+        offsets: Mapping[str, int] | None = None,
     ) -> None:
         self._firsts = [first for first, _ in stages]
         if not stages or self._firsts[0] or any(a >= b for a, b in itertools.pairwise(self._firsts)):
@@ -283,7 +289,7 @@ class StagedMixture:
                 got=", ".join(map(str, self._firsts)) or "none",
             )
         self._mixtures: list[Mixture] = []
-        self._before: list[dict[str, int]] = [dict.fromkeys(sizes, 0)]
+        self._before: list[dict[str, int]] = [{**dict.fromkeys(sizes, 0), **(offsets or {})}]
         for number, (first, weights) in enumerate(stages):
             active_sizes = {name: size for name, size in sizes.items() if weights.get(name) != 0}
             active = {name: weight for name, weight in weights.items() if weight != 0}
@@ -307,7 +313,7 @@ class StagedMixture:
         return self._mixtures[stage].place(source, self._before[stage][source] + turn)
 
     def counts(self, num_samples: int) -> dict[str, int]:
-        """Samples per source among the first ``num_samples``; they do not depend on the sources' sizes."""
+        """Samples per source among the first ``num_samples``, plus its offset, whatever its size."""
         stage = bisect.bisect_right(self._firsts, num_samples) - 1
         own = self._mixtures[stage].counts(num_samples - self._firsts[stage])
         return {name: before + own.get(name, 0) for name, before in self._before[stage].items()}

@@ -73,6 +73,7 @@ class Loader:
     ) -> None:
         self._stages, self._seed = mixture_stages(weights, seq_len=seq_len), seed
         self._mask_documents = mask_documents
+        self.offsets: Mapping[str, int] = {}
         self._prefetched: dict[tuple[int, ...], Future[Batch]] = {}
         self._workers = ThreadPoolExecutor(num_workers, "loader") if num_workers else None
         self.use(streams)
@@ -91,7 +92,13 @@ class Loader:
                     fix="give more documents, or shorter sequences: --set jobs.JOB.config.seq_len=LENGTH",
                 )
         sizes = {name: len(stream) for name, stream in self._streams.items()}
-        self._mixture = StagedMixture(sizes=sizes, stages=self._stages, seed=self._seed)
+        self._mixture = StagedMixture(sizes=sizes, stages=self._stages, seed=self._seed, offsets=self.offsets)
+
+    def set_offsets(self, offsets: Mapping[str, int]) -> None:
+        """Shift the position in each stream; see ``samples.positions``."""
+        if offsets != self.offsets:
+            self.offsets = dict(offsets)
+            self.use(self._streams)
 
     def expect(self, requests: Sequence[Sequence[int]]) -> None:
         """Prefetch batches if there are workers, and cancel other outstanding prefetches."""

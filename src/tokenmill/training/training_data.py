@@ -21,6 +21,12 @@ from tokenmill.training.checkpointing.start_model import find_start_model
 from tokenmill.training.learner import Learner
 from tokenmill.training.loader import Loader, Stream
 from tokenmill.training.parallel_config import check
+from tokenmill.training.samples.positions import (
+    SOURCE_OFFSETS,
+    build_mixture,
+    describe_new_order,
+    find_offsets,
+)
 from tokenmill.training.schedules.mixture import mixture_stages
 from tokenmill.training.streams import IN_BLOCKS, ShortStream, TokenStream, build_stream
 from tokenmill.training.trainer_config import TrainerConfig
@@ -149,10 +155,28 @@ class TrainingData:
 
     def counters(self) -> dict[str, Any]:
         """Values for a checkpoint, which ``follow`` reads."""
-        return {IN_BLOCKS: self._in_blocks} if self._config.packing == "best_fit" else {}
+        counters: dict[str, Any] = {IN_BLOCKS: self._in_blocks} if self._config.packing == "best_fit" else {}
+        if self.loader.offsets:
+            counters[SOURCE_OFFSETS] = dict(self.loader.offsets)
+        return counters
 
     def follow(self, state: State) -> None:
         """Keep the order of samples of the training that wrote a checkpoint."""
+        self._follow_packing(state)
+        self.loader.set_offsets(state.extra["counters"].get(SOURCE_OFFSETS, {}))
+
+    def branch(self, state: State, first_sample: int) -> None:
+        """Continue each source where the checkpoint of another training left it, with this one's shares."""
+        options = vars(self._config)
+        self._follow_packing(state)
+        self.loader.set_offsets(find_offsets(state, options, first_sample))
+        positions = build_mixture(options, self.counters()).counts(first_sample)
+        listed = ", ".join(f"{name} {positions[name]}" for name in self._sources)
+        self._log.info("sequences of each source before this stage: %s", listed)
+        if warning := describe_new_order(state.extra["config"], options):
+            self._log.warning("%s", warning)
+
+    def _follow_packing(self, state: State) -> None:
         packings = {self._config.packing, state.extra.get("config", {}).get("packing")}
         if packings != {"best_fit"} or state.extra["counters"].get(IN_BLOCKS) or not self._in_blocks:
             return

@@ -427,7 +427,7 @@ class _TrainingLoop:
             self._config.learning_rates(self._batches).cool_down(state.consumed_tokens, 1)
         self._learner.restore(state.extra["counters"] | CURRENT_RULES)  # the rules are this training's own
         self._callbacks.restore(state.extra["counters"])
-        self._data.follow(state)
+        self._data.branch(state, self._learner.next_sample(state.step))
         return state.step
 
     def _continue(self, previous: PreviousRun) -> int:

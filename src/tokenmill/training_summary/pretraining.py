@@ -12,7 +12,6 @@ from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import find_job
 from tokenmill.tokens.foreign import is_foreign
-from tokenmill.tokens.mixture import StagedMixture
 from tokenmill.tokens.packing import Array
 from tokenmill.tokens.shards import TokenShard, TokenSource
 from tokenmill.training.samples.corpus import list_pieces, open_input
@@ -20,7 +19,7 @@ from tokenmill.training.samples.cuts import DatedCut, find_cuts, list_data_times
 from tokenmill.training.samples.former import as_read_at
 from tokenmill.training.samples.history import Stretch
 from tokenmill.training.samples.job_files import read_inputs
-from tokenmill.training.schedules.mixture import mixture_stages
+from tokenmill.training.samples.positions import build_mixture
 from tokenmill.training.streams import IN_BLOCKS, build_stream
 from tokenmill.training_summary.attribution import Attribution, ShardFamily
 from tokenmill.training_summary.datasets import DatasetFinder
@@ -177,8 +176,7 @@ def _list_turns(stretch: Stretch, last_step: int) -> Iterator[tuple[float, str, 
     A source has several such times if its training has continued after a removal.
     """
     config = stretch.start.config
-    stages = mixture_stages(config["mixture"], seq_len=config["seq_len"])
-    mixture = StagedMixture(sizes=dict.fromkeys(config["mixture"], 1), stages=stages, seed=config["seed"])
+    mixture = build_mixture(config, stretch.start.counters)
     times = list_data_times(stretch.folder, stretch.start)
     for (after, data_time), (until, _) in zip(times, [*times[1:], (last_step, 0.0)], strict=True):
         steps = range(max(after, stretch.start.step) + 1, min(until, last_step) + 1)

@@ -112,6 +112,26 @@ def test_a_branch_of_an_earlier_release_continues_as_it_began(
     assert read == list(range(6 * 4, 8 * 4))
 
 
+@pytest.mark.not_quick
+@pytest.mark.parametrize("resumed", ["alike", "on two ranks", "from an earlier release"])
+def test_a_stage_keeps_its_positions_when_it_resumes(tmp_path, branched, monkeypatch, resumed):
+    inputs = branched | {"other": branched["tokens"]}
+    config = changed(start="state", num_steps=8, mixture={"tokens": 1, "other": 1})
+    with monkeypatch.context() as patch:
+        if resumed == "from an earlier release":
+            patch.setattr("tokenmill.training.training_data.find_offsets", lambda *_: {})
+        whole = one(tmp_path / "whole", inputs, config)
+        assert one(tmp_path / "halves", inputs, config, stop_after=2).stopped
+    if resumed == "on two ranks":
+        halves = two(tmp_path / "halves", inputs, config)[0]
+    else:
+        halves = one(tmp_path / "halves", inputs, config)
+    for got, want in zip(
+        metrics(halves, tmp_path / "halves"), metrics(whole, tmp_path / "whole"), strict=True
+    ):
+        assert got["loss"] == pytest.approx(want["loss"], rel=1e-12)
+
+
 class Runs:
     """Trainings in one run folder, as ``tokenmill run`` starts them."""
 

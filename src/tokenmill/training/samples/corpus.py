@@ -12,7 +12,6 @@ from tokenmill import storage
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.starts import TrainingStart
-from tokenmill.tokens.mixture import StagedMixture
 from tokenmill.tokens.provenance import DocumentOrigin, OriginFinder
 from tokenmill.tokens.ranges import map_reads
 from tokenmill.tokens.shards import (
@@ -27,7 +26,7 @@ from tokenmill.training.mixing.sources import group_by_folder
 from tokenmill.training.samples.decoding import load_job_tokenizer
 from tokenmill.training.samples.former import as_read_at, find_in_present
 from tokenmill.training.samples.job_files import read_inputs
-from tokenmill.training.schedules.mixture import mixture_stages
+from tokenmill.training.samples.positions import build_mixture
 from tokenmill.training.streams import IN_BLOCKS, ShardSpan, build_stream
 
 __all__: list[str] = []
@@ -74,11 +73,8 @@ class TrainedCorpus:
         self.streams = {
             name: build_stream(self.sources[name], config, in_blocks=in_blocks) for name in sources
         }
-        self.mixture = StagedMixture(
-            sizes={name: len(stream) for name, stream in self.streams.items()},
-            stages=mixture_stages(config["mixture"], seq_len=config["seq_len"]),
-            seed=config["seed"],
-        )
+        sizes = {name: len(stream) for name, stream in self.streams.items()}
+        self.mixture = build_mixture(config, start.counters, sizes)
         shards = list(itertools.chain(*sources.values()))
         self._is_remote = not all(storage.is_local(shard.url) for shard in shards)
         self.tokenizer_sha256 = shards[0].tokenizer_sha256
