@@ -5,6 +5,8 @@
 #     tokenmill run import-results --set "inputs.results=output/*/results_*.json" \
 #         --set jobs.publish.config.folder=hf://datasets/OWNER/NAME
 #
+# The repository is private. For a public one: --set jobs.publish.config.private=false
+#
 # Curves over steps as well: --set "jobs.publish.config.trackers=[tensorboard]"
 name: import-results
 

@@ -189,6 +189,14 @@ def _filesystem(url: str) -> tuple[Any, str]:
         ) from error
 
 
+def _writable_filesystem(url: str) -> tuple[Any, str]:
+    if url.startswith("hf://"):
+        from tokenmill.object_store.hub_upload import prepare_single_write  # deferred, like fsspec
+
+        prepare_single_write(url)
+    return _filesystem(url)
+
+
 def setting(protocol: str, name: str) -> str:
     """A value of fsspec's configuration, such as the variable ``FSSPEC_PROTOCOL_NAME``; empty if not set."""
     import fsspec  # deferred, as above
@@ -465,7 +473,7 @@ def write_atomic(url: str, data: bytes, *, durable: bool = True) -> None:
             store.write(url, data)
             return
         if not is_local(url):
-            filesystem, path = _filesystem(url)
+            filesystem, path = _writable_filesystem(url)
             filesystem.pipe_file(path, data)
             return
         target = _path_of(url)
@@ -541,7 +549,7 @@ def abort_upload(upload: Upload) -> None:
 
 
 def _publish_remote(url: str, data: bytes) -> bool:
-    filesystem, path = _filesystem(url)
+    filesystem, path = _writable_filesystem(url)
     with _memory_lock:
         if filesystem.exists(path):
             return False
@@ -592,7 +600,7 @@ class OutputFile(io.RawIOBase):
             elif store := _s3(url):
                 self._file = cast("BinaryIO", store.create(url))
             else:
-                filesystem, remote = _filesystem(url)
+                filesystem, remote = _writable_filesystem(url)
                 self._file = cast("BinaryIO", filesystem.open(remote, "wb"))
             on_failure.pop_all()
 

@@ -6,6 +6,8 @@ import json
 import os
 import subprocess
 import sys
+from contextlib import nullcontext
+from types import SimpleNamespace
 
 import pyarrow.parquet as pq
 import pytest
@@ -16,6 +18,10 @@ from remote_inputs import invoke
 
 from tokenmill import recipes, storage
 from tokenmill.data.publishing.columns import infer_type, merge_types
+from tokenmill.data.publishing.destination import list_data_files
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.object_store import hub_upload
+from tokenmill.object_store.hub_upload import HubUpload
 
 # huggingface_hub calls its HTTP client in a deprecated way.
 pytestmark = pytest.mark.filterwarnings("ignore:Use .content=:DeprecationWarning")
@@ -195,15 +201,106 @@ def test_a_card_that_the_hub_refuses_stops_the_upload_before_it_begins(publish, 
     assert b"license: odc-by" in writable.files(REPOSITORY)["README.md"]
 
 
+@pytest.mark.parametrize("private", [True, False])
+def test_the_other_visibility_is_refused_before_the_queue(publish, writable, tmp_path, private):
+    HubUpload(f"hf://{REPOSITORY}", nullcontext).create(private=not private)
+    fix = f"jobs.publish.config.private={json.dumps(not private)}"
+    publish(f"hf://{REPOSITORY}", f"jobs.publish.config.private={private}", error=f"--set {fix}")
+    assert not (tmp_path / "run/jobs").exists()
+    publish(f"hf://{REPOSITORY}", fix)
+    assert "README.md" in writable.files(REPOSITORY)
+
+
+def test_an_upload_stops_when_its_repository_becomes_public(publish, writable):
+    writable.fault = lambda path, first: (
+        writable.created.update({REPOSITORY: False}) if "/commit/" in path else None
+    )
+    publish(f"hf://{REPOSITORY}", error="exists, and is public")
+    assert len(writable.commits) == 1
+
+
+@pytest.mark.parametrize("name", [REPOSITORY, f"{REPOSITORY}@v2", "team/model", "models/team/model"])
+def test_no_single_file_is_written_to_a_public_repository(writable, name):
+    HubUpload(f"hf://{REPOSITORY}", nullcontext).create(private=False)
+    HubUpload("hf://team/model", nullcontext, is_model=True).create(private=False)
+    for write in (storage.write_atomic, storage.publish_once, lambda url, data: storage.create(url)):
+        with pytest.raises(ConfigError, match="exists, and is public"):
+            write(f"hf://{name}/notes.txt", b"secret")
+
+
+def test_results_get_a_private_repository(writable, tmp_path):
+    results = {"format": "tokenmill.results", "model": {"name": "a", "step": 0}, "tasks": {}, "groups": {}}
+    (tmp_path / "a.json").write_text(json.dumps(results))
+    job = {"entry": "tokenmill.evaluation.analysis.publish.run", "inputs": {"results": "results"}}
+    job |= {"config": {"folder": f"hf://{REPOSITORY}"}, "sharding": {"mode": "whole"}}
+    recipe = {"name": "r", "inputs": {"results": str(tmp_path / "a.json")}, "jobs": {"publish": job}}
+    (tmp_path / "r.yaml").write_text(json.dumps(recipe))
+    run = functools.partial(invoke, "run", tmp_path / "r.yaml", "--executor", "local", "--run-dir")
+    assert run(tmp_path / "run").exit_code == 0
+    assert (writable.created, writable.commits) == ({REPOSITORY: True}, [["a.json", "README.md"]])
+    writable.created[REPOSITORY] = False
+    assert "exists, and is public" in run(tmp_path / "again").output
+
+
+def test_no_commit_exceeds_the_limits(writable, tmp_path, monkeypatch):
+    monkeypatch.setattr(hub_upload, "MAX_FOLDER_ENTRIES", 3)
+    (tmp_path / "file").write_text("12345")
+
+    def upload(names, stale=""):
+        target = HubUpload(f"hf://{REPOSITORY}", nullcontext)
+        target.create(private=True)
+        files = {f"data/{name}": str(tmp_path / "file") for name in names}
+        target.upload(files, b"card", [f"data/{name}" for name in stale], lambda done: None)
+
+    upload("abc")
+    writable.commits.clear()
+    with pytest.raises(InputError, match="too full"):
+        upload(["d/e"])
+    upload("d", stale="abc")
+    assert writable.commits == [["data/a", "data/b"], ["data/c", "data/d"]]
+    monkeypatch.setattr(hub_upload, "MAX_FILE_BYTES", 4)
+    with pytest.raises(InputError, match="too large"):
+        upload("e")
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("is_hub", [False, True])
+def test_a_split_without_room_goes_into_subfolders(publish, writable, tmp_path, monkeypatch, is_hub):
+    monkeypatch.setattr(hub_upload, "MAX_FOLDER_ENTRIES", 4)
+    folder = f"hf://{REPOSITORY}/data" if is_hub else str(tmp_path / "data")
+    overwrite = "jobs.publish.config.overwrite=true"
+    test = "jobs.parquet.config.split=test"
+    publish(folder)
+    publish(folder, test, overwrite)
+    publish(folder, test)  # it recognizes its own files
+    assert "data/test-00000/test-00002-of-00003.parquet" in list_data_files(folder)
+    publish(folder, overwrite)
+    card = storage.read_text(f"{folder}/README.md")
+    assert "path: data/train-*\n" in card
+    assert "path: data/test-*/*\n" in card
+    publish(folder, test, overwrite, "jobs.parquet.sharding.target_bytes=9000")
+    assert [path for path in list_data_files(folder) if "test" in path] == [
+        "data/test-00000-of-00001.parquet"
+    ]
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("suffix", [None, "", "@v2", "/en/web", "@v2/en"])
-def test_datasets_loads_and_streams_the_result(suffix, publish, writable, tmp_path):
+@pytest.mark.parametrize(
+    ("suffix", "is_nested"),
+    [*itertools.product([None, "", "@v2", "/en/web", "@v2/en"], [False]), ("", True), ("/en/web", True)],
+)
+def test_datasets_loads_and_streams_the_result(suffix, is_nested, monkeypatch, publish, writable, tmp_path):
     """Runs the card's own code, for a folder and for places in a repository."""
+    if is_nested:  # only for the layout, since the top of a repository has more than two entries
+        monkeypatch.setattr(
+            "tokenmill.data.publishing.layout.hub_upload", SimpleNamespace(MAX_FOLDER_ENTRIES=2)
+        )
     publish(tmp_path / "out")
     card = (tmp_path / "out/README.md").read_text()
     if suffix is not None:
         for branch in ("main", "v2"):
             writable.commit(REPOSITORY, {"train.jsonl": b'{"other": 1}'}, branch=branch)
+        writable.created[REPOSITORY] = True
         publish(f"hf://{REPOSITORY}{suffix}")
         files = writable.files(REPOSITORY, "v2" if "@" in suffix else "main")
         [card] = [data.decode() for path, data in files.items() if path.endswith("README.md")]

@@ -196,12 +196,6 @@ def _upload(write: _Writer, url: str, *, public: bool) -> tuple["ExportedModel",
     # The Hub puts .gitattributes into every new repository.
     if names := set(upload.create(private=not public)) - {".gitattributes"}:
         raise _overwrite_error(url, names)
-    if upload.is_private() == public:
-        raise ConfigError(
-            f"the repository exists, and is {'private' if public else 'public'}",
-            where=url,
-            fix=f"{'leave --public out' if public else 'add --public'}, or name another repository",
-        )
     with tempfile.TemporaryDirectory(prefix="tokenmill-upload-") as temporary:
         done, num_bytes = _store(
             lambda folder, _: write(folder, f"{upload.name.partition('/')[2]}.gguf"), temporary, is_file=False

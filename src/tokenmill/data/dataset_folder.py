@@ -12,7 +12,7 @@ datasets-file-names-and-splits.
 
 import itertools
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -22,11 +22,13 @@ from tokenmill import storage
 from tokenmill.data.document import Document
 from tokenmill.data.formats.tables import COLUMNS, TableSink
 from tokenmill.data.pipeline import pieces_of
-from tokenmill.data.publishing.destination import Destination, copy_checked
+from tokenmill.data.publishing.destination import Destination, check_upload, copy_checked
+from tokenmill.data.publishing.layout import build_glob, place_files
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.removal.later_jobs import without_removed
 from tokenmill.data.writers import PortWriter, WriterConfig
 from tokenmill.errors import ConfigError
+from tokenmill.executors.planning.estimate import checker
 from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
@@ -70,6 +72,8 @@ class FolderConfig:
     """Name of the input with the files of the dataset."""
     licence: str = ""
     """Licence for the card, by its identifier."""
+    private: bool = added(True)
+    """Visibility of a repository of the Hub; an existing one with the other visibility is refused."""
 
 
 @role("dataset")
@@ -119,6 +123,7 @@ def _write_typed(documents: Iterator[Document], name: str, config: DatasetExport
 
 
 @role("publication")
+@checker(check_upload)
 @ports(lambda config: Ports(needs=(config.input,), gives=("folder",)))
 def run_folder(config: FolderConfig, task: Task) -> None:
     """Entry: copy the files of a dataset to a folder and describe them there (sharding mode whole).
@@ -130,19 +135,19 @@ def run_folder(config: FolderConfig, task: Task) -> None:
         StorageError: a file could not be written, or differs from what was written.
     """
     files = {piece.name[piece.name.index("data/") :]: piece for piece in pieces_of(task, config.input)}
+    destination = Destination(config.folder)
+    files = place_files(files, destination.prepare(private=config.private))
     counts: dict[str, tuple[int, int]] = {}
     copied = []
     for path, piece in files.items():
         digest = storage.sha256_of(piece.url)
         rows, num_bytes = _size_of(piece)
-        split = path.removeprefix("data/").rsplit("-", 3)[0]
+        split = path.rpartition("/")[2].rsplit("-", 3)[0]
         before = counts.get(split, (0, 0))
         counts[split] = before[0] + rows, before[1] + num_bytes
         copied.append({"path": path, "bytes": piece.num_bytes, "rows": rows, "sha256": digest})
         task.counters.add("documents", rows)
-    destination = Destination(config.folder)
-    destination.prepare(private=True)
-    destination.write(files, card(counts, config.licence), task)
+    destination.write(files, card(counts, config.licence, list(files)), task)
     with task.output("folder/files.json") as file:
         file.write(storage.dump_json({"folder": config.folder, "files": copied}))
 
@@ -156,12 +161,13 @@ def _size_of(piece: Piece) -> tuple[int, int]:
         return metadata.num_rows, sum(group.total_byte_size for group in groups)
 
 
-def card(counts: dict[str, tuple[int, int]], licence: str = "") -> bytes:
+def card(counts: dict[str, tuple[int, int]], licence: str = "", paths: Sequence[str] = ()) -> bytes:
     """The README.md of a dataset, with the front matter that ``datasets`` reads.
 
     Args:
         counts: split -> rows and bytes.
         licence: identifier; left out if empty.
+        paths: the data files, needed if they are in subfolders.
     """
     splits = sorted(counts)
     total = sum(num_bytes for _, num_bytes in counts.values())
@@ -170,7 +176,7 @@ def card(counts: dict[str, tuple[int, int]], licence: str = "") -> bytes:
         "configs": [
             {
                 "config_name": "default",
-                "data_files": [{"split": split, "path": f"data/{split}-*"} for split in splits],
+                "data_files": [{"split": split, "path": build_glob(split, paths)} for split in splits],
             }
         ],
         "dataset_info": {

@@ -4,6 +4,8 @@
         └── dataset_folder.run ──> Parquet ── jobs.run_publish ──> destination: a folder, or the Hub
     the folders of earlier jobs ── history ── card ──┘
 
+``layout`` has the paths of the Parquet files at the destination.
+
 >>> from tokenmill.data.publishing.columns import infer_type, merge_types
 >>> merge_types(infer_type({"score": 1}), infer_type({"score": 0.5, "tags": ["a"]}))
 {'score': 'float64', 'tags': ['string']}

@@ -13,6 +13,7 @@ import yaml
 
 from tokenmill.data.publishing.columns import FIXED, describe_type, name_columns
 from tokenmill.data.publishing.history import History, PastJob, public_name
+from tokenmill.data.publishing.layout import build_glob
 from tokenmill.data.publishing.survey import Survey
 from tokenmill.html import units
 from tokenmill.html.markdown import escape_markdown, write_table
@@ -69,6 +70,8 @@ class CardFacts:
     split: str
     other_splits: Sequence[str]
     """Splits that the destination has already."""
+    paths: Sequence[str] = ()
+    """The data files of all splits."""
     num_files: int
     num_bytes: int
     """Of the Parquet files."""
@@ -123,7 +126,10 @@ def _front_matter(facts: CardFacts) -> dict[str, Any]:
     ]
     codes = [match[1] for name in common if (match := re.fullmatch(r"([a-z]{2,3})([_-]\w+)?", name))]
     digits = min(len(str(total)) - 3, len(_SIZES) - 1)
-    files = [{"split": split, "path": f"data/{split}-*"} for split in (facts.split, *facts.other_splits)]
+    files = [
+        {"split": split, "path": build_glob(split, facts.paths)}
+        for split in (facts.split, *facts.other_splits)
+    ]
     value = {
         "pretty_name": " ".join(facts.title.split()),
         "license": facts.licence,
@@ -159,7 +165,7 @@ def _load_arguments(facts: CardFacts) -> str:
     place = facts.hub_path
     if place and place.path:
         # Given the repository's name, datasets would follow the top card, which describes other data.
-        files = {facts.split: f"{place.url}/data/{facts.split}-*"}
+        files = {facts.split: f"{place.url}/{build_glob(facts.split, facts.paths)}"}
         return f"'parquet', data_files={files!r}"
     if place and place.revision:
         return f"{facts.name!r}, revision={place.revision!r}"

@@ -2,11 +2,13 @@
 
 import contextlib
 import hashlib
+import re
 from collections.abc import Mapping, Sequence
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 from tokenmill import storage
 from tokenmill.errors import StorageError
+from tokenmill.executors.planning.estimate import EstimateRequest, Findings
 from tokenmill.object_store.hub_upload import HubUpload
 from tokenmill.run_folder.jobs.job import Piece, Task
 
@@ -31,7 +33,7 @@ class Destination:
         """Create a repository if it is missing; returns the paths of the card and the data that are there."""
         if self._hub:
             return self._hub.create(private=private)
-        paths = [f"data/{name}" for name in storage.list_names(storage.join(self._url, "data"))]
+        paths = list(list_data_files(self._url))
         return [*paths, CARD] if storage.exists(storage.join(self._url, CARD)) else paths
 
     def write(self, files: Mapping[str, Piece], card: bytes, task: Task, stale: Sequence[str] = ()) -> None:
@@ -50,6 +52,23 @@ class Destination:
         for path in stale:
             storage.remove(storage.join(self._url, path))
         storage.write_atomic(storage.join(self._url, CARD), card)
+
+
+def check_upload(config: Any, request: EstimateRequest) -> Findings:
+    """Refuse the wrong kind of repository before the queue, for a config with ``folder`` and ``private``."""
+    if storage.is_hub(config.folder):
+        HubUpload(config.folder, _open_source).check_early(private=config.private)
+    return Findings()
+
+
+def list_data_files(url: str) -> dict[str, int]:
+    """Return the bytes of each file below a destination's folder ``data``, by its path."""
+    listed = storage.list_files(storage.join(storage.absolute(url), "data"))
+    # A listing may spell the destination otherwise, so the folders called data are counted.
+    depth = storage.absolute(url).split("/").count("data") + 1
+    return {
+        "data/" + re.split(r"(?<=/)data/", file.url, maxsplit=depth)[-1]: file.num_bytes for file in listed
+    }
 
 
 def _open_source(url: str) -> contextlib.AbstractContextManager[str | BinaryIO]:

@@ -1,18 +1,19 @@
 """Jobs of the recipe ``publish``; ``dataset_folder.run`` writes its Parquet files."""
 
 import hashlib
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from tokenmill import storage
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.publishing.card import CardFacts, find_warnings, write_card
-from tokenmill.data.publishing.destination import CARD, Destination
+from tokenmill.data.publishing.destination import CARD, Destination, check_upload, list_data_files
 from tokenmill.data.publishing.history import read_history
+from tokenmill.data.publishing.layout import find_splits, place_files
 from tokenmill.data.publishing.survey import Survey
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.planning.estimate import checker
 from tokenmill.html import units
 from tokenmill.object_store.hub import HubPath
 from tokenmill.run_folder.jobs.job import Piece, Task
@@ -23,8 +24,6 @@ from tokenmill.run_folder.reading import folders_of
 from tokenmill.values import Place
 
 __all__ = ["DatasetPublishConfig", "SchemaConfig", "SurveyConfig", "run_publish", "run_schema", "run_survey"]
-
-_DATA_FILE = re.compile(r"data/([\w.]+)-[^/]*")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -53,7 +52,7 @@ class DatasetPublishConfig:
     licence: str = ""
     """Licence of the collection, by the Hub's identifier, such as ``odc-by``."""
     private: bool = True
-    """Whether a repository that has to be created is private."""
+    """Visibility of a repository of the Hub; an existing one with the other visibility is refused."""
     overwrite: bool = False
     """Replace another card, and other files of the split."""
 
@@ -112,6 +111,7 @@ def _merge(pieces: Sequence[Piece]) -> Survey:
 
 
 @role("publication")
+@checker(check_upload)
 @ports(lambda config: Ports(needs=("dataset", "schema"), gives=("card",), writes_outside=True))
 @workload(
     lambda config: Workload(
@@ -134,9 +134,10 @@ def run_publish(config: DatasetPublishConfig, task: Task) -> None:
     destination = Destination(config.folder)
     is_pilot = any(each.job.sharding.sample for each in folders_of(JobFolder(task.job_url).run_url).values())
     present = [] if is_pilot else destination.prepare(private=config.private)
-    splits = {path: match[1] for path in present if (match := _DATA_FILE.fullmatch(path))}
-    others = {name for path, name in splits.items() if name != split and path.endswith(".parquet")}
-    facts = _gather_facts(config, task, destination.name, split, sorted(others))
+    files = place_files(files, present)
+    splits = find_splits(present)
+    others = [path for path, name in splits.items() if name != split and path.endswith(".parquet")]
+    facts = _gather_facts(config, task, destination.name, split, [*files, *others])
     card = write_card(facts)
     with task.output(f"card/{CARD}") as file:
         file.write(card)
@@ -159,7 +160,7 @@ def _find_exporter(task: Task) -> JobFolder:
 
 
 def _gather_facts(
-    config: DatasetPublishConfig, task: Task, name: str, split: str, others: Sequence[str]
+    config: DatasetPublishConfig, task: Task, name: str, split: str, paths: Sequence[str]
 ) -> CardFacts:
     files = input_files(JobFolder(task.job_url).sources["dataset"], "dataset")
     return CardFacts(
@@ -169,7 +170,8 @@ def _gather_facts(
         description=config.description,
         licence=config.licence.lower(),
         split=split,
-        other_splits=others,
+        other_splits=sorted(set(find_splits(paths).values()) - {split}),
+        paths=paths,
         num_files=len(files),
         num_bytes=sum(file.num_bytes for file in files),
         digest=hashlib.sha256("".join(file.sha256 for file in files).encode()).hexdigest(),
@@ -182,8 +184,7 @@ def _refuse_other_data(
     folder: str, files: Mapping[str, Piece], present: Sequence[str], card: bytes | None
 ) -> None:
     """Accept only what an earlier attempt may have left; ``card`` is None if the destination has none."""
-    listed = storage.list_files(storage.join(folder, "data")) if present else []
-    sizes = {f"data/{file.url.rpartition('/')[2]}": file.num_bytes for file in listed}
+    sizes = list_data_files(folder) if present else {}
     others = [path for path in present if path not in files or sizes.get(path) != files[path].num_bytes]
     if card is not None and storage.read_bytes(storage.join(folder, CARD)) != card:
         others.insert(0, CARD)

@@ -14,16 +14,18 @@ from typing import Any
 import yaml
 
 from tokenmill import storage
-from tokenmill.data.dataset_folder import copy_checked
+from tokenmill.data.publishing.destination import Destination, check_upload
 from tokenmill.errors import ConfigError, InputError, NetworkError
 from tokenmill.evaluation.analysis.leaderboard import model_of
 from tokenmill.evaluation.analysis.signal import training_of
 from tokenmill.evaluation.analysis.tracking import scores_of
+from tokenmill.executors.planning.estimate import checker
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.tracking import TrackerKind
 from tokenmill.training.tracking.target import check_destination, check_package, find_target
 from tokenmill.training.tracking.tracked_job import send_steps
+from tokenmill.values import added
 
 __all__ = ["PublishConfig", "run"]
 
@@ -45,6 +47,8 @@ class PublishConfig:
     job's ``progress/``."""
     project: str = ""
     """Project name for online trackers; empty: that of the section ``tracking``, or the job's name."""
+    private: bool = added(True)
+    """Visibility of a repository of the Hub; an existing one with the other visibility is refused."""
 
     def __post_init__(self) -> None:
         if not (self.folder or self.trackers):
@@ -54,12 +58,13 @@ class PublishConfig:
 
 
 @role("analysis")
+@checker(check_upload)
 @ports(lambda _: Ports(needs=("results",), takes=("tables",), gives=("published",), writes_outside=True))
 def run(config: PublishConfig, task: Task) -> None:
     """Entry: copy results and log them to trackers; sharding whole.
 
     Raises:
-        ConfigError: TensorBoard cannot write to the job's folder.
+        ConfigError: TensorBoard cannot write to the job's folder, or the repository has the other visibility.
         InputError: an input holds no results.
         MissingExtraError: the package of a tracker is not installed.
         NetworkError: a tracker has not taken the scores.
@@ -72,10 +77,12 @@ def run(config: PublishConfig, task: Task) -> None:
     if config.folder:
         pieces = [*task.inputs("results"), *task.inputs("tables")]
         for piece in pieces:
-            digest = copy_checked(piece, storage.join(config.folder, piece.name))
+            digest = storage.sha256_of(piece.url)
             copied.append({"path": piece.name, "bytes": piece.num_bytes, "sha256": digest})
         names = [piece.name for piece in task.inputs("tables")]
-        storage.write_atomic(storage.join(config.folder, "README.md"), card(results, names))
+        destination = Destination(config.folder)
+        destination.prepare(private=config.private)
+        destination.write({piece.name: piece for piece in pieces}, card(results, names), task)
     with task.output("published/files.json") as file:
         file.write(storage.dump_json({"folder": config.folder, "files": copied}))
 
