@@ -57,7 +57,7 @@ from tokenmill.backends.stopping import interruptible
 from tokenmill.backends.torchrun import TorchrunExecutor
 from tokenmill.errors import ConfigError, FixScope, JobError, StorageError
 from tokenmill.executors import worker
-from tokenmill.executors.capabilities import CountsNodes, FreezesCode, HasSite
+from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.polling import RunObserver
 from tokenmill.executors.control.trust import confirm_run
@@ -241,8 +241,8 @@ def _use_cores(recipe: Recipe, run: RecipeRun, executor: Executor, placement: Pl
 
 def _make_checked_executor(run: RecipeRun, manner: RunMode, placement: PlacementOptions) -> Executor:
     executor = make_executor(placement, run.run_dir, only_look=manner.dry_run)
-    if isinstance(executor, FreezesCode):
-        executor.code.keeps_snapshot = run.keeps_code
+    if freezer := ExecutorAdapter(executor).freezer:
+        freezer.code.keeps_snapshot = run.keeps_code
     check_kind(manner.controller, executor)
     return executor
 
@@ -296,11 +296,12 @@ def _warn_of_stale_modules(recipe: Recipe) -> None:
 
 def warn_of_fabric_settings(recipe: Recipe, run_dir: str, executor: Executor) -> None:
     """Name the settings of NCCL and libfabric that jobs will not get, or that force them onto TCP."""
-    if isinstance(executor, HasSite):
-        fabric_settings.warn_of_left_out(recipe, executor.site, is_queued=executor.queues)
-    if isinstance(executor, CountsNodes):
+    adapter = ExecutorAdapter(executor)
+    if site := adapter.site:
+        fabric_settings.warn_of_left_out(recipe, site, is_queued=executor.queues)
+    if counter := adapter.node_counter:
         fabric_settings.warn_of_sockets(
-            recipe, site_of(executor), executor.count_nodes, is_queued=executor.queues
+            recipe, site_of(executor), counter.count_nodes, is_queued=executor.queues
         )
     fabric_settings.warn_of_lost(run_dir, site_of(executor))
 
@@ -346,7 +347,7 @@ def with_secrets(recipe: Recipe, executor: Executor) -> Recipe:
     site = site_of(executor)
     secrets.check_variables(site.variables, f"site {site.name}")
     files = secrets.merged(recipe.secrets, site.secrets)
-    if isinstance(executor, HasSite):  # the tasks of other executors inherit this environment
+    if ExecutorAdapter(executor).site:  # the tasks of other executors inherit this environment
         files = with_user_secrets(files, site)
     secrets.check(files, must_exist=not executor.queues)
     return replace(recipe, secrets=files, webhooks=describe_webhooks(site.notify, worker.variables()))

@@ -14,7 +14,7 @@ from tokenmill.backends.controllers import nodes_can_submit
 from tokenmill.checkpoint_index import list_steps
 from tokenmill.errors import ConfigError, FixScope, InputError, SubmissionError, TokenmillError
 from tokenmill.evaluation.grading.sandbox_warnings import check_sandboxes
-from tokenmill.executors.capabilities import ChecksRequests, HasLimitPolicy
+from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.control.partners import find_partner_refusal
 from tokenmill.executors.control.preview import preview_recipe
 from tokenmill.executors.launch import Executor
@@ -134,9 +134,10 @@ def estimate_imports(recipe: Recipe, skipped: Collection[str]) -> dict[str, JobE
 
 def find_excess_requests(recipe: Recipe, run_dir: str, executor: Executor) -> list[str]:
     """Return a sentence for each limit of the cluster that jobs which are not complete exceed."""
-    if not isinstance(executor, ChecksRequests):
+    checker = ExecutorAdapter(executor).request_checker
+    if checker is None:
         return []
-    return executor.check_requests(_remaining_jobs(recipe, run_dir))
+    return checker.check_requests(_remaining_jobs(recipe, run_dir))
 
 
 def _remaining_jobs(recipe: Recipe, run_dir: str) -> list[Job]:
@@ -146,9 +147,10 @@ def _remaining_jobs(recipe: Recipe, run_dir: str) -> list[Job]:
 
 def find_limit_problems(recipe: Recipe, run_dir: str, executor: Executor) -> list[str]:
     """Return a sentence for each limit of the user that jobs which are not complete exceed."""
-    if not isinstance(executor, HasLimitPolicy):
+    policy = ExecutorAdapter(executor).limit_policy
+    if policy is None:
         return []
-    return executor.limit_policy.describe_problems(_remaining_jobs(recipe, run_dir))
+    return policy.describe_problems(_remaining_jobs(recipe, run_dir))
 
 
 def admit_run(
@@ -163,9 +165,9 @@ def admit_run(
         refusal := find_partner_refusal(_remaining_jobs(recipe, run_dir), executor)
     ):
         raise refusal
-    if not isinstance(executor, HasLimitPolicy):
+    policy = ExecutorAdapter(executor).limit_policy
+    if policy is None:
         return []
-    policy = executor.limit_policy
     jobs = _remaining_jobs(recipe, run_dir)
     warnings = policy.admit(jobs)
     if not is_run(storage.absolute(run_dir)):  # an estimate stops no run that has begun; its driver warns
@@ -206,9 +208,10 @@ def _check_hours(recipe: Recipe, run_dir: str, executor: Executor) -> list[str]:
 
 def preview_controller(recipe: Recipe, run_dir: str, executor: Executor, controller: str) -> None:
     """Give a dry run the warnings and refusals that its ``--controller`` would meet."""
-    if controller != "process" and isinstance(executor, HasLimitPolicy):
-        executor.limit_policy.check_controller(controller)
-        executor.limit_policy.choose_controller(controller, _remaining_jobs(recipe, run_dir))
+    policy = ExecutorAdapter(executor).limit_policy
+    if controller != "process" and policy:
+        policy.check_controller(controller)
+        policy.choose_controller(controller, _remaining_jobs(recipe, run_dir))
 
 
 def fit_recipe(

@@ -18,7 +18,7 @@ from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.backends.torchrun import TorchrunExecutor
 from tokenmill.custom import import_custom
 from tokenmill.errors import ConfigError, TokenmillError
-from tokenmill.executors.capabilities import ChecksMachine, HasLimitPolicy, HasSite
+from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.control.code_updates import restart_frozen
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.launch import Executor
@@ -116,10 +116,10 @@ def make_executor(
     if placement.site or _is_required(parameters.get("site")):
         offered["site"] = _load_site(placement, needs_site=needs_site)
     executor = _construct(cls, name, {key: value for key, value in offered.items() if key in parameters})
-    if needs_site and placement.site and isinstance(executor, HasLimitPolicy):
-        executor.limit_policy.site_file = locate_site(placement.site)
-    if isinstance(executor, ChecksMachine):
-        executor.check()
+    adapter = ExecutorAdapter(executor)
+    if needs_site and placement.site and adapter.limit_policy:
+        adapter.limit_policy.site_file = locate_site(placement.site)
+    adapter.check()
     return executor
 
 
@@ -168,7 +168,7 @@ def _construct(cls: Any, name: str, arguments: Mapping[str, Any]) -> Executor:
 
 def site_of(executor: Executor) -> Site:
     """Site of an executor; an empty site for one that has none."""
-    return executor.site if isinstance(executor, HasSite) else Site(name="")
+    return ExecutorAdapter(executor).site or Site(name="")
 
 
 def redactor_of(run_dir: str) -> Redactor:

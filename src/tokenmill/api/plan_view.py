@@ -23,7 +23,7 @@ from tokenmill.api.placement import site_of
 from tokenmill.api.tracking import with_tracking
 from tokenmill.api.used_weights import print_commits
 from tokenmill.errors import MissingExtraError
-from tokenmill.executors.capabilities import CountsNodes, DescribesQueue
+from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.control.partners import find_partner_refusal
 from tokenmill.executors.control.preview import JobPreview, preview_recipe
 from tokenmill.executors.launch import Executor
@@ -185,7 +185,7 @@ def show_plan(
 
 
 def _list_limits(executor: Executor, slowdowns: Sequence[str], shortages: Sequence[str]) -> list[str]:
-    of_queue = executor.limits() if isinstance(executor, DescribesQueue) else []
+    of_queue = ExecutorAdapter(executor).limits()
     return [*of_queue, *slowdowns, *(f"warning: {line}" for line in shortages)]
 
 
@@ -204,8 +204,8 @@ def _print_sweep_and_budget(recipe: Recipe) -> None:
 def _check_settings(recipe: Recipe, run_dir: str, executor: Executor, view: PlanView) -> None:
     """Check the settings of the trackers and of the network."""
     with_tracking(recipe, site_of(executor), run_dir, view.warn)
-    if isinstance(executor, CountsNodes):
-        warn_of_sockets(recipe, site_of(executor), executor.count_nodes, is_queued=executor.queues)
+    if counter := ExecutorAdapter(executor).node_counter:
+        warn_of_sockets(recipe, site_of(executor), counter.count_nodes, is_queued=executor.queues)
 
 
 def _find_other_stops(

@@ -17,7 +17,7 @@ import shlex
 from tokenmill.backends.slurm.commands.unattended import report_obstacles
 from tokenmill.config import unknown
 from tokenmill.errors import ConfigError
-from tokenmill.executors.capabilities import HasSite, RunsControllers
+from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.launch import Executor
 
 __all__ = ["check_kind", "hand_over", "leave_gate", "with_standby"]
@@ -33,7 +33,7 @@ def check_kind(kind: str, executor: Executor) -> None:
     """
     if kind not in KINDS:
         raise unknown("controller", kind, KINDS, "--controller")
-    if kind != "process" and not isinstance(executor, RunsControllers):
+    if kind != "process" and ExecutorAdapter(executor).controllers is None:
         raise ConfigError(
             "this executor cannot run a driver as a job",
             where=f"--controller {kind}",
@@ -50,7 +50,8 @@ def check_kind(kind: str, executor: Executor) -> None:
 
 def nodes_can_submit(executor: Executor) -> bool:
     """Return False if the executor's site says that its compute nodes cannot submit jobs."""
-    return not isinstance(executor, HasSite) or executor.site.nodes_can_submit
+    site = ExecutorAdapter(executor).site
+    return site is None or site.nodes_can_submit
 
 
 def hand_over(run_url: str, kind: str, executor: Executor) -> str:
@@ -59,8 +60,9 @@ def hand_over(run_url: str, kind: str, executor: Executor) -> str:
     Raises:
         SubmissionError: the scheduler refused, or does not answer.
     """
-    assert isinstance(executor, RunsControllers), "check_kind has refused others"
-    job_id = executor.hand_over(run_url, kind)
+    controllers = ExecutorAdapter(executor).controllers
+    assert controllers, "check_kind has refused others"
+    job_id = controllers.hand_over(run_url, kind)
     report_obstacles(run_url)
     return job_id
 
@@ -76,8 +78,8 @@ def leave_gate(run_url: str, executor: Executor) -> str:
             f"type: tokenmill resume {run} --detach\n"
             f"Or keep a driver on a login node, as in tmux: tokenmill drive {run}"
         )
-    if isinstance(executor, RunsControllers):
-        outlook = executor.leave_gate(run_url)
+    if controllers := ExecutorAdapter(executor).controllers:
+        outlook = controllers.leave_gate(run_url)
         report_obstacles(run_url)
         return outlook
     return (
@@ -90,6 +92,7 @@ def with_standby(
     run_url: str, kind: str, executor: Executor, job_id: str
 ) -> contextlib.AbstractContextManager[None]:
     """Keep a standby queued while the controller with this job id runs the block."""
-    if kind == "process" or not job_id or not isinstance(executor, RunsControllers):
+    controllers = ExecutorAdapter(executor).controllers
+    if kind == "process" or not job_id or controllers is None:
         return contextlib.nullcontext()
-    return executor.standby(run_url, kind, job_id)
+    return controllers.standby(run_url, kind, job_id)

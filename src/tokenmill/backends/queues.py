@@ -1,8 +1,6 @@
 """The way to a scheduler's queue for code that is not part of a back end."""
 
-from collections.abc import Callable, Iterable, Sequence, Set
 from contextlib import AbstractContextManager
-from typing import Protocol, runtime_checkable
 
 from tokenmill import storage
 from tokenmill.backends.slurm.commands.accounting import SlurmAccounting
@@ -10,11 +8,12 @@ from tokenmill.backends.slurm.commands.clusters import (
     on_cluster,
 )
 from tokenmill.backends.slurm.commands.queue_access import SlurmQueue
+from tokenmill.executors.adapter import ExecutorAdapter
+from tokenmill.executors.capabilities import ReachesQueue
+from tokenmill.executors.launch import Executor
 from tokenmill.executors.run_state import JobStatus, job_status
 from tokenmill.executors.waiting.submissions import (
-    STATUS_SECONDS,
     QueueAnswer,
-    Submission,
     list_open_submissions,
 )
 from tokenmill.run_folder.ledger import JobFolder
@@ -24,28 +23,6 @@ from tokenmill.run_folder.reading import (
 )
 
 __all__ = ["queue_of", "recipe_status"]
-
-
-@runtime_checkable
-class ReachesQueue(Protocol):
-    """An executor that finds and ends the recorded submissions of any driver."""
-
-    def view_queue(
-        self, submissions: Callable[[], Iterable[Submission]], timeout_seconds: float | None = STATUS_SECONDS
-    ) -> QueueAnswer:
-        """Return the queue's answer about some submissions; None: wait as long as for a submission."""
-
-    def share_query(self, answers: Sequence[QueueAnswer], unreadable: tuple[type[Exception], ...]) -> None:
-        """Batch the pending queries; an error of the types ``unreadable`` affects only its own answer."""
-
-    def cancel_queued(self, name: str, owner: str) -> None:
-        """Cancel the jobs of this name; raises SubmissionError if the scheduler refuses."""
-
-    def query_job_ids(self, scheduler_id: str) -> str:
-        """Return the raw job ids of a task, one on a line; nothing if it has left the queue."""
-
-    def list_nodes(self) -> Set[str]:
-        """Return the names of the cluster's nodes; none if they are not known."""
 
 
 def accounting_access(timeout_seconds: float | None = None) -> SlurmAccounting:
@@ -58,14 +35,14 @@ def on_route(route: str) -> AbstractContextManager[None]:
     return on_cluster(route)
 
 
-def queue_access(executor: object = None) -> ReachesQueue:
+def queue_access(executor: Executor | None = None) -> ReachesQueue:
     """Return the executor if it reaches a queue, else the queue of the submissions that run folders record.
 
     ``status`` and ``ui`` have no executor: that of a run may be code and files of another user.
     """
-    if isinstance(executor, ReachesQueue):
-        return executor
-    return SlurmQueue()
+    if executor is None:
+        return SlurmQueue()
+    return ExecutorAdapter(executor).queue_access or SlurmQueue()
 
 
 def queue_of(run_url: str) -> QueueAnswer:

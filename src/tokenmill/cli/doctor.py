@@ -35,7 +35,7 @@ from tokenmill.doctor.recipe.results import RecipeResult, judge_recipe, read_job
 from tokenmill.doctor.submission import judge_trial
 from tokenmill.doctor.tables import kernel_table, main_tables
 from tokenmill.errors import ConfigError, JobError, SubmissionError
-from tokenmill.executors.capabilities import HasSite
+from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.launch import Executor, launches_of
@@ -99,7 +99,7 @@ def doctor(overrides: SetOption = None, *, options: DoctorOptions, output: Outpu
     run_dir, started = storage.absolute(options.run_dir), time.time()
     placement = PlacementOptions(executor="slurm" if options.site else "processes", site=options.site)
     executor = make_executor(placement, run_dir, only_look=options.dry_run)
-    site = executor.site if isinstance(executor, HasSite) else None
+    site = ExecutorAdapter(executor).site
     given = parse_overrides(overrides)
     of_doctor = [each for each in given if not options.recipe or "doctor" in each.path[:2]]
     named = [each for each in of_doctor if each.path[-1] == "section"]
@@ -170,8 +170,9 @@ def _find_size(site: Site | None, section: str, options: DoctorOptions) -> GangS
 def _make_recipe_executor(options: DoctorOptions, placement: PlacementOptions, run_dir: str) -> Executor:
     """Return the executor for the gangs of ``--recipe``, whose nodes have the GPUs that the user names."""
     executor = make_executor(placement, run_dir, only_look=options.dry_run)
-    if options.gpus_per_node and isinstance(executor, HasSite):
-        site = _with_gpus_per_node(executor.site, options.gpus_per_node)
+    site = ExecutorAdapter(executor).site
+    if options.gpus_per_node and site:
+        site = _with_gpus_per_node(site, options.gpus_per_node)
         return SlurmExecutor(site, only_look=options.dry_run)
     return executor
 

@@ -15,7 +15,7 @@ from tokenmill.backends.controllers import check_kind, hand_over, with_standby
 from tokenmill.cli.command import ControllerOption, Output, RunArgument, command
 from tokenmill.environment import variable
 from tokenmill.errors import IdentityError
-from tokenmill.executors.capabilities import HasLimitPolicy
+from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.sites.fabric_settings import warn_of_lost
 from tokenmill.executors.waiting.episodes import forget_refusals
@@ -73,7 +73,8 @@ def _drive(
         is_ending = True
 
     def must_leave() -> bool:
-        return is_ending or (isinstance(executor, HasLimitPolicy) and executor.limit_policy.is_in_the_way)
+        policy = ExecutorAdapter(executor).limit_policy
+        return is_ending or (policy is not None and policy.is_in_the_way)
 
     signal.signal(signal.SIGUSR1, on_time_limit)  # the time limit of this job is near
     loaded = with_secrets(loaded, executor)

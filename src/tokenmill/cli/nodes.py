@@ -13,7 +13,8 @@ from tokenmill.api.placement import PlacementOptions, load_placement, make_idle_
 from tokenmill.backends.queues import on_route, queue_access
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.errors import ConfigError
-from tokenmill.executors.launch import ChoosesNodes, launches_of
+from tokenmill.executors.adapter import ExecutorAdapter
+from tokenmill.executors.launch import launches_of
 from tokenmill.executors.nodes.blame import lift_suspicion
 from tokenmill.executors.nodes.exclusions import (
     Exclusion,
@@ -73,7 +74,8 @@ def nodes(
 def _change(run_url: str, exclude: str, clear: str, placement: PlacementOptions) -> None:
     """Change the list, and pass the change on to the run's queued jobs."""
     executor = make_idle_executor(placement)
-    if not isinstance(executor, ChoosesNodes):
+    chooser = ExecutorAdapter(executor).node_chooser
+    if chooser is None:
         raise ConfigError(
             "the executor of this run cannot choose its nodes", where=run_url, got=executor.name
         )
@@ -99,7 +101,7 @@ def _change(run_url: str, exclude: str, clear: str, placement: PlacementOptions)
     for folder in folders:
         lift_suspicion(folder, cleared)
     launches = [launch for folder in folders for launch in launches_of(folder)]
-    if not executor.avoid(launches, excluded_nodes(run_url), cleared):
+    if not chooser.avoid(launches, excluded_nodes(run_url), cleared):
         print(
             "SLURM has not changed the queued jobs; the run's driver or its next start does", file=sys.stderr
         )

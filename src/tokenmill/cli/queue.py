@@ -4,7 +4,7 @@ import time
 from collections.abc import Mapping
 
 from tokenmill.api.placement import PlacementOptions, executor_class, load_placement, make_executor
-from tokenmill.executors.capabilities import DescribesQueue
+from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.launch import Executor, Launch, launches_of
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.reading import driver_of, folders_of
@@ -58,8 +58,8 @@ class Queue:
         live = executor.live(launches)
         self._is_live = live is None or bool(live)
         by_job: dict[str, list[str]] = {}
-        pending = executor.pending(launches) if live and isinstance(executor, DescribesQueue) else None
-        for (token, reason), count in (pending or {}).items():
+        pending = ExecutorAdapter(executor).pending(launches) if live else {}
+        for (token, reason), count in pending.items():
             by_job.setdefault(owner[token], []).append(f"{count} queued ({reason})")
         self._pending = {name: ", ".join(texts) for name, texts in by_job.items()}
         self._polled_at = time.monotonic()

@@ -4,6 +4,7 @@ Each line imports only those below it, and none imports a back end::
 
     control/              the driver polls the jobs and launches those that can run; the dry run
     planning/             chooses tasks, time and memory, where the recipe names none
+    adapter               gives an executor the defaults of the optional protocols (capabilities)
     launch                the interface that each back end implements
     worker                one task; it works through shards (array) or as one rank (gang_rank)
     attempt               calls the entry, ``run(config, task)``, and commits its outputs

@@ -1,19 +1,19 @@
-"""Capabilities of executors beyond ``launch.Executor``; callers ask for these, never for a class.
+"""Capabilities of executors beyond ``launch.Executor``; callers reach them through ``adapter``.
 
-An executor has a capability if it has its attributes, without inheriting anything. ``launch`` has two more,
-``Scheduler`` and ``ChoosesNodes``; ``backends.gpus`` has ``SharesGpus``, and ``backends.queues`` has
-``ReachesQueue``.
+An executor has a capability if it has its attributes, without inheriting anything. ``launch`` has four more:
+``Scheduler``, ``PacksWorkers``, ``ChoosesNodes`` and ``SharesGpus``.
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
+from tokenmill.executors.demands import GroupSubmitter
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.sites.billing import Quote
-from tokenmill.executors.waiting.submissions import QueueAnswer
+from tokenmill.executors.waiting.submissions import STATUS_SECONDS, QueueAnswer, Submission
 from tokenmill.run_folder.jobs.job import Job, Resources
 from tokenmill.values import Place
 
@@ -75,8 +75,6 @@ class LimitPolicy(Protocol):
     """The lines of the site's keys, for messages."""
     keeps_slot: bool
     """Whether submissions leave room for a controller; it is set for a driver that will detach."""
-    partner_slots: dict[str, int]
-    """Trainer or sampler that launched jobs still lack -> its slots in the queue; set before a launch."""
     leaves_rest_to_gate: bool
     """Whether the queue is as full as it may be, so that a driver which detaches need not wait for room."""
     is_in_the_way: bool
@@ -193,3 +191,47 @@ class RunsControllers(Protocol):
 
     def standby(self, run_url: str, kind: str, job_id: str) -> AbstractContextManager[None]:
         """Keep a controller queued that replaces the one with this job id if that dies inside the block."""
+
+
+@runtime_checkable
+class SharesAllocations(Protocol):
+    """An executor that can queue several jobs as one."""
+
+    sharing: GroupSubmitter
+
+
+@runtime_checkable
+class FitsLaunches(Protocol):
+    """An executor that divides a fixed set of nodes among its launches."""
+
+    def fit(self, launch: Launch) -> Launch:
+        """Return the launch with the tasks for which there is room now; with none, it has to wait."""
+
+
+@runtime_checkable
+class RunsInAllocation(Protocol):
+    """An executor whose driver runs in the allocation of its tasks, and is suspended together with them."""
+
+    is_inside_allocation: bool
+
+
+@runtime_checkable
+class ReachesQueue(Protocol):
+    """An executor that finds and ends the recorded submissions of any driver."""
+
+    def view_queue(
+        self, submissions: Callable[[], Iterable[Submission]], timeout_seconds: float | None = STATUS_SECONDS
+    ) -> QueueAnswer:
+        """Return the queue's answer about some submissions; None: wait as long as for a submission."""
+
+    def share_query(self, answers: Sequence[QueueAnswer], unreadable: tuple[type[Exception], ...]) -> None:
+        """Batch the pending queries; an error of the types ``unreadable`` affects only its own answer."""
+
+    def cancel_queued(self, name: str, owner: str) -> None:
+        """Cancel the jobs of this name; raises SubmissionError if the scheduler refuses."""
+
+    def query_job_ids(self, scheduler_id: str) -> str:
+        """Return the raw job ids of a task, one on a line; nothing if it has left the queue."""
+
+    def list_nodes(self) -> Set[str]:
+        """Return the names of the cluster's nodes; none if they are not known."""

@@ -7,14 +7,14 @@ to it, at the scheduler too, because scheduler ids are reused.
 import os
 import sys
 from collections.abc import Mapping, Sequence, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple, Protocol, runtime_checkable
 
 from tokenmill import storage
 from tokenmill.child_python import python_command
 from tokenmill.errors import ConfigError
 from tokenmill.object_store.sharing import user_name
-from tokenmill.run_folder.jobs.job import Recipe, Resources
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
 from tokenmill.run_folder.ledger import JobFolder
 
 __all__ = [
@@ -61,6 +61,8 @@ class Launch:
     """The recipe of a dry run, which has recorded none."""
     allocation: str = ""
     """Token of the allocation that it shares with other jobs; empty if it has its own."""
+    partner_slots: Mapping[str, int] = field(default_factory=dict, compare=False)
+    """Trainer or sampler that this job or a launched one still lacks -> its slots in a limited queue."""
 
     @property
     def is_placeholder(self) -> bool:
@@ -194,6 +196,18 @@ class ChoosesNodes(Protocol):
 
     def failed_hosts(self, launch: Launch) -> list[str]:
         """Nodes on which the batch scripts of an ended launch failed, where known."""
+
+
+@runtime_checkable
+class SharesGpus(Protocol):
+    """Further method of an executor that has no scheduler to hand out GPUs."""
+
+    def room(self, job: Job, num_tasks: int) -> int:
+        """Tasks of a job, of those wanted, for which GPUs are free now; 0: it has to wait.
+
+        Raises:
+            SubmissionError: there will never be enough.
+        """
 
 
 def new_token() -> str:

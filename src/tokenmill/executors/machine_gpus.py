@@ -17,11 +17,10 @@ import subprocess
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol, runtime_checkable
 
 from tokenmill.child_python import python_command
 from tokenmill.errors import SubmissionError
-from tokenmill.executors.launch import Launch
+from tokenmill.executors.launch import Launch, SharesGpus
 from tokenmill.executors.worker import VISIBLE_GPUS, variables
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.jobs.job import Job
@@ -223,15 +222,3 @@ def _too_few(job: Job, wanted: int, ids: GpuIds) -> SubmissionError:
         got=f"{len(ids)}: {','.join(ids)}",
         fix=f"{fewer}, or --executor slurm --site NAME",
     )
-
-
-@runtime_checkable
-class SharesGpus(Protocol):
-    """Further method of an executor that has no scheduler to hand out GPUs."""
-
-    def room(self, job: Job, num_tasks: int) -> int:
-        """Tasks of a job, of those wanted, for which GPUs are free now; 0: it has to wait.
-
-        Raises:
-            SubmissionError: there will never be enough.
-        """

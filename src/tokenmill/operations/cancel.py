@@ -13,10 +13,11 @@ import time
 from collections.abc import Sequence
 
 from tokenmill import storage
-from tokenmill.backends.queues import ReachesQueue, on_route, queue_access
+from tokenmill.backends.queues import on_route, queue_access
 from tokenmill.config import unknown
 from tokenmill.errors import JobError, StorageError, SubmissionError
 from tokenmill.executors.activity import activity_of
+from tokenmill.executors.capabilities import ReachesQueue
 from tokenmill.executors.launch import Executor, is_queued, launches_of
 from tokenmill.executors.waiting.submissions import (
     QueueAnswer,

@@ -15,7 +15,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.backends.queues import queue_of
 from tokenmill.executors.activity import running_seconds
-from tokenmill.executors.capabilities import DescribesQueue
+from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.launch import Executor, launches_of
 from tokenmill.executors.run_state import JobStatus, job_status, read_progress
 from tokenmill.html.units import duration, moment
@@ -352,9 +352,9 @@ def _parent(facts: _Facts, parent: JobFolder) -> str:
 
 def _queue(facts: _Facts) -> list[str]:
     """Pending SLURM tasks, with their reasons."""
-    if not isinstance(facts.executor, DescribesQueue):
+    if facts.executor is None:
         return []
-    pending = facts.executor.pending(facts.launches) or {}
+    pending = ExecutorAdapter(facts.executor).pending(facts.launches)
     return [
         f"{_plural(count, 'task')} of launch {token} queued at SLURM: {reason_in_words(reason)}"
         for (token, reason), count in sorted(pending.items())

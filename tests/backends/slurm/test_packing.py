@@ -24,12 +24,12 @@ from tokenmill.backends.slurm.scripts.arithmetic import (
 )
 from tokenmill.cli import app
 from tokenmill.errors import SubmissionError
+from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.preparation import prepare_run
 from tokenmill.executors.control.preview import preview_recipe
 from tokenmill.executors.frozen.snapshot import current_url
 from tokenmill.executors.launch import Launch, launches_of
-from tokenmill.executors.planning.forecast import bound_resources
 from tokenmill.executors.sites.container import Container
 from tokenmill.executors.sites.site import Site
 from tokenmill.recipes import load_site
@@ -209,7 +209,9 @@ def test_a_worker_larger_than_a_node_is_refused(answers, key, size):
 @pytest.mark.parametrize(("flags", "cap"), [({}, 5 * GB), ({"mem": ""}, 5 * GB), ({"mem": "1G"}, 2 * GB)])
 def test_memory_grows_up_to_a_whole_node_even_if_none_is_asked_for(answers, flags, cap):
     site = Site(name="s", whole_nodes=True, memory_bytes_per_node=5 * GB, flags=flags)
-    assert bound_resources(make_recipe(1).jobs[0], SlurmExecutor(site)).max_memory_bytes == cap
+    assert (
+        ExecutorAdapter(SlurmExecutor(site)).bound_resources(make_recipe(1).jobs[0]).max_memory_bytes == cap
+    )
 
 
 @pytest.mark.slurm

@@ -52,7 +52,7 @@ from tokenmill.backends.slurm.sharing.submission import SlurmGroups
 from tokenmill.errors import ConfigError, QueueFullError, SubmissionError
 from tokenmill.executors.activity import unseen_launches
 from tokenmill.executors.control.outage import SchedulerOutage
-from tokenmill.executors.control.sharing import GroupSubmitter
+from tokenmill.executors.demands import GroupSubmitter
 from tokenmill.executors.launch import Launch, Obstacle, record_intent
 from tokenmill.executors.launch_code import LaunchCode
 from tokenmill.executors.sites.billing import Quote

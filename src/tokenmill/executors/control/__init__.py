@@ -2,6 +2,7 @@
 
 driver       polls the jobs and launches those that can run; driver_lock allows one per run
 preparation  its changes to the run folder before the first poll; changed_requests: to the queue
+admission    whether a launch starts now: by room (partners), shared allocations (sharing) and limits
 code_updates the choice between a run's frozen code and today's
 postmortem   why a launch ended, and the resources of the next
 preview      the dry run

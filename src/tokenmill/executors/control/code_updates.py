@@ -19,7 +19,7 @@ from tokenmill.child_python import python_command
 from tokenmill.environment import variable
 from tokenmill.errors import TokenmillError
 from tokenmill.executors import worker
-from tokenmill.executors.capabilities import FreezesCode
+from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.control.trust import CONFIRMED_VARIABLE, TRUST_OPTION, confirm_run
 from tokenmill.executors.frozen.archives import PACKAGE, archive_name, tokenmill_files
 from tokenmill.executors.frozen.loader import active_snapshot
@@ -58,13 +58,14 @@ def prepare_code(run_url: str, nodes: Mapping[str, Node], executor: Executor, *,
     """
     frozen = read_frozen(run_url)
     jobs = [node.job for node in nodes.values()]
-    folders = site_folders(executor.site) if isinstance(executor, FreezesCode) else []
+    freezer = ExecutorAdapter(executor).freezer
+    folders = site_folders(freezer.site) if freezer else []
     is_todays_code = True
-    if not isinstance(executor, FreezesCode) or not can_freeze(run_url):
+    if freezer is None or not can_freeze(run_url):
         _leave_snapshot(run_url, frozen, executor)
         frozen = None
-    elif frozen is None or not (is_successor or executor.code.keeps_snapshot):
-        frozen = _freeze(run_url, Snapshot(jobs, executor.site), frozen)
+    elif frozen is None or not (is_successor or freezer.code.keeps_snapshot):
+        frozen = _freeze(run_url, Snapshot(jobs, freezer.site), frozen)
     else:
         is_todays_code = False
         if os.path.exists(path := snapshot_path(run_url, frozen)):  # else the scripts report it
@@ -109,7 +110,7 @@ def _freeze(run_url: str, snapshot: Snapshot, before: FrozenCode | None) -> Froz
 
 def _leave_snapshot(run_url: str, before: FrozenCode | None, executor: Executor) -> None:
     """Stop using a snapshot, so that a later return to SLURM does not go back to older code."""
-    if isinstance(executor, FreezesCode) and storage.is_local(run_url):  # it refuses other folders
+    if ExecutorAdapter(executor).freezer and storage.is_local(run_url):  # it refuses other folders
         _log.warning(
             "the code is not frozen, so edits change queued tasks: PYTHONPATH cannot name %s. "
             "Choose a --run-dir without a colon",

@@ -16,11 +16,11 @@ import itertools
 import logging
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, JobError, SubmissionError
-from tokenmill.executors.capabilities import HasLimitPolicy, KeepsQueueView, SpansClusters
+from tokenmill.executors.adapter import ExecutorAdapter
+from tokenmill.executors.control.admission import Admission
 from tokenmill.executors.control.changed_requests import withdraw_changed_requests
 from tokenmill.executors.control.code_updates import prepare_code
 from tokenmill.executors.control.driver_lock import DriverLock, lock_run
@@ -42,19 +42,18 @@ from tokenmill.executors.control.postmortem import (
     next_step,
 )
 from tokenmill.executors.control.preparation import prepare_run
-from tokenmill.executors.control.sharing import FitsLaunches, OpenJob, SharedLaunches, is_occupied
+from tokenmill.executors.control.sharing import SharedLaunches, is_occupied
 from tokenmill.executors.control.trust import confirm_run
+from tokenmill.executors.demands import OpenJob
 from tokenmill.executors.launch import (
     STOPPED_MARK,
-    ChoosesNodes,
     Executor,
     Launch,
-    Scheduler,
     check_recorded,
     launches_of,
     new_token,
 )
-from tokenmill.executors.planning.forecast import Forecast, JobSize, bound_resources
+from tokenmill.executors.planning.forecast import Forecast, JobSize
 from tokenmill.executors.planning.widths import LaunchSizer
 from tokenmill.executors.run_state import JobStatus, job_status
 from tokenmill.executors.waiting.losses import report_loss
@@ -174,10 +173,9 @@ class Driver:
         self._sizer = LaunchSizer(nodes, executor, self._size_of)
         self.nodes = nodes
         self.executor = executor
-        self._scheduler = executor if isinstance(executor, Scheduler) else None
-        self._chooser = executor if isinstance(executor, ChoosesNodes) else None
-        self._limited = executor if isinstance(executor, HasLimitPolicy) else None
-        self._spanner = executor if isinstance(executor, SpansClusters) else None
+        self._adapter = ExecutorAdapter(executor)
+        self._scheduler = self._adapter.scheduler
+        self._chooser = self._adapter.node_chooser
         self._polls = itertools.count(1)
         self._excluded: tuple[str, ...] = ()
         """The excluded nodes that the queued jobs know of."""
@@ -185,17 +183,20 @@ class Driver:
         self._progress = {
             name: JobProgress(launches=launches_of(node.folder)) for name, node in nodes.items()
         }
-        self._shared = SharedLaunches(nodes, executor, self._progress)
+        self._shared = SharedLaunches(nodes, self._adapter, self._progress)
         self._room = MachineRoom(nodes, executor, self._progress, self._is_open)
         self._complete: dict[str, JobStatus] = {}
         self._scheduler_outage = SchedulerOutage(self._lock.run_url, clock)
-        self._obstacles = ObstacleWatch(executor, clock)
+        self._obstacles = ObstacleWatch(self._adapter, clock)
+        self._admission = Admission(
+            self._adapter, self._progress, self._room, self._shared, self._sizer, self._obstacles
+        )
         self.is_queued = False
         self.is_gate = False
         self.launch_seconds = 0.0
         self._clock = clock
         # A driver inside an allocation is suspended together with its tasks.
-        self._monitor = LaunchMonitor(AwakeClock(clock) if isinstance(executor, FitsLaunches) else clock)
+        self._monitor = LaunchMonitor(AwakeClock(clock) if self._adapter.is_inside_allocation else clock)
         self._folded = self._clock()
 
     def tick(self) -> bool:
@@ -215,13 +216,8 @@ class Driver:
         self._shared.begin_tick(live)
         self._update_exclusions(live)
         busy = [name for name in self.nodes if self._advance(name, live)]
-        launched = [any(launch.token in live for launch in self._progress[name].launches) for name in busy]
-        self.is_queued = bool(busy) and all(launched)
-        if self._limited:
-            policy = self._limited.limit_policy
-            policy.poll([each for each in self._launches() if each.token in live], self._limited.last_queue)
-            if any(launched) and policy.leaves_rest_to_gate:
-                self.is_queued = self._sizer.partner_slots(self._launches(), live).keys().isdisjoint(busy)
+        self._admission.poll(live)
+        self.is_queued = self._admission.is_queued(busy, live)
         self.is_queued |= self.is_gate and any(map(self._obstacles.is_refused, busy))
         return bool(busy)
 
@@ -396,7 +392,7 @@ class Driver:
             launched = [launch for launch in self._progress[parent].launches if launch.token in live]
             if not (self.executor.queues and launched):
                 return False
-            if self._spanner and not self._spanner.can_queue_behind(node.job, launched[-1]):
+            if not self._adapter.can_queue_behind(node.job, launched[-1]):
                 return False
             if self._scheduler and storage.exists(storage.join(launched[-1].url, STOPPED_MARK)):
                 return False
@@ -416,20 +412,12 @@ class Driver:
             progress.lost = True
             return False
         self._lock.check()
-        launch = self._next_launch(node, live)
+        wanted = self._next_launch(node, live)
         began = time.monotonic()
+        launch = self._admission.admit(wanted, live, lambda: self._list_open_jobs(live))
+        if launch is None:
+            return not progress.lost
         try:
-            launch = replace(launch, num_tasks=self._room.count_tasks(node.job, launch.num_tasks, live))
-            if isinstance(self.executor, FitsLaunches):
-                launch = self.executor.fit(launch)
-            if not launch.num_tasks:  # it waits for GPUs or nodes
-                return True
-            if self._shared.takes(launch, live, lambda: self._list_open_jobs(live)):
-                self._obstacles.note_submission(launch)
-                return True
-            if self._limited:
-                slots = self._sizer.partner_slots(self._launches(), live, node.job.name)
-                self._limited.limit_policy.partner_slots = slots
             self.executor.launch(launch)
         except SubmissionError as error:
             return self._obstacles.tolerates(progress, launch, error)
@@ -482,12 +470,12 @@ class Driver:
         return sorted(set(range(folder.num_shards() or 0)) - folder.done() - folder.quarantined().keys())
 
     def _bounded(self, node: Node) -> Resources | None:
-        return bound_resources(self._sizer.place(node.job.name), self._scheduler) if self._scheduler else None
+        return self._adapter.bound_resources(self._sizer.place(node.job.name)) if self._scheduler else None
 
     def statuses(self) -> list[JobStatus]:
         """State of every job."""
         statuses: list[JobStatus] = []
-        queue = self.executor.last_queue if isinstance(self.executor, KeepsQueueView) else None
+        queue = self._adapter.last_queue
         for name, node in self.nodes.items():
             status = self._complete.get(name) or job_status(node.folder, queue=queue)
             if status.state == "complete":

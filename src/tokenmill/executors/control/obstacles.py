@@ -9,9 +9,9 @@ from collections import Counter
 from collections.abc import Callable
 
 from tokenmill.errors import QueueFullError, SubmissionError
-from tokenmill.executors.capabilities import HasLimitPolicy, HasSite, KeepsQueueView
+from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.control.job_progress import JobProgress
-from tokenmill.executors.launch import Executor, Launch, Obstacle, Scheduler
+from tokenmill.executors.launch import Launch, Obstacle
 from tokenmill.executors.waiting.episodes import WaitEpisode, refusal_pause_seconds
 from tokenmill.executors.waiting.reasons import SUSPENDED_STATES, find_wait_cause, find_wait_reason
 from tokenmill.executors.waiting.submissions import QueuedJob
@@ -32,14 +32,11 @@ _log = logging.getLogger("tokenmill.driver")
 class ObstacleWatch:
     """Decides whether a job waits, is submitted again or is given up; ``clock`` is monotonic."""
 
-    def __init__(self, executor: Executor, clock: Callable[[], float]) -> None:
-        self._executor = executor
-        self._scheduler = executor if isinstance(executor, Scheduler) else None
-        self._viewer = executor if isinstance(executor, KeepsQueueView) else None
-        self._limited = executor if isinstance(executor, HasLimitPolicy) else None
-        self._long_wait_seconds = (
-            executor.site.long_wait_seconds if isinstance(executor, HasSite) else math.inf
-        )
+    def __init__(self, adapter: ExecutorAdapter, clock: Callable[[], float]) -> None:
+        self._adapter = adapter
+        self._executor = adapter.executor
+        self._scheduler = adapter.scheduler
+        self._long_wait_seconds = adapter.site.long_wait_seconds if adapter.site else math.inf
         self._clock = clock
         self._num_refusals: Counter[str] = Counter()
         self._eligible: set[str] = set()
@@ -118,7 +115,7 @@ class ObstacleWatch:
         poll_seconds = self._executor.poll_seconds
         if isinstance(error, QueueFullError):
             # A child could not start yet anyway, but no gate may wait for the end of a job that needs it.
-            is_awaited = self._limited is not None and name in self._limited.limit_policy.partner_slots
+            is_awaited = name in launch.partner_slots
             if error.tag == "may_pass" and (is_awaited or not launch.after):
                 _episode(launch).tolerates(error)
                 self._num_refusals[name] += 1
@@ -151,9 +148,10 @@ class ObstacleWatch:
             _episode(launch).give_up(error)
 
     def _jobs(self, launch: Launch) -> list[QueuedJob]:
-        if self._viewer is None:
+        queue = self._adapter.last_queue
+        if queue is None:
             return []
-        return self._viewer.last_queue.jobs(launch.token) or []
+        return queue.jobs(launch.token) or []
 
 
 def _episode(launch: Launch) -> WaitEpisode:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
 from tokenmill.errors import SubmissionError
+from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.control.job_progress import JobProgress
 from tokenmill.executors.launch import BlockingExecutor, Executor
 from tokenmill.executors.machine_gpus import SharesGpus, visible_gpus
@@ -27,7 +28,7 @@ def find_partner_refusal(jobs: Iterable[Job], executor: Executor) -> SubmissionE
                 where=f"jobs {pair}",
                 fix=f"--executor processes, or {pair.describe_fix(0)}",
             )
-        ids = visible_gpus() if isinstance(executor, SharesGpus) and pair.competes_for_gpus else ()
+        ids = visible_gpus() if ExecutorAdapter(executor).gpus and pair.competes_for_gpus else ()
         if 0 < len(ids) < pair.num_gpus:
             return SubmissionError(
                 "this machine has too few GPUs for two jobs that must run at once",
@@ -57,7 +58,7 @@ class MachineRoom:
         is_open: Callable[[str], bool],
     ) -> None:
         self._executor = executor
-        self._gpus = executor if isinstance(executor, SharesGpus) else None
+        self._gpus = ExecutorAdapter(executor).gpus
         self._pairs = list_pairs(node.job for node in nodes.values()) if self._gpus else []
         self._nodes = nodes
         self._progress = progress

@@ -4,11 +4,11 @@ import re
 from dataclasses import dataclass, field, replace
 
 from tokenmill import storage
+from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.capabilities import QuotesScripts
-from tokenmill.executors.control.sharing import OpenJob, SharesAllocations
+from tokenmill.executors.demands import JobGroup, OpenJob
 from tokenmill.executors.launch import Executor, Launch
 from tokenmill.executors.planning.forecast import Forecast, JobSize, granted_resources, num_tasks_of
-from tokenmill.executors.planning.groups import JobGroup
 from tokenmill.executors.sites.billing import BilledHours, Quote
 from tokenmill.run_folder.graph import Node, lay_out
 from tokenmill.run_folder.jobs.job import Recipe
@@ -74,20 +74,21 @@ def preview_recipe(recipe: Recipe, run_url: str, executor: Executor) -> list[Job
         previews[name] = _preview(launch, node, size, executor, complete=name not in to_do)
         if name in to_do:
             jobs[name] = OpenJob(node, launch, size)
-    if isinstance(executor, SharesAllocations):
-        for group in executor.sharing.group(jobs):
+    adapter = ExecutorAdapter(executor)
+    if sharing := adapter.sharing:
+        for group in sharing.group(jobs):
             for name, tasks in zip(group.jobs, group.num_tasks, strict=True):
                 member = replace(previews[name], group=group, tasks=tasks)
                 previews[name] = replace(member, scripts=(), arrays=(), core_hours=0.0, gpu_hours=0.0)
-            script, core_hours, gpu_hours = executor.sharing.preview(group, jobs)
+            script, core_hours, gpu_hours = sharing.preview(group, jobs)
             first = previews[group.jobs[0]]
             previews[first.name] = replace(
                 first, scripts=(script,), core_hours=core_hours, gpu_hours=gpu_hours
             )
-    if isinstance(executor, QuotesScripts):
+    if quoter := adapter.quoter:
         for name, (_, own, _) in jobs.items():
             if own and previews[name].scripts:
-                previews[name] = _with_quotes(previews[name], own, executor)
+                previews[name] = _with_quotes(previews[name], own, quoter)
     return list(previews.values())
 
 

@@ -4,56 +4,16 @@ The allocation has a driver of its own, so the run's driver leaves those jobs al
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import NamedTuple, Protocol, runtime_checkable
 
+from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.control.job_progress import JobProgress
 from tokenmill.executors.control.postmortem import is_classified
-from tokenmill.executors.launch import Executor, Launch, launches_of
-from tokenmill.executors.planning.forecast import JobSize
-from tokenmill.executors.planning.groups import JobGroup, find_gpu_partners, find_trainer
+from tokenmill.executors.demands import JobGroup, OpenJob
+from tokenmill.executors.launch import Launch, launches_of
+from tokenmill.executors.planning.groups import find_gpu_partners, find_trainer
 from tokenmill.run_folder.graph import Node
 
 __all__: list[str] = []
-
-
-class OpenJob(NamedTuple):
-    """A job that is not complete."""
-
-    node: Node
-    launch: Launch | None = None
-    """The launch that it would get by itself; None if it gets none now."""
-    size: JobSize = JobSize()
-
-
-class GroupSubmitter(Protocol):
-    """Requests one allocation for several jobs."""
-
-    def applies(self, launch: Launch) -> bool:
-        """Return whether the site lets the job of a launch share an allocation."""
-
-    def group(self, jobs: Mapping[str, OpenJob]) -> list[JobGroup]:
-        """Choose the jobs that share; ``jobs`` are in order of the graph."""
-
-    def preview(self, group: JobGroup, jobs: Mapping[str, OpenJob]) -> tuple[str, float, float]:
-        """Return the script that would be submitted, and the core-hours and GPU-hours that it asks for."""
-
-    def submit(self, group: JobGroup, jobs: Mapping[str, OpenJob]) -> list[Launch]:
-        """Queue a group and return a launch for each job; none if the first is to be submitted alone."""
-
-
-@runtime_checkable
-class SharesAllocations(Protocol):
-    """An executor that can queue several jobs as one."""
-
-    sharing: GroupSubmitter
-
-
-@runtime_checkable
-class FitsLaunches(Protocol):
-    """An executor that divides a fixed set of nodes among its launches."""
-
-    def fit(self, launch: Launch) -> Launch:
-        """Return the launch with the tasks for which there is room now; with none, it has to wait."""
 
 
 def is_occupied(progress: JobProgress, live: set[str]) -> bool:
@@ -71,15 +31,15 @@ class SharedLaunches:
 
     Args:
         nodes: jobs in order of the graph.
-        executor: starts tasks.
+        adapter: of the executor that starts tasks.
         progress: the driver's state of each job, whose launches this keeps up to date.
     """
 
     def __init__(
-        self, nodes: Mapping[str, Node], executor: Executor, progress: Mapping[str, JobProgress]
+        self, nodes: Mapping[str, Node], adapter: ExecutorAdapter, progress: Mapping[str, JobProgress]
     ) -> None:
         self._nodes = nodes
-        self._submitter = executor.sharing if isinstance(executor, SharesAllocations) else None
+        self._submitter = adapter.sharing
         self._progress = progress
         self._ended: set[str] = set()
         self._checked: set[str] = set()
@@ -90,7 +50,7 @@ class SharedLaunches:
         """In an allocation: a trainer or a sampler -> that trainer and all its samplers. Elsewhere only a
         sampler -> its trainer."""
         for name, node in nodes.items():
-            if (trainer := find_trainer(node.job)) in nodes and isinstance(executor, FitsLaunches):
+            if (trainer := find_trainer(node.job)) in nodes and adapter.is_inside_allocation:
                 self._partners[name] = self._partners.setdefault(trainer, [trainer])
                 self._partners[name].append(name)
             elif trainer in nodes:

@@ -1,10 +1,11 @@
 """Expected input, shards and output of every job, also of those whose parents have not run yet."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 
-from tokenmill.executors.capabilities import DividesCores, HasLimitPolicy
-from tokenmill.executors.launch import Executor, PacksWorkers, Scheduler
+from tokenmill.executors.adapter import ExecutorAdapter
+from tokenmill.executors.demands import JobSize
+from tokenmill.executors.launch import Executor
 from tokenmill.run_folder.graph import Node
 from tokenmill.run_folder.jobs.job import Job, Resources
 from tokenmill.run_folder.jobs.plan import count_shards, load_header
@@ -13,30 +14,6 @@ from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder, input_files
 
 __all__ = ["Forecast", "JobSize", "granted_resources", "num_tasks_of"]
-
-
-@dataclass(frozen=True, kw_only=True)
-class JobSize:
-    """Input, shards, work and output of one job, as far as they are known."""
-
-    input_bytes: float = 0.0
-    """Stored bytes of the input that determines the job's work; see ``sizes.measured_input``."""
-    num_shards: int = 1
-    is_exact: bool = False
-    """Whether the number of shards is certain; else it follows from the workloads of the parents."""
-    seconds: float = 0.0
-    """CPU seconds of all shards, according to the job's workload; 0: unknown."""
-    outputs: Mapping[str, float] = field(default_factory=dict)
-    """Port -> bytes, for the output ports that the workload lists."""
-    is_final: bool = False
-    """Whether that input exists already, so that ``input_bytes`` will not change."""
-
-    def shards_to_queue(self, job: Job) -> int:
-        """Return the number of shards for which to request tasks.
-
-        While the number is only a forecast, the recipe's own number of tasks takes precedence.
-        """
-        return self.num_shards if self.is_exact else job.resources.tasks or self.num_shards
 
 
 class Forecast:
@@ -115,16 +92,7 @@ def num_tasks_of(job: Job, num_shards: int, executor: Executor) -> int:
     """Return the number of tasks to launch for ``num_shards``; for a gang, its number of ranks."""
     if job.layout == "gang":
         return max(1, job.resources.tasks)
-    if isinstance(executor, PacksWorkers):
-        return max(1, executor.count_tasks(job.resources, num_shards))
-    return max(1, executor.num_tasks(job.resources.tasks_for(num_shards)))
-
-
-def bound_resources(job: Job, scheduler: Scheduler) -> Resources:
-    """Return a job's resources, with their growth after failures capped at the cluster's limits."""
-    if job.layout == "array" and isinstance(scheduler, PacksWorkers):
-        return scheduler.bound_workers(job.resources)
-    return scheduler.bounded(job.resources)
+    return max(1, ExecutorAdapter(executor).count_tasks(job.resources, num_shards))
 
 
 def granted_resources(job: Job, size: JobSize, executor: Executor, partners: Sequence[Job] = ()) -> Resources:
@@ -132,16 +100,15 @@ def granted_resources(job: Job, size: JobSize, executor: Executor, partners: Seq
 
     Its ``partners`` are the trainer or the samplers that must run at the same time.
     """
-    if "cpus" in job.sized and isinstance(executor, HasLimitPolicy):
-        job = replace(job, resources=replace(job.resources, cpus=executor.limit_policy.choose_cores(job)))
-    elif "cpus" in job.sized and isinstance(executor, DividesCores):
-        job = replace(job, resources=replace(job.resources, cpus=executor.choose_cores(job, partners)))
+    adapter = ExecutorAdapter(executor)
+    if "cpus" in job.sized:
+        job = replace(job, resources=replace(job.resources, cpus=adapter.choose_cores(job, partners)))
     own = job.resources
     wanted = sized_resources(
         job, size.input_bytes, size.num_shards, num_tasks_of(job, size.num_shards, executor)
     )
-    if wanted == own or not isinstance(executor, Scheduler):
+    if wanted == own or adapter.scheduler is None:
         return wanted
     caps = replace(own, max_time_seconds=wanted.time_seconds, max_memory_bytes=wanted.memory_bytes)
-    granted = bound_resources(replace(job, resources=caps), executor)
+    granted = adapter.bound_resources(replace(job, resources=caps))
     return replace(own, time_seconds=granted.max_time_seconds, memory_bytes=granted.max_memory_bytes)

@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from tokenmill.executors.demands import JobGroup
 from tokenmill.run_folder.jobs.job import Job
 
 __all__: list[str] = []
@@ -70,24 +71,6 @@ class JobDemand:
             return int(self.width == 1 and self.time_seconds <= MAX_JOB_SECONDS)
         counts = range(1, int(min(MAX_NODES, self.max_nodes)) + 1)
         return next((count for count in counts if self.estimate_seconds(count) <= MAX_JOB_SECONDS), 0)
-
-
-@dataclass(frozen=True, kw_only=True)
-class JobGroup:
-    """Jobs that share one allocation, which is requested in the section of the first."""
-
-    jobs: tuple[str, ...]
-    num_tasks: tuple[int, ...]
-    """The tasks of each job for which the nodes have room."""
-    num_nodes: int
-    seconds: float
-    """Expected time of the jobs whose work is known; of a trainer, its time limit."""
-    time_seconds: int
-    """Time limit."""
-    shard_seconds: float = 0.0
-    """Time to allow for the longest shard, and so for an allocation that is shortened."""
-    is_concurrent: bool = False
-    """Whether the jobs must all run at once."""
 
 
 def find_trainer(job: Job) -> str:

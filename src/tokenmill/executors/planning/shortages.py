@@ -5,8 +5,8 @@ import os
 from collections.abc import Mapping
 from dataclasses import replace
 
-from tokenmill.executors.capabilities import HasLimitPolicy
-from tokenmill.executors.launch import Executor, Scheduler
+from tokenmill.executors.adapter import ExecutorAdapter
+from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.forecast import JobSize
 from tokenmill.html import units
 from tokenmill.run_folder.jobs.job import Job, Recipe
@@ -36,7 +36,7 @@ def describe_refusals(job: Job, size: JobSize, executor: Executor) -> list[str]:
 
 
 def _is_memory_fixed(job: Job, executor: Executor) -> bool:
-    return isinstance(executor, HasLimitPolicy) and executor.limit_policy.find_ceiling(job).is_memory_fixed
+    return ExecutorAdapter(executor).find_ceiling(job).is_memory_fixed
 
 
 def _describe_memory(job: Job, size: JobSize, executor: Executor) -> str:
@@ -59,10 +59,10 @@ def _describe_memory(job: Job, size: JobSize, executor: Executor) -> str:
 
 
 def _describe_time(job: Job, size: JobSize, executor: Executor, *, num_cores: int) -> str:
-    if job.layout != "array" or not size.seconds or not isinstance(executor, HasLimitPolicy):
+    if job.layout != "array" or not size.seconds:
         return ""
     needed = size.seconds / max(1, size.num_shards) / num_cores
-    ceiling = executor.limit_policy.find_ceiling(job)
+    ceiling = ExecutorAdapter(executor).find_ceiling(job)
     is_accepted = "time_seconds" not in job.sized and job.resources.time_seconds >= ceiling.seconds
     if needed <= ceiling.seconds or is_accepted:
         return ""
@@ -91,10 +91,11 @@ def _describe_split(job: Job, size: JobSize, excess: float) -> str:
 
 def _find_limit(job: Job, needed: int, executor: Executor) -> int:
     """Return the bytes that a task can get; ``needed`` if that is unknown."""
-    if isinstance(executor, HasLimitPolicy):
-        return int(min(needed, executor.limit_policy.find_ceiling(job).memory_bytes))
-    if isinstance(executor, Scheduler):
-        limit = executor.bounded(replace(job.resources, max_memory_bytes=needed)).max_memory_bytes
+    adapter = ExecutorAdapter(executor)
+    if adapter.limit_policy:
+        return int(min(needed, adapter.find_ceiling(job).memory_bytes))
+    if adapter.scheduler:
+        limit = adapter.scheduler.bounded(replace(job.resources, max_memory_bytes=needed)).max_memory_bytes
         # A site that sets the memory itself lets no request grow, however large its nodes are.
         return limit if limit > job.resources.memory_bytes else needed
     return needed if executor.queues else os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")

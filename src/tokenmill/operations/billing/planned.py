@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from tokenmill.executors.capabilities import HasLimitPolicy
+from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.sites.billing import BilledHours
 from tokenmill.operations.planning.critical_path import longest_chain_seconds
@@ -26,14 +26,15 @@ def estimate_charges(needs: Mapping[str, JobNeeds]) -> dict[str, BilledHours]:
 
 def check_hours(needs: Mapping[str, JobNeeds], executor: Executor) -> list[str]:
     """Return a warning for each grant of hours that the jobs are expected to use up."""
-    if not isinstance(executor, HasLimitPolicy):
+    policy = ExecutorAdapter(executor).limit_policy
+    if policy is None:
         return []
     uses = []
     for each in needs.values():
         if quotes := each.preview.quotes:
             seconds = quotes[0].num_jobs * _estimate_held_seconds(each, needs)
             uses.append((each.job, each.preview.scripts[0], seconds))
-    return executor.limit_policy.check_hours(uses)
+    return policy.check_hours(uses)
 
 
 def estimate_chain_seconds(needs: Mapping[str, JobNeeds]) -> float:

@@ -6,13 +6,14 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tokenmill.errors import FixScope, SubmissionError
-from tokenmill.executors.capabilities import FreezesCode, HasSite
+from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.control.preview import JobPreview
+from tokenmill.executors.demands import JobGroup
 from tokenmill.executors.frozen.snapshot import estimate_snapshot_bytes
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.machine_gpus import GpuPool
 from tokenmill.executors.planning.estimate import JobEstimate, problem_text
-from tokenmill.executors.planning.groups import JobGroup, count_waits
+from tokenmill.executors.planning.groups import count_waits
 from tokenmill.executors.sites.billing import GPU, BilledHours
 from tokenmill.html import units
 from tokenmill.native.ahead import needs_compiling
@@ -89,7 +90,7 @@ def summarize_plan(
     main = _find_unknown_main_work(needs, estimates)
     longest = max(needs.values(), key=lambda each: each.seconds, default=None)
     disk_bytes = round(sum(each.disk_bytes for each in needs.values()))
-    if needs and isinstance(executor, FreezesCode):
+    if needs and ExecutorAdapter(executor).freezer:
         disk_bytes += estimate_snapshot_bytes(run_url)
     disk = stat_file_system(run_url)
     free_bytes = disk.f_bavail * disk.f_frsize if disk else None
@@ -131,7 +132,7 @@ def _estimate_costs(
     )
     charges = estimate_charges(needs)
     held = sum(charges.values(), BilledHours()) if charges else asked
-    site = executor.site if isinstance(executor, HasSite) else None
+    site = ExecutorAdapter(executor).site
     cost = held.core_hours * site.core_hour_cost + held.gpu_hours * site.gpu_hour_cost if site else 0.0
     return {
         "core_hours": held.core_hours,
@@ -179,8 +180,8 @@ def _find_unknown_main_work(needs: Mapping[str, JobNeeds], estimates: Mapping[st
 
 def _describe_place(executor: Executor, machine: Machine | None) -> str:
     if machine is None:
-        site = f", site {executor.site.name}" if isinstance(executor, HasSite) else ""
-        return f"{executor.name}{site}"
+        site = ExecutorAdapter(executor).site
+        return f"{executor.name}, site {site.name}" if site else executor.name
     gpus = units.counted(machine.num_gpus, "GPU") if machine.num_gpus else "no GPU"
     tasks = units.counted(executor.free_slots(), "task")
     return f"this machine: {units.counted(machine.num_cores, 'core')}, {gpus}, {tasks} at a time"

@@ -51,6 +51,7 @@ class AllocationExecutor:
 
     name = "allocation"
     queues = False
+    is_inside_allocation = True
 
     def __init__(self, site: Site = _NO_SITE, *, only_look: bool = False) -> None:
         self.site = site

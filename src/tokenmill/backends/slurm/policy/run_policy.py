@@ -75,7 +75,6 @@ class RunPolicy:
         self._waits: Counter[tuple[str, str]] = Counter()
         self.site_file = Place(f"site {site.name}")
         self.keeps_slot = controllers.is_controller()
-        self.partner_slots: dict[str, int] = {}
         self.leaves_rest_to_gate = False
         self.is_in_the_way = False
 
@@ -218,11 +217,11 @@ class RunPolicy:
 
     def can_defer(self, launch: Launch) -> bool:
         """Return whether a launch waits for parents, and no trainer or sampler waits for it."""
-        return bool(launch.after) and launch.folder.job.name not in self.partner_slots
+        return bool(launch.after) and launch.folder.job.name not in launch.partner_slots
 
     def keep_slots(self, script: str, launch: Launch, chunk: LaunchChunk) -> None:
         """As ``keep_slot``, but a trainer and its samplers come before the gate and before jobs that wait."""
-        others = dict(self.partner_slots)
+        others = dict(launch.partner_slots)
         is_awaited = bool(others.pop(launch.folder.job.name, 0))
         # One sampler can do the parts of all, so a wider array is halved before it takes the gate's slot.
         if is_awaited and chunk.number == 0 and (launch.folder.job.layout == "gang" or chunk.num_tasks == 1):

@@ -18,7 +18,7 @@ from tokenmill.backends.slurm.scripts.script import (
     setup_lines,
 )
 from tokenmill.child_python import python_command
-from tokenmill.executors.control.sharing import OpenJob
+from tokenmill.executors.demands import OpenJob
 from tokenmill.executors.frozen.snapshot import code_lines
 from tokenmill.executors.launch import START_NOTE, Launch
 from tokenmill.executors.sites.site import Site

@@ -24,12 +24,11 @@ from tokenmill.backends.slurm.sharing.room import place_tasks
 from tokenmill.backends.slurm.sharing.script import GroupRequest
 from tokenmill.errors import QueueFullError, SubmissionError
 from tokenmill.executors.control.outage import SchedulerOutage
-from tokenmill.executors.control.sharing import OpenJob
+from tokenmill.executors.demands import JobGroup, OpenJob
 from tokenmill.executors.launch import START_NOTE, Launch, launches_of, record_intent
 from tokenmill.executors.launch_code import LaunchCode
 from tokenmill.executors.planning.groups import (
     JobDemand,
-    JobGroup,
     JobPair,
     find_gpu_partners,
     find_trainer,

@@ -1,0 +1,69 @@
+"""Decides whether a launch goes to the executor now: by room, shared allocations and the user's limits."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from tokenmill.errors import SubmissionError
+from tokenmill.executors.adapter import ExecutorAdapter
+from tokenmill.executors.control.job_progress import JobProgress
+from tokenmill.executors.control.obstacles import ObstacleWatch
+from tokenmill.executors.control.partners import MachineRoom
+from tokenmill.executors.control.sharing import SharedLaunches
+from tokenmill.executors.demands import OpenJob
+from tokenmill.executors.launch import Launch
+from tokenmill.executors.planning.widths import LaunchSizer
+
+__all__: list[str] = []
+
+
+@dataclass(frozen=True)
+class Admission:
+    """Admits the launches of one driver."""
+
+    adapter: ExecutorAdapter
+    progress: Mapping[str, JobProgress]
+    room: MachineRoom
+    shared: SharedLaunches
+    sizer: LaunchSizer
+    obstacles: ObstacleWatch
+
+    def admit(
+        self, launch: Launch, live: set[str], list_jobs: Callable[[], dict[str, OpenJob]]
+    ) -> Launch | None:
+        """Return the launch as the executor is to start it.
+
+        Returns:
+            None if its job waits, runs in a shared allocation, or is given up, which marks it as ``lost``.
+        """
+        job = launch.folder.job
+        try:
+            launch = replace(launch, num_tasks=self.room.count_tasks(job, launch.num_tasks, live))
+            launch = self.adapter.fit(launch)
+            if not launch.num_tasks:  # it waits for GPUs or nodes
+                return None
+            if self.adapter.limit_policy:
+                slots = self.sizer.partner_slots(self._list_launches(live), live, job.name)
+                launch = replace(launch, partner_slots=slots)
+            if not self.shared.takes(launch, live, list_jobs):
+                return launch
+            self.obstacles.note_submission(launch)
+        except SubmissionError as error:
+            self.obstacles.tolerates(self.progress[job.name], launch, error)
+        return None
+
+    def poll(self, live: set[str]) -> None:
+        """Let the limit policy act on the launches that wait in the queue."""
+        queue = self.adapter.last_queue
+        if self.adapter.limit_policy and queue is not None:
+            self.adapter.limit_policy.poll(self._list_launches(live), queue)
+
+    def is_queued(self, busy: Sequence[str], live: set[str]) -> bool:
+        """Return whether there are jobs with work left, and all of them that fit are running or queued."""
+        launched = [any(launch.token in live for launch in self.progress[name].launches) for name in busy]
+        policy = self.adapter.limit_policy
+        if policy and any(launched) and policy.leaves_rest_to_gate:
+            return self.sizer.partner_slots(self._list_launches(live), live).keys().isdisjoint(busy)
+        return bool(busy) and all(launched)
+
+    def _list_launches(self, live: set[str]) -> list[Launch]:
+        return [each for job in self.progress.values() for each in job.launches if each.token in live]
