@@ -36,6 +36,25 @@ def test_only_the_adapter_tests_for_the_optional_protocols_and_the_manual_lists_
     assert [name for name in names if f"`{name}`" not in manual] == []
 
 
+def test_attempts_are_read_as_typed_values() -> None:
+    key = r"""((?<! )\[|\.get\()["']"""
+    readers = find_modules(rf"""{key}(outcome|own_class|killed_after_seconds)["']""")
+    readers |= find_modules(rf"""\b(record|attempt|each){key}(attempt|class|host|launch|pid|started)["']""")
+    writers = {
+        "executors/attempt.py",
+        "run_folder/ledger.py",
+        "run_folder/quota/attempts.py",
+        "simulation/ledger.py",
+        "simulation/tasks.py",
+    }
+    other_records = {
+        "doctor/recipe/results.py",  # the verdict on a first step
+        "run_folder/files/commits.py",  # commit records
+    }
+    outside = {each for each in readers if not each.startswith(("compat/", "run_folder/evidence/"))}
+    assert outside - other_records == writers
+
+
 def test_only_errors_fills_the_placeholders_of_fixes() -> None:
     assert find_modules(r"(fill|replace)\([^,)]*(jobs\.JOB|blocks\.N)") == {"errors.py"}
 

@@ -208,11 +208,11 @@ def end_failed_gang(launch: Launch, processes: Sequence[BaseProcess]) -> None:
     """
     codes = {process.pid: process.exitcode for process in processes if has_failed([process])}
     end_processes(processes, grace_seconds=_LOST_SECONDS)
-    for record in launch.folder.attempts(launch.token):
-        code = codes.get(record["pid"])
-        if code and record["outcome"] == "running":
+    for record in launch.folder.read_attempts(launch.token):
+        code = codes.get(record.pid)
+        if code and record.outcome == "running":
             words = signal.strsignal(-code) if code < 0 else f"exit code {code}"
-            launch.folder.write_attempt({**record, "exit": words})
+            launch.folder.write_attempt({**record.stored, "exit": words})
 
 
 def stop_tasks(started: Sequence[tuple[Launch, Sequence[BaseProcess]]]) -> None:

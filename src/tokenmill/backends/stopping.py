@@ -79,10 +79,10 @@ def record_killed(launch: Launch) -> None:
     if launch.folder.job.layout != "gang":
         return
     with contextlib.suppress(OSError, TokenmillError):  # it must not hide the reason for the stop
-        for record in launch.folder.attempts(launch.token):
-            if record["outcome"] == "running" and "killed_after_seconds" not in record:
-                seconds = time.time() - record["started"]
-                launch.folder.write_attempt({**record, "killed_after_seconds": seconds})
+        for record in launch.folder.read_attempts(launch.token):
+            if record.outcome == "running" and record.killed_after_seconds is None:
+                seconds = time.time() - record.started
+                launch.folder.write_attempt({**record.stored, "killed_after_seconds": seconds})
 
 
 @contextlib.contextmanager

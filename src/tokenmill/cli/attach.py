@@ -20,6 +20,7 @@ from tokenmill.operations.attach import (
     shell_command,
     slurm_task,
 )
+from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import find_shard, folders_of
 
@@ -44,19 +45,21 @@ def attach(
     if shell:
         _open_shell(folder, attempt, output)
         return
-    print(f"{job}/{attempt['shard']} attempt {attempt['attempt']} on {attempt['host']}", file=sys.stderr)
+    record = AttemptRecord(attempt)
+    print(f"{job}/{record.shard} attempt {record.attempt} on {record.host}", file=sys.stderr)
     queue = Queue(run_dir)
     with contextlib.suppress(KeyboardInterrupt):
         for text in follow(folder, attempt, goes_on=queue.is_active):
             print(text, end="", flush=True)
-    ended = {"job": job, **attempt, "outcome": outcome_of(folder, attempt)}
-    output.show(ended, lambda: print(f"outcome: {ended['outcome']}", file=sys.stderr))
+    outcome = outcome_of(folder, attempt)
+    ended = {"job": job, **attempt, "outcome": outcome}
+    output.show(ended, lambda: print(f"outcome: {outcome}", file=sys.stderr))
 
 
 def _open_shell(folder: JobFolder, attempt: Mapping[str, Any], output: Output) -> None:
     """Open a shell in an attempt's allocation; without a terminal only print the command."""
     scheduler_id = slurm_task(folder, attempt)
-    route = folder.intent(attempt["launch"]).get("route", "")
+    route = folder.intent(AttemptRecord(attempt).launch).get("route", "")
     with on_route(route):
         answer = queue_access().query_job_ids(scheduler_id)
     argv = shell_command(raw_job_id(scheduler_id, answer), attempt)

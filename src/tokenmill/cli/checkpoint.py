@@ -147,11 +147,11 @@ def _last_report(folder: JobFolder) -> str:
     statuses = _statuses(folder)
     last = statuses[-1]
     text = f"it last reported step {last.step}, {units.duration(max(0, time.time() - last.updated))} ago"
-    records = folder.attempt_files.read_new(set(), only_rank0=True)
-    newest = max(records, key=lambda record: float(record["started"]), default=None)
+    records = folder.read_first_ranks()
+    newest = max(records, key=lambda record: record.started, default=None)
     with_steps = {status.attempt for status in statuses}
-    if newest and newest["outcome"] == "running" and newest["attempt"] not in with_steps:
-        return f"{text}; attempt {newest['attempt']} has started since, and has reported none"
+    if newest and newest.outcome == "running" and newest.attempt not in with_steps:
+        return f"{text}; attempt {newest.attempt} has started since, and has reported none"
     return text
 
 

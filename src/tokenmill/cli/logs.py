@@ -2,7 +2,7 @@
 
 import itertools
 import sys
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import typer
 
@@ -13,6 +13,7 @@ from tokenmill.executors.waiting.submissions import QueueAnswer, submissions_of
 from tokenmill.operations import report as reports
 from tokenmill.operations.cost import final_record
 from tokenmill.operations.tables import print_table
+from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import (
     driver_of,
@@ -38,6 +39,10 @@ def logs(
 ) -> None:
     """Print the logs of attempts; without JOB and ``--failed`` list the attempts."""
     attempts = _attempts(run_dir, target, failed=failed)
+    rows = [
+        {"job": each.job, **each.record.stored, "is_replaced": each.is_replaced, "log": each.log}
+        for each in attempts
+    ]
 
     def text() -> None:
         if not attempts:
@@ -47,30 +52,39 @@ def logs(
                 if words:
                     print(f"{name}: its tasks ended before an attempt; their last output: {words}")
         elif target or failed:
-            gangs = {attempt["job"] for attempt in attempts if attempt.get("rank")}
+            gangs = {attempt.job for attempt in attempts if attempt.record.rank}
             for attempt in attempts:
-                shard = f"{attempt['job']}/{attempt['shard']}"
-                rank = f" (rank {attempt.get('rank', 0)})" if attempt["job"] in gangs else ""
-                print(f"=== {shard} attempt {attempt['attempt']} {_describe_outcome(attempt)}{rank}")
-                print(reports.log_tail(attempt["log"], tail or sys.maxsize).rstrip())
+                shard = f"{attempt.job}/{attempt.record.shard}"
+                rank = f" (rank {attempt.record.rank})" if attempt.job in gangs else ""
+                print(f"=== {shard} attempt {attempt.record.attempt} {_describe_outcome(attempt)}{rank}")
+                print(reports.log_tail(attempt.log, tail or sys.maxsize).rstrip())
         else:
             columns = ["job", "shard", "attempt", "rank", "host", "outcome", "class", "seconds"]
-            rows = [attempt | {"outcome": _describe_outcome(attempt)} for attempt in attempts]
-            print_table(columns, [[_cell(row.get(column)) for column in columns] for row in rows])
+            shown = [
+                row | {"outcome": _describe_outcome(each)} for row, each in zip(rows, attempts, strict=True)
+            ]
+            print_table(columns, [[_cell(row.get(column)) for column in columns] for row in shown])
 
-    output.show(attempts, text, quiet="\n".join(attempt["log"] for attempt in attempts))
+    output.show(rows, text, quiet="\n".join(attempt.log for attempt in attempts))
 
 
-def _describe_outcome(attempt: dict[str, Any]) -> str:
-    note = " (with earlier options)" if attempt["is_replaced"] else ""
-    return f"{attempt['outcome']}{note}"
+class _LoggedAttempt(NamedTuple):
+    job: str
+    record: AttemptRecord
+    is_replaced: bool
+    log: str
+
+
+def _describe_outcome(attempt: _LoggedAttempt) -> str:
+    note = " (with earlier options)" if attempt.is_replaced else ""
+    return f"{attempt.record.outcome}{note}"
 
 
 def _cell(value: Any) -> str:
     return "-" if value in (None, "") else f"{value:.2f}" if isinstance(value, float) else str(value)
 
 
-def _attempts(run_dir: str, target: str, *, failed: bool) -> list[dict[str, Any]]:
+def _attempts(run_dir: str, target: str, *, failed: bool) -> list[_LoggedAttempt]:
     """Attempts of a run, ``JOB`` or ``JOB/SHARD``, each with its job and the URL of its log.
 
     A job's attempts with earlier options come before those with its current ones.
@@ -80,15 +94,15 @@ def _attempts(run_dir: str, target: str, *, failed: bool) -> list[dict[str, Any]
     driven = driver_of(run_dir) is not None
     queue = queue_access().view_queue(lambda: submissions_of(itertools.chain(*replaced.values())))
 
-    def records(name: str, folder: JobFolder, *, is_replaced: bool) -> list[dict[str, Any]]:
+    def records(name: str, folder: JobFolder, *, is_replaced: bool) -> list[_LoggedAttempt]:
         if is_replaced:
             every = _read_replaced(folder, queue)
         else:
-            every = reports.mark_lost(folder, folder.attempts(), driven=driven)
+            every = reports.close_dead_attempts(folder, folder.read_attempts(), driven=driven)
         return [
-            {"job": name, **each, "is_replaced": is_replaced, "log": folder.attempt_files.find_log(each)}
+            _LoggedAttempt(name, each, is_replaced, folder.attempt_files.find_log(each.stored))
             for each in every
-            if shard in (None, each["shard"]) and (not failed or each["outcome"] in reports.FAILED_OUTCOMES)
+            if shard in (None, each.shard) and (not failed or each.outcome in reports.FAILED_OUTCOMES)
         ]
 
     attempts = []
@@ -97,18 +111,20 @@ def _attempts(run_dir: str, target: str, *, failed: bool) -> list[dict[str, Any]
         for old in replaced.get(name, ()):
             with skip_if_damaged(old.url):
                 earlier += records(name, old, is_replaced=True)
-        attempts += sorted(earlier, key=lambda attempt: (attempt["shard"], attempt["started"]))
+        attempts += sorted(earlier, key=lambda attempt: (attempt.record.shard, attempt.record.started))
         attempts += records(name, folder, is_replaced=False)
     return attempts
 
 
-def _read_replaced(folder: JobFolder, queue: QueueAnswer) -> list[dict[str, Any]]:
+def _read_replaced(folder: JobFolder, queue: QueueAnswer) -> list[AttemptRecord]:
     """Return the attempts of a replaced folder, where no driver will record that one has died."""
-    attempts = reports.mark_lost(folder, folder.attempts(), driven=False)
-    launches = {each["launch"] for each in attempts if each["outcome"] == "running"}
+    attempts = reports.close_dead_attempts(folder, folder.read_attempts(), driven=False)
+    launches = {each.launch for each in attempts if each.outcome == "running"}
     ended = {launch for launch in launches if not _is_alive(folder, launch, queue)}
     return [
-        final_record(folder, each) if each["outcome"] == "running" and each["launch"] in ended else each
+        AttemptRecord(final_record(folder, each.stored))
+        if each.outcome == "running" and each.launch in ended
+        else each
         for each in attempts
     ]
 

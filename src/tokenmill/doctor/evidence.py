@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from tokenmill import storage
 from tokenmill.doctor.journal import RankRecord, read_records
+from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.ledger import JobFolder
 
 __all__ = ["Evidence", "RankExit", "read_evidence", "srun_exits"]
@@ -40,7 +41,7 @@ class Evidence:
     def nodes(self) -> dict[int, str]:
         """Rank -> node, where it is known."""
         known = {each.rank: each.node for each in self.exits}
-        known |= {int(each["rank"]): str(each["host"]) for each in self.attempts}
+        known |= {each.rank: each.host for each in map(AttemptRecord, self.attempts)}
         return dict(sorted((known | {each.rank: each.node for each in self.records}).items()))
 
     @property
@@ -88,9 +89,9 @@ def read_evidence(folder: JobFolder, failure: str) -> Evidence:
     world_size, launches = folder.job.resources.tasks, folder.launch_order()
     if not launches:
         return Evidence(world_size=world_size, records=(), failure=failure)
-    launch = next((token for token in reversed(launches) if folder.attempts(token)), launches[-1])
-    attempts = folder.attempts(launch)
-    last = attempts[-1]["attempt"] if attempts else ""
+    launch = next((token for token in reversed(launches) if folder.read_attempts(token)), launches[-1])
+    attempts = folder.read_attempts(launch)
+    last = attempts[-1].attempt if attempts else ""
     submission = folder.at("submissions", launch)
     outputs = [
         storage.join(submission, name) for name in storage.list_names(submission) if name.endswith(".out")
@@ -98,7 +99,7 @@ def read_evidence(folder: JobFolder, failure: str) -> Evidence:
     return Evidence(
         world_size=world_size,
         records=read_records(folder.url, last) if last else (),
-        attempts=[each for each in attempts if each["attempt"] == last],
+        attempts=[each.stored for each in attempts if each.attempt == last],
         exits=srun_exits(b"\n".join(map(storage.read_bytes, outputs)).decode(errors="replace")),
         failure=failure,
     )

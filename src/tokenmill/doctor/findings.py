@@ -18,6 +18,7 @@ from tokenmill.html import units
 from tokenmill.installer import install_hint
 from tokenmill.run_folder.evidence.failures import at_fault
 from tokenmill.run_folder.evidence.records import (
+    AttemptRecord,
     read_records,
 )
 
@@ -82,13 +83,14 @@ def _ending(evidence: Evidence) -> Iterator[Finding]:
     if not evidence.failure:
         yield from _unmeasured(evidence)
         return
-    if any(each.get("class") == "hang" for each in evidence.attempts):
+    attempts = list(map(AttemptRecord, evidence.attempts))
+    if any(each.kind == "hang" for each in attempts):
         yield _hang(evidence)
         return
     if any(result.get("is_fatal") for record in evidence.records for result in record.checks.values()):
         return
     if any(each.get(TIMEOUT_KEY) for each in evidence.attempts):
-        missing = set(range(evidence.world_size)) - {each["rank"] for each in evidence.attempts}
+        missing = set(range(evidence.world_size)) - {each.rank for each in attempts}
         if missing:
             text = f"{evidence.describe(missing)}: did not start, or does not see the run folder"
             yield Finding(kind="hangs", text=text, ranks=_blamed(evidence, missing))
@@ -114,7 +116,8 @@ def _unmeasured(evidence: Evidence) -> Iterator[Finding]:
 def _first_to_end(evidence: Evidence) -> set[int]:
     """Ranks that ended by themselves, not because they lost a peer or srun ended them."""
     if not evidence.exits:
-        return {record["rank"] for record in at_fault(evidence.attempts) if record["class"] != "launch"}
+        culprits = map(AttemptRecord, at_fault(evidence.attempts))
+        return {record.rank for record in culprits if record.kind != "launch"}
     records = read_records(evidence.attempts)
     followers = {each.rank for each in records if each.outcome == "stopped" or each.is_peer_loss}
     first = evidence.exits[0]
@@ -124,7 +127,7 @@ def _first_to_end(evidence: Evidence) -> set[int]:
 
 def _hang(evidence: Evidence) -> Finding:
     """The ranks that the watchdog names, or else those that are still in a check which others have left."""
-    named = {rank for each in evidence.attempts for rank in each.get("hangs", ())}
+    named = {rank for each in map(AttemptRecord, evidence.attempts) for rank in each.hanging_ranks}
     waiting = {record.rank for record in evidence.records if not record.current}
     working = {record.rank for record in evidence.records if record.current}
     suspects = (named - waiting) or named or working

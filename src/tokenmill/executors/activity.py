@@ -12,6 +12,7 @@ from tokenmill import storage
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.waiting.reasons import find_wait_cause
 from tokenmill.executors.waiting.submissions import QueueAnswer, QueuedJob, is_open
+from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.ledger import JobFolder
 
@@ -127,11 +128,12 @@ def unseen_launches(launches: Sequence[Launch], queue: QueueAnswer) -> set[str]:
 
 def running_seconds(folder: JobFolder, attempt: Mapping[str, Any]) -> float:
     """Time for which an attempt has run: by its task's own count, else by the clocks of two hosts."""
-    launch = attempt["launch"]
-    task = 0 if folder.job.layout == "gang" else int(attempt.get("task", 0))
+    record = AttemptRecord(attempt)
+    launch = record.launch
+    task = 0 if folder.job.layout == "gang" else (record.task or 0)
     heartbeat = folder.heartbeat(launch, task)
-    if heartbeat is None or heartbeat.get("pid") != attempt["pid"]:
-        return max(0.0, time.time() - float(attempt["started"]))
-    seconds = heartbeat["seconds" if heartbeat["shard"] == attempt["shard"] else "uptime_seconds"]
+    if heartbeat is None or heartbeat.get("pid") != record.pid:
+        return max(0.0, time.time() - record.started)
+    seconds = heartbeat["seconds" if heartbeat["shard"] == record.shard else "uptime_seconds"]
     age = storage.age_seconds(folder.heartbeat_url(launch, task), folder.run_url or folder.url)
     return float(seconds) + (age or 0.0)

@@ -14,11 +14,13 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 
 from tokenmill.executors.attempt import TaskPosition, new_record, run_watched
+from tokenmill.executors.documents.attempts import list_search_notes, needs_isolation
 from tokenmill.executors.isolation import can_isolate, run_isolated
 from tokenmill.executors.nodes.blame import blame_own_node
 from tokenmill.executors.stop import Stop
 from tokenmill.executors.waiting.losses import report_silent_holder
 from tokenmill.run_folder.evidence.failures import memory_cap
+from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.files.layout import PER_GROUP
 from tokenmill.run_folder.jobs.job import Shard
 from tokenmill.run_folder.leases import (
@@ -31,7 +33,7 @@ from tokenmill.run_folder.leases import (
 )
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.quota.folding import folds_early
-from tokenmill.run_folder.task.document_faults import needs_isolation, resume_search
+from tokenmill.run_folder.task.document_faults import resume_search
 from tokenmill.run_folder.task.document_watch import DocumentWatch
 
 __all__ = [
@@ -244,11 +246,11 @@ class _ArrayTask:
         folder = self._folder
         resources = folder.job.resources
         attempted = self._attempted_near(shard)
-        earlier = folder.attempts(f"{shard.index:05d}.") if shard.index in attempted else []
+        earlier = folder.read_attempts(f"{shard.index:05d}.") if shard.index in attempted else []
         attempted.add(shard.index)
         record = new_record(folder, shard, self._place, len(earlier))
-        is_at_cap = record["memory_bytes"] >= memory_cap(resources)
-        search = resume_search(earlier, folder.plan_inputs, resources.max_lost)
+        is_at_cap = AttemptRecord(record).memory_bytes >= memory_cap(resources)
+        search = resume_search(list_search_notes(earlier), folder.plan_inputs, resources.max_lost)
         watch = DocumentWatch(search=search, is_at_memory_cap=is_at_cap)
         has_died = needs_isolation(earlier, num_alive=num_alive, is_at_memory_cap=is_at_cap)
         if has_died and can_isolate(folder.job, self._place):

@@ -74,7 +74,7 @@ def _is_at_fault(folder: JobFolder, place: TaskPosition) -> bool:
 def close_predecessors(folder: JobFolder, place: TaskPosition) -> None:
     """Mark earlier attempts of this launch that recorded no outcome as lost; called by rank 0."""
     mine = attempt_name(place, "gang")
-    for record in folder.attempts(place.launch):
-        if record["outcome"] == "running" and record["attempt"] != mine:
-            error = f"ended unexpectedly on {record['host']}; attempt {mine} was started in its place"
-            folder.write_attempt(as_lost(record, "lost", error))
+    for record in folder.read_attempts(place.launch):
+        if record.outcome == "running" and record.attempt != mine:
+            error = f"ended unexpectedly on {record.host}; attempt {mine} was started in its place"
+            folder.write_attempt(as_lost(record.stored, "lost", error))

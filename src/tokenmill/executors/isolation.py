@@ -28,6 +28,7 @@ from tokenmill.executors.main_module import names_in_main, start_process, withou
 from tokenmill.executors.stop import Stop
 from tokenmill.run_folder.evidence.records import (
     AttemptFailure,
+    AttemptRecord,
     as_lost,
 )
 from tokenmill.run_folder.jobs.job import Job, Shard
@@ -108,15 +109,14 @@ def run_isolated(
     finally:
         child.kill()
         child.join()
-    own = [each for each in folder.attempts(f"{shard.index:05d}.") if each["attempt"] == record["attempt"]]
-    record = own[0] if own else record
-    if record["outcome"] != "running":
-        return "search" if record["class"] == "document" else str(record["outcome"])
-    record |= {"ended": time.time(), "seconds": time.time() - record["started"]}
+    last = AttemptRecord(record)
+    own = [each for each in folder.read_attempts(f"{shard.index:05d}.") if each.attempt == last.attempt]
+    last = own[0] if own else last
+    if last.outcome != "running":
+        return "search" if last.kind == "document" else last.outcome
+    record = {**last.stored, "ended": time.time(), "seconds": time.time() - last.started}
     if folder.is_settled(shard.index):
-        has_won = (
-            folder.is_done(shard.index) and folder.committed(shard.index)["attempt"] == record["attempt"]
-        )
+        has_won = folder.is_done(shard.index) and folder.committed(shard.index)["attempt"] == last.attempt
         outcome = "done" if has_won else "late"
         folder.write_attempt(record | {"outcome": outcome})
         return outcome
@@ -164,7 +164,7 @@ def _record_death(
     """Record that the child has died with an exit code during some ``work``; returns the outcome."""
     cause = f"signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exit code {code}"
     used_bytes = system.peak_rss_bytes() + system.max_rss_bytes(resource.RUSAGE_CHILDREN)
-    is_oom = code == -signal.SIGKILL and 0 < _NEAR_MEMORY * record["memory_bytes"] <= used_bytes
+    is_oom = code == -signal.SIGKILL and 0 < _NEAR_MEMORY * AttemptRecord(record).memory_bytes <= used_bytes
     message = f"the process ended with {cause}" + (", probably out of memory" if is_oom else "")
     if work is not None:
         fault = replace(work, kind="crashed", detail=message)
@@ -193,7 +193,7 @@ def _child_main(
     watch: DocumentWatch,
     marker: _Marker,
 ) -> None:
-    system.end_with_parent(record["pid"])
+    system.end_with_parent(AttemptRecord(record).pid)
     multiprocessing.set_start_method(inherited.start_method, force=True)
     for number in (signal.SIGINT, signal.SIGUSR2):  # they reach all processes of a task; the parent decides
         signal.signal(number, signal.SIG_IGN)
@@ -204,7 +204,7 @@ def _child_main(
     folder.redactor = inherited.redactor
     sys.stdout = folder.redactor.stream(sys.stdout)
     sys.stderr = folder.redactor.stream(sys.stderr)
-    _log_fatal_stacks(folder.log_url(shard.index, record["attempt"]))
+    _log_fatal_stacks(folder.log_url(shard.index, AttemptRecord(record).attempt))
     watch.on_work = marker.write
     run_watched(folder, shard, place, stop.requested, record=record, watch=watch)
 

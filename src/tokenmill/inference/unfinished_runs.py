@@ -69,8 +69,8 @@ def _read_saving_time(folder: JobFolder, checkpoint_url: str) -> float:
     written = storage.written_at(storage.join(checkpoint_url, INDEX_NAME))
     if written is not None:
         return written
-    attempts = folder.attempt_files.read_new(set(), only_rank0=True)
-    return max((float(each["started"]) for each in attempts), default=0.0)
+    attempts = folder.read_first_ranks()
+    return max((each.started for each in attempts), default=0.0)
 
 
 def is_untrained(folder: JobFolder) -> bool:

@@ -8,6 +8,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.waiting.submissions import submission_of
+from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.ledger import JobFolder
 
 __all__ = ["follow", "outcome_of", "raw_job_id", "running_attempt", "shell_command", "slurm_task"]
@@ -25,8 +26,8 @@ def running_attempt(folder: JobFolder, shard: int | None = None) -> dict[str, An
     """
     running = [
         record
-        for record in folder.attempts()
-        if record["outcome"] == "running" and not record["rank"] and shard in (None, record["shard"])
+        for record in folder.read_attempts()
+        if record.outcome == "running" and not record.rank and shard in (None, record.shard)
     ]
     if not running:
         what = f"{folder.job.name}{'' if shard is None else f'/{shard}'}"
@@ -35,7 +36,7 @@ def running_attempt(folder: JobFolder, shard: int | None = None) -> dict[str, An
             where=what,
             fix=f"tokenmill status shows what runs, tokenmill logs RUN {what} what was written",
         )
-    return max(running, key=lambda record: float(record["started"]))
+    return dict(max(running, key=lambda record: record.started).stored)
 
 
 def follow(
@@ -57,7 +58,8 @@ def follow(
         first_bytes: bytes shown of the existing log.
         poll_seconds: time between two polls.
     """
-    key = (attempt["shard"], attempt["attempt"], attempt["rank"])
+    record = AttemptRecord(attempt)
+    key = (record.shard, record.attempt, record.rank)
     url = folder.log_url(*key)
     position: int | None = None
     while True:
@@ -73,8 +75,9 @@ def follow(
 
 def outcome_of(folder: JobFolder, attempt: Mapping[str, Any]) -> str:
     """Current outcome of an attempt; ``running`` until it ends."""
-    records = folder.attempts(f"{attempt['shard']:05d}.{attempt['attempt']}.rank{attempt['rank']}.")
-    return str(records[0]["outcome"]) if records else "lost"
+    record = AttemptRecord(attempt)
+    records = folder.read_attempts(f"{record.shard:05d}.{record.attempt}.rank{record.rank}.")
+    return records[0].outcome if records else "lost"
 
 
 def _read_from(url: str, position: int | None, first_bytes: int) -> tuple[bytes, int | None]:
@@ -100,7 +103,8 @@ def shell_command(job_id: str, attempt: Mapping[str, Any]) -> list[str]:
         job_id: raw SLURM job id of the task; an array task has its own, besides ``ARRAY_INDEX``.
         attempt: its record.
     """
-    return ["srun", "--overlap", f"--jobid={job_id}", f"--nodelist={attempt['host']}", "--pty", "bash"]
+    record = AttemptRecord(attempt)
+    return ["srun", "--overlap", f"--jobid={job_id}", f"--nodelist={record.host}", "--pty", "bash"]
 
 
 def raw_job_id(scheduler_id: str, answer: str) -> str:
@@ -129,12 +133,13 @@ def slurm_task(folder: JobFolder, attempt: Mapping[str, Any]) -> str:
     Raises:
         ConfigError: it does not run in SLURM.
     """
-    scheduler_id = str(attempt.get("scheduler_id") or "")
-    if not (submission_of(folder, str(attempt["launch"])) and scheduler_id):
+    record = AttemptRecord(attempt)
+    scheduler_id = record.scheduler_id
+    if not (submission_of(folder, record.launch) and scheduler_id):
         raise ConfigError(
             "only tasks in SLURM have an allocation to open a shell in",
-            where=f"{folder.job.name}/{attempt['shard']}",
-            got=f"process {attempt['pid']} on {attempt['host']}",
-            fix=f"log in with {shlex.join(['ssh', str(attempt['host'])])}",
+            where=f"{folder.job.name}/{record.shard}",
+            got=f"process {record.pid} on {record.host}",
+            fix=f"log in with {shlex.join(['ssh', record.host])}",
         )
     return scheduler_id

@@ -19,10 +19,11 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, TypeVar
 
 from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
+from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.quota.folding import folded_heartbeats
@@ -130,19 +131,20 @@ def is_large_gang(folder: JobFolder) -> bool:
     """Whether a job is a gang with too many records to read those of all ranks."""
     if folder.job.layout != "gang":
         return False
-    first_ranks = list(folder.attempt_files.read_new(set(), only_rank0=True))
-    return _num_ranks(first_ranks) > MAX_GANG_RECORDS
+    return sum(record.world_size for record in folder.read_first_ranks()) > MAX_GANG_RECORDS
 
 
 def weighted(record: Mapping[str, Any]) -> dict[str, Any]:
     """Rank 0's record as that of all ranks of its attempt."""
-    return {**record, "weight": _num_ranks([record])}
+    return {**record, "weight": AttemptRecord(record).world_size}
 
 
-def _num_ranks(first_ranks: Iterable[Mapping[str, Any]]) -> int:
-    return sum(int(record.get("world_size", 1)) for record in first_ranks)
+def count_ranks(record: AttemptRecord) -> int:
+    """Return the number of ranks that a record stands for; see ``weighted``."""
+    return record.stored.get("weight") or 1
 
 
+_Key = TypeVar("_Key")
 _TaskKey = tuple[str, int, int]
 _Lives = dict[tuple[_TaskKey, str, int], tuple[float, float]]
 """Task, scheduler id and pid -> start and end. The pid tells the starts of a requeued gang apart."""
@@ -187,12 +189,17 @@ class UsageTracker:
 
     def update(self, records: Iterable[Mapping[str, Any]], *, alive: bool) -> Usage:
         """As ``poll``, with attempt records that are already loaded."""
-        running = self.running = []
+        return self.count(map(AttemptRecord, records), alive=alive)
+
+    def count(self, records: Iterable[AttemptRecord], *, alive: bool) -> Usage:
+        """As ``update``, with typed records."""
+        running = []
         for record in records:
-            if record["outcome"] == "running":
-                running.append(dict(record))
+            if record.outcome == "running":
+                running.append(record)
             else:
                 self._tally.add(record)
+        self.running = [dict(record.stored) for record in running]
         launches = storage.list_names(self.folder.at("submissions"))
         for launch in launches:
             self._read_heartbeats(launch)
@@ -200,7 +207,9 @@ class UsageTracker:
             self._tally.add_heartbeat(launch, heartbeat)
         self._num_polls += 1
         self._tally.launches = len(launches)
-        dead = [] if alive else [final_record(self.folder, record) for record in running]
+        dead = (
+            [] if alive else [AttemptRecord(final_record(self.folder, record.stored)) for record in running]
+        )
         self._alive = alive
         self.usage = self._tally.usage(self._resources, self._prices, running if alive else (), dead)
         if self.replaced:
@@ -210,7 +219,7 @@ class UsageTracker:
 
     def list_spans(self) -> list[tuple[str, str, float, float]]:
         """Return launch, scheduler id, start and end of each life of a task or gang, as of the last poll."""
-        return self._tally.list_spans(self.running, alive=self._alive)
+        return self._tally.list_spans(list(map(AttemptRecord, self.running)), alive=self._alive)
 
     def _read_heartbeats(self, launch: str) -> None:
         tasks = [
@@ -234,11 +243,12 @@ def usage_of(
 
 def final_record(folder: JobFolder, record: Mapping[str, Any]) -> dict[str, Any]:
     """Final record of a dead attempt still marked as running: done if it committed its shard, else lost."""
+    dead = AttemptRecord(record)
     try:
-        commit = folder.committed(record["shard"])
+        commit = folder.committed(dead.shard)
     except (InputError, StorageError):
         commit = {}
-    if commit.get("attempt") == record["attempt"]:
+    if commit.get("attempt") == dead.attempt:
         known = {key: commit[key] for key in ("ended", "seconds", "cpu_seconds")}
         return {**record, **known, "outcome": "done"}
     return {**record, "outcome": "lost", "class": "lost"}
@@ -260,30 +270,30 @@ class _Tally:
         self._weights: dict[_TaskKey, int] = {}
         self._lives: _Lives = {}
 
-    def add(self, record: Mapping[str, Any]) -> None:
+    def add(self, record: AttemptRecord) -> None:
         """Count an attempt that has ended."""
-        outcome = str(record["outcome"])
-        seconds = max(0.0, float(record.get("seconds", 0.0)))  # a clock may have been set back
-        if not record["rank"]:
+        outcome = record.outcome
+        seconds = max(0.0, record.seconds or 0.0)  # a clock may have been set back
+        if not record.rank:
             self._outcomes[outcome] += 1
             if outcome in ("error", "forgiven", "lost"):
-                self._failures[str(record.get("class") or "error")] += 1
-        weight = self._weights[_key(record)] = record.get("weight", 1)
+                self._failures[record.kind or "error"] += 1
+        key = _key(record)
+        weight = self._weights[key] = count_ranks(record)
         self._seconds[outcome] += weight * seconds
-        self._cpu_seconds += weight * float(record.get("cpu_seconds", 0.0))
-        self._max_rss_bytes = max(self._max_rss_bytes, int(record.get("max_rss_bytes", 0)))
-        _widen(self._spans, record, seconds)
-        _widen_life(self._lives, record, seconds)
+        self._cpu_seconds += weight * record.cpu_seconds
+        self._max_rss_bytes = max(self._max_rss_bytes, record.max_rss_bytes)
+        _widen(self._spans, key, record.started, seconds)
+        _widen_life(self._lives, key, record, seconds)
 
     def list_spans(
-        self, running: Sequence[Mapping[str, Any]], *, alive: bool
+        self, running: Sequence[AttemptRecord], *, alive: bool
     ) -> list[tuple[str, str, float, float]]:
         """As ``UsageTracker.list_spans``."""
         lives = dict(self._lives)
         for record in running:
-            _widen_life(
-                lives, record, self._elapsed(record, time.time()) if alive else self.last_seconds(record)
-            )
+            seconds = self._elapsed(record, time.time()) if alive else self.last_seconds(record)
+            _widen_life(lives, _key(record), record, seconds)
         num_lives = Counter(key for key, _, _ in lives)
         spans = []
         for (key, scheduler_id, _), (start, end) in lives.items():
@@ -302,26 +312,26 @@ class _Tally:
         self,
         resources: Resources,
         prices: Prices,
-        running: Sequence[Mapping[str, Any]],
-        dead: Sequence[Mapping[str, Any]] = (),
+        running: Sequence[AttemptRecord],
+        dead: Sequence[AttemptRecord] = (),
     ) -> Usage:
         """Totals, including running attempts up to now and attempts that died unnoticed."""
         if dead:
             whole = copy.deepcopy(self)
             for record in dead:
-                lost = record["outcome"] == "lost"
+                lost = record.outcome == "lost"
                 # The driver records the time of a rank that it kills.
-                seconds = whole.last_seconds(record) or record.get("killed_after_seconds", 0.0)
-                whole.add({**record, "seconds": seconds} if lost else record)
+                seconds = whole.last_seconds(record) or record.killed_after_seconds or 0.0
+                whole.add(AttemptRecord({**record.stored, "seconds": seconds}) if lost else record)
             return whole.usage(resources, prices, running)
         outcomes, spans, now_seconds = self._outcomes.copy(), dict(self._spans), 0.0
-        weights = self._weights | {_key(record): record.get("weight", 1) for record in running}
+        weights = self._weights | {_key(record): count_ranks(record) for record in running}
         now = time.time()
         for record in running:
-            outcomes["running"] += not record["rank"]
+            outcomes["running"] += not record.rank
             seconds = self._elapsed(record, now)
             now_seconds += weights[_key(record)] * seconds
-            _widen(spans, record, seconds)
+            _widen(spans, _key(record), record.started, seconds)
         walls = {key: end - start for key, (start, end) in spans.items()}
         walls |= {key: max(seconds, walls.get(key, 0.0)) for key, seconds in self._uptimes.items()}
         task_seconds = sum(weights.get(key, 1) * seconds for key, seconds in walls.items())
@@ -345,35 +355,32 @@ class _Tally:
             cost=prices.cost(core_hours, gpu_hours),
         )
 
-    def last_seconds(self, record: Mapping[str, Any]) -> float:
+    def last_seconds(self, record: AttemptRecord) -> float:
         """Duration of an attempt at its task's last heartbeat; 0 without one."""
         shard, seconds = self._last.get(_key(record), (-1, 0.0))
-        return seconds if shard == record["shard"] else 0.0
+        return seconds if shard == record.shard else 0.0
 
-    def _elapsed(self, record: Mapping[str, Any], now: float) -> float:
+    def _elapsed(self, record: AttemptRecord, now: float) -> float:
         """Seconds of a running attempt, capped by its task's last heartbeat."""
-        if counted := self.last_seconds(
-            {**record, "rank": 0}
-        ):  # this host's clock may differ from the task's
+        first_rank = AttemptRecord({**record.stored, "rank": 0})
+        if counted := self.last_seconds(first_rank):  # this host's clock may differ from the task's
             return counted
-        seconds = max(0.0, now - float(record["started"]))
+        seconds = max(0.0, now - record.started)
         return min(seconds, self._uptimes.get(_key(record), seconds))
 
 
-def _key(record: Mapping[str, Any]) -> _TaskKey:
+def _key(record: AttemptRecord) -> _TaskKey:
     """Launch, task and rank of an attempt; the pid replaces a missing task number."""
-    return (str(record["launch"]), int(record.get("task", record["pid"])), int(record["rank"]))
+    task = record.task
+    return (record.launch, record.pid if task is None else task, record.rank)
 
 
-def _widen_life(lives: _Lives, record: Mapping[str, Any], seconds: float) -> None:
-    if record.get("scheduler_id") and not record["rank"]:
-        key = (_key(record), str(record["scheduler_id"]), int(record["pid"]))
-        started = float(record["started"])
-        start, end = lives.get(key, (started, started))
-        lives[key] = (min(start, started), max(end, started + seconds))
+def _widen_life(lives: _Lives, key: _TaskKey, record: AttemptRecord, seconds: float) -> None:
+    scheduler_id = record.scheduler_id
+    if scheduler_id and not record.rank:
+        _widen(lives, (key, scheduler_id, record.pid), record.started, seconds)
 
 
-def _widen(spans: dict[_TaskKey, tuple[float, float]], record: Mapping[str, Any], seconds: float) -> None:
-    key, started = _key(record), float(record["started"])
+def _widen(spans: dict[_Key, tuple[float, float]], key: _Key, started: float, seconds: float) -> None:
     start, end = spans.get(key, (started, started))
     spans[key] = (min(start, started), max(end, started + seconds))

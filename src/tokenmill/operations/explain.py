@@ -19,6 +19,7 @@ from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.launch import Executor, launches_of
 from tokenmill.executors.run_state import JobStatus, job_status, read_progress
 from tokenmill.html.units import duration, moment
+from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.run_folder.leases import is_running
 from tokenmill.run_folder.ledger import JobFolder
@@ -150,34 +151,34 @@ class _Facts:
         return job_status(self.folder, driven=self.is_driven, queue=queue_of(self.run_url))
 
     @cached_property
-    def attempts(self) -> list[dict[str, Any]]:
+    def attempts(self) -> list[AttemptRecord]:
         """Records of attempts by shard and start; for a gang, the rank that failed, or else rank 0."""
-        by_attempt: dict[str, dict[str, Any]] = {}
-        for record in self.folder.attempts():
-            known = by_attempt.setdefault(record["attempt"], record)
-            if record["outcome"] == "error" != known["outcome"]:
-                by_attempt[record["attempt"]] = record
+        by_attempt: dict[str, AttemptRecord] = {}
+        for record in self.folder.read_attempts():
+            known = by_attempt.setdefault(record.attempt, record)
+            if record.outcome == "error" != known.outcome:
+                by_attempt[record.attempt] = record
         return list(by_attempt.values())
 
-    def of(self, shard: int) -> list[dict[str, Any]]:
+    def of(self, shard: int) -> list[AttemptRecord]:
         """Attempts at a shard, oldest first."""
-        return [record for record in self.attempts if record["shard"] == shard]
+        return [record for record in self.attempts if record.shard == shard]
 
-    def outcome(self, record: Mapping[str, Any]) -> str:
+    def outcome(self, record: AttemptRecord) -> str:
         """Outcome of an attempt; one that is recorded as running may be lost, or unknown."""
-        if record["outcome"] != "running":
-            return str(record["outcome"])
+        if record.outcome != "running":
+            return record.outcome
         if self.live is None:
             return "unknown"
-        is_gone = record["host"] == socket.gethostname() and is_running(record["pid"]) is False
+        is_gone = record.host == socket.gethostname() and is_running(record.pid) is False
         if self.status.activity == "silent":
-            return "lost" if is_gone or record["launch"] not in self.live else "unknown"
+            return "lost" if is_gone or record.launch not in self.live else "unknown"
         is_gone = is_gone or self.status.activity in ("queued", "ending")  # a launch outlives its segments
-        return "running" if record["launch"] in self.live and not is_gone else "lost"
+        return "running" if record.launch in self.live and not is_gone else "lost"
 
-    def log(self, record: Mapping[str, Any]) -> str:
+    def log(self, record: AttemptRecord) -> str:
         """URL of an attempt's log."""
-        return self.folder.attempt_files.find_log(record)
+        return self.folder.attempt_files.find_log(record.stored)
 
     def message(self, shard: int) -> str:
         """Latest progress message of a shard's running attempt, as a sentence suffix."""
@@ -188,23 +189,23 @@ class _Facts:
 # Attempts
 
 
-def _attempt(facts: _Facts, record: Mapping[str, Any], winner: str) -> str:
+def _attempt(facts: _Facts, record: AttemptRecord, winner: str) -> str:
     """One sentence about an attempt."""
-    name, host, began = f"attempt {record['attempt']}", record["host"], moment(record["started"])
+    name, host, began = f"attempt {record.attempt}", record.host, moment(record.started)
     outcome, log = facts.outcome(record), f"; log: {facts.log(record)}"
     if outcome == "running":
-        passed = duration(running_seconds(facts.folder, record))
-        return f"{name} runs since {began} ({passed}) on {host}{facts.message(record['shard'])}{log}"
-    if record["outcome"] == "running" and record["attempt"] == winner:
+        passed = duration(running_seconds(facts.folder, record.stored))
+        return f"{name} runs since {began} ({passed}) on {host}{facts.message(record.shard)}{log}"
+    if record.outcome == "running" and record.attempt == winner:
         return f"{name} committed the shard and died before it could record that{log}"
-    if outcome == "lost" and record.get("class") == "document":
+    if outcome == "lost" and record.kind == "document":
         outcome = "error"  # its process has ended too, but the cause is known
     if outcome == "lost":
-        launch = f"its launch {record['launch']} has ended, or its process is gone"
+        launch = f"its launch {record.launch} has ended, or its process is gone"
         return f"{name} was lost: it began at {began} on {host}, but {launch}{log}"
     if outcome == "unknown":
         return f"{name} began at {began} on {host}; whether it runs only the scheduler knows{log}"
-    took, error = duration(record["seconds"]), " ".join(str(record.get("error", "")).split())
+    took, error = duration(record.seconds or 0.0), " ".join(record.failure.message.split())
     return f"{name} {_OUTCOMES[outcome].format(host=host, took=took, winner=winner, error=error)}{log}"
 
 
@@ -227,9 +228,7 @@ def _shard(facts: _Facts, shard: int) -> tuple[str, list[str]]:
     if shard in facts.done:
         commit = facts.folder.committed(shard)
         winner = str(commit["attempt"])
-        others = [
-            record for record in attempts if record["attempt"] != winner or record["outcome"] == "running"
-        ]
+        others = [record for record in attempts if record.attempt != winner or record.outcome == "running"]
         return "done", [_done(facts, commit, target), *(_attempt(facts, other, winner) for other in others)]
     history = [_attempt(facts, record, "") for record in attempts]
     outcomes = [facts.outcome(record) for record in attempts]
@@ -271,7 +270,7 @@ def _job(facts: _Facts) -> tuple[str, list[str]]:
     lost = [
         record
         for record in facts.attempts
-        if facts.outcome(record) == "lost" and record["shard"] not in facts.done
+        if facts.outcome(record) == "lost" and record.shard not in facts.done
     ]
     sentences = [f"{facts.job} is not planned yet: its shards depend on what its parents write"]
     if facts.num_shards is not None:
@@ -283,7 +282,7 @@ def _job(facts: _Facts) -> tuple[str, list[str]]:
     if facts.quarantined:
         sentences.append(f"{facts.resume} tries {_plural(len(facts.quarantined), 'shard')} again")
     for record in [*_first(running), *_first(lost)]:
-        sentences.append(f"shard {record['shard']}: {_attempt(facts, record, '')}")
+        sentences.append(f"shard {record.shard}: {_attempt(facts, record, '')}")
     sentences += _queue(facts) if running else _wait_reasons(facts)
     status = facts.status
     is_explained = any(status.message in sentence for sentence in sentences)
@@ -352,8 +351,6 @@ def _parent(facts: _Facts, parent: JobFolder) -> str:
 
 def _queue(facts: _Facts) -> list[str]:
     """Pending SLURM tasks, with their reasons."""
-    if facts.executor is None:
-        return []
     pending = ExecutorAdapter(facts.executor).pending(facts.launches)
     return [
         f"{_plural(count, 'task')} of launch {token} queued at SLURM: {reason_in_words(reason)}"

@@ -28,7 +28,6 @@ import re
 import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
@@ -36,6 +35,7 @@ from tokenmill.executors.control.postmortem import is_classified
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.launch import Executor
 from tokenmill.operations.idle import live_launches
+from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.files.marks import was_restored
 from tokenmill.run_folder.files.paths import has_manifest, is_job
 from tokenmill.run_folder.files.removal import CHECKPOINT_FILE, FOREIGN, JOB_FILE, Remover
@@ -85,7 +85,7 @@ class _Ledger:
     """Port -> the extensions of its committed files."""
     launches: set[str] = field(default_factory=set)
     done: set[int] = field(default_factory=set)
-    attempts: dict[str, list[dict[str, Any]]] = field(default_factory=dict)
+    attempts: dict[str, list[AttemptRecord]] = field(default_factory=dict)
     """Records by attempt; a gang has one for each rank."""
     is_complete: bool = False
     """Whether the manifest exists and all its shards are done."""
@@ -291,8 +291,8 @@ def _read(folder: JobFolder) -> _Ledger:
         for name in storage.list_names(jobs_url):
             references = references_of(storage.join(jobs_url, name))
             ledger.named |= {output["path"].removeprefix(f"../{own}/") for output in references}
-    for record in folder.attempts():
-        ledger.attempts.setdefault(record["attempt"], []).append(record)
+    for record in folder.read_attempts():
+        ledger.attempts.setdefault(record.attempt, []).append(record)
     for port, extension in (_port_and_extension(path) for path in ledger.named if path.startswith("data/")):
         ledger.extensions.setdefault(port, set()).add(extension)
     ledger.launches = set(folder.launch_order())
@@ -306,9 +306,9 @@ def _is_dead(attempt: str, ledger: _Ledger, live: set[str]) -> bool:
     records = ledger.attempts.get(attempt, [])
     if not records:
         return ledger.is_complete
-    if records[0]["shard"] in ledger.done:
+    if records[0].shard in ledger.done:
         return True
-    return all(record["outcome"] in _ENDED for record in records)
+    return all(record.outcome in _ENDED for record in records)
 
 
 def _attempt_of(name: str) -> str:

@@ -13,11 +13,11 @@ import re
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 from tokenmill import storage
 from tokenmill.executors.run_state import JobStatus, State
 from tokenmill.run_folder.evidence.earlier import recover_step
+from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.files.training_status import (
     TrainingStatus,
     read_training_statuses,
@@ -106,7 +106,7 @@ class AttemptHistory:
     def __init__(self, folder: JobFolder) -> None:
         self._folder = folder
         self._ended_paths: set[str] = set()
-        self._records: dict[str, dict[str, Any]] = {}
+        self._records: dict[str, AttemptRecord] = {}
         self._statuses: dict[str, TrainingStatus] = {}
         self._final: set[str] = set()
         self._unreadable: list[str] = []
@@ -115,15 +115,17 @@ class AttemptHistory:
         """Return the attempts, oldest first; none unless the job is a training that has written a status."""
         if self._folder.job.layout != "gang":
             return []
-        ended = {name for name, record in self._records.items() if record["outcome"] != "running"}
+        ended = {name for name, record in self._records.items() if record.outcome != "running"}
         self._unreadable = []
         statuses = read_training_statuses(self._folder.url, self._final, self._unreadable.append)
         self._statuses |= {status.attempt: status for status in statuses}
         self._final |= ended & {status.attempt for status in statuses}
         if not self._statuses:
             return []
-        for record in self._folder.attempt_files.read_new(self._ended_paths, only_rank0=True):
-            self._records[record["attempt"]] = record
+        for record in map(
+            AttemptRecord, self._folder.attempt_files.read_new(self._ended_paths, only_rank0=True)
+        ):
+            self._records[record.attempt] = record
         attempts = [self._attempt(name) for name in self._records.keys() | self._statuses.keys()]
         return sorted(
             attempts,
@@ -132,13 +134,13 @@ class AttemptHistory:
 
     def _attempt(self, name: str) -> Attempt:
         status = self._statuses.get(name)
-        record = self._records.get(name, {})  # a user may have removed an archive of records
+        record = self._records.get(name)  # a user may have removed an archive of records
         return Attempt(
             name=name,
             launch=name.partition("-")[0],
-            outcome=record.get("outcome", "lost"),
-            started=record["started"] if record else self._statuses[name].began,
-            ended=record.get("ended"),
+            outcome=record.outcome if record else "lost",
+            started=record.started if record else self._statuses[name].began,
+            ended=record.ended if record else None,
             status=status,
         )
 

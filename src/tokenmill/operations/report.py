@@ -29,6 +29,7 @@ from tokenmill.operations.report_page import html_page
 from tokenmill.operations.report_sections.protection import protection_figures
 from tokenmill.operations.sweep import summarise_sweep
 from tokenmill.operations.training_labels import collect_events
+from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.files.archives import read_file
 from tokenmill.run_folder.files.commits import merge_commits
 from tokenmill.run_folder.files.marks import released_ports
@@ -115,7 +116,7 @@ def _collect_jobs(run_url: str) -> dict[str, Any]:
         tracker = trackers[row["name"]]
         status = job_status(tracker.folder, driven=driven, queue=queue)
         records = _read_attempts(tracker, alive=bool(status.running))
-        attempts = mark_lost(tracker.folder, records, driven=driven)
+        attempts = close_dead_attempts(tracker.folder, records, driven=driven)
         job = _job(tracker.folder, status, attempts, tracker.usage)
         job["parents"] = [*row["parents"], *_recipe_inputs(job, run["recipe"]["inputs"])]
         jobs.append(job)
@@ -169,17 +170,17 @@ def _shift_timeline(timeline: Sequence[dict[str, Any]], first: float) -> None:
         row["failed"] = [moment - first for moment in row["failed"]]
 
 
-def _read_attempts(tracker: cost.UsageTracker, *, alive: bool) -> list[dict[str, Any]]:
+def _read_attempts(tracker: cost.UsageTracker, *, alive: bool) -> list[AttemptRecord]:
     """Count and return the records of a job; of a large gang rank 0's, and all of its last attempt."""
     folder = tracker.folder
     if not cost.is_large_gang(folder):
-        attempts = folder.attempts()
-        tracker.update(attempts, alive=alive)
+        attempts = folder.read_attempts()
+        tracker.count(attempts, alive=alive)
         return attempts
-    first_ranks = folder.attempt_files.read_new(set(), only_rank0=True)
-    attempts = sorted(first_ranks, key=lambda record: record["started"])
-    tracker.update(map(cost.weighted, attempts), alive=alive)
-    return [*attempts[:-1], *folder.attempts(f"{attempts[-1]['attempt']}.")]
+    first_ranks = folder.read_first_ranks()
+    attempts = sorted(first_ranks, key=lambda record: record.started)
+    tracker.update((cost.weighted(each.stored) for each in attempts), alive=alive)
+    return [*attempts[:-1], *folder.read_attempts(f"{attempts[-1].attempt}.")]
 
 
 def _recipe_inputs(job: Mapping[str, Any], inputs: Mapping[str, Any]) -> list[str]:
@@ -196,7 +197,7 @@ def _list_figures(name: str, result: Mapping[str, Any], *, is_complete: bool) ->
 
 
 def _job(
-    folder: JobFolder, status: JobStatus, attempts: Sequence[Mapping[str, Any]], usage: cost.Usage
+    folder: JobFolder, status: JobStatus, attempts: Sequence[AttemptRecord], usage: cost.Usage
 ) -> dict[str, Any]:
     """Report values of one job."""
     job = folder.job
@@ -220,7 +221,7 @@ def _job(
         "num_shards": status.num_shards,
         "done": status.done,
         "failed": status.failed,
-        "outcomes": dict(Counter(attempt["outcome"] for attempt in attempts if not attempt["rank"])),
+        "outcomes": dict(Counter(attempt.outcome for attempt in attempts if not attempt.rank)),
         "seconds": usage.attempt_seconds,
         "cpu_seconds": result["cpu_seconds"],
         "core_hours": usage.core_hours,
@@ -254,20 +255,22 @@ def _sum_ports(outputs: Sequence[Mapping[str, Any]]) -> dict[str, int]:
     return dict(num_bytes)
 
 
-def _failures(folder: JobFolder, attempts: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
+def _failures(folder: JobFolder, attempts: Sequence[AttemptRecord]) -> list[dict[str, Any]]:
     """Failed attempts at shards that are still not done, newest first; logs for as many as are shown."""
     done = folder.done()
     failed = [
         attempt
         for attempt in reversed(attempts)
-        if attempt["outcome"] in FAILED_OUTCOMES and attempt["shard"] not in done
+        if attempt.outcome in FAILED_OUTCOMES and attempt.shard not in done
     ]
     return [
         {
-            **{key: attempt[key] for key in ("shard", "attempt", "rank", "host", "started")},
-            "class": attempt.get("class", ""),
-            "error": attempt.get("error") or "it ended without a message",
-            "log_tail": log_tail(folder.attempt_files.find_log(attempt)) if index < _MAX_FAILURES else "",
+            **{key: attempt.stored[key] for key in ("shard", "attempt", "rank", "host", "started")},
+            "class": attempt.recorded_kind,
+            "error": attempt.failure.message or "it ended without a message",
+            "log_tail": log_tail(folder.attempt_files.find_log(attempt.stored))
+            if index < _MAX_FAILURES
+            else "",
         }
         for index, attempt in enumerate(failed)
     ]
@@ -276,6 +279,14 @@ def _failures(folder: JobFolder, attempts: Sequence[Mapping[str, Any]]) -> list[
 def mark_lost(
     folder: JobFolder, attempts: Sequence[Mapping[str, Any]], *, driven: bool
 ) -> list[dict[str, Any]]:
+    """As ``close_dead_attempts``, for records as they are stored."""
+    closed = close_dead_attempts(folder, list(map(AttemptRecord, attempts)), driven=driven)
+    return [dict(each.stored) for each in closed]
+
+
+def close_dead_attempts(
+    folder: JobFolder, attempts: Sequence[AttemptRecord], *, driven: bool
+) -> list[AttemptRecord]:
     """Attempt records, with those that died unnoticed marked as lost or done.
 
     Unless the run is ``driven``, only tasks in a scheduler's queue can still be running.
@@ -285,9 +296,9 @@ def mark_lost(
     if newest and not (driven or is_queued(folder, newest)):
         newest = ""
     return [
-        cost.final_record(folder, attempt)
-        if attempt["outcome"] == "running" and attempt["launch"] != newest
-        else dict(attempt)
+        AttemptRecord(cost.final_record(folder, attempt.stored))
+        if attempt.outcome == "running" and attempt.launch != newest
+        else attempt
         for attempt in attempts
     ]
 
@@ -306,16 +317,12 @@ def log_tail(url: str, num_lines: int = _LOG_TAIL_LINES) -> str:
     return "\n".join(text.splitlines()[-num_lines:])
 
 
-def _spans(attempts: Sequence[Mapping[str, Any]], state: str, now: float) -> dict[str, Any]:
+def _spans(attempts: Sequence[AttemptRecord], state: str, now: float) -> dict[str, Any]:
     """Start and end of every attempt; one without a recorded end lasts until the last recorded one."""
-    last = max((attempt.get("ended", attempt["started"]) for attempt in attempts), default=0.0)
+    last = max((attempt.ended or attempt.started for attempt in attempts), default=0.0)
     open_end = now if state == "running" else last
-    spans = [[attempt["started"], attempt.get("ended") or open_end] for attempt in attempts]
-    failed = [
-        attempt.get("ended", attempt["started"])
-        for attempt in attempts
-        if attempt["outcome"] in FAILED_OUTCOMES
-    ]
+    spans = [[attempt.started, attempt.ended or open_end] for attempt in attempts]
+    failed = [attempt.ended or attempt.started for attempt in attempts if attempt.outcome in FAILED_OUTCOMES]
     return {"spans": spans, "failed": failed}
 
 

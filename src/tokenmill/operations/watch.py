@@ -17,9 +17,10 @@ from tokenmill.backends.queues import queue_of
 from tokenmill.errors import InputError, StorageError
 from tokenmill.executors.run_state import JobStatus, job_status
 from tokenmill.executors.waiting.submissions import QueueAnswer
-from tokenmill.operations.cost import Usage, UsageTracker, prices_of
+from tokenmill.operations.cost import Usage, UsageTracker, count_ranks, prices_of
 from tokenmill.operations.goodput import AttemptHistory, TrainingView, update_message
 from tokenmill.operations.planning.planned_times import read_planned_seconds
+from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.leases import Observer
 from tokenmill.run_folder.ledger import JobFolder
@@ -234,8 +235,10 @@ class _JobWatch:
         tasks = self._folder.started_tasks(launch)
         is_gang = self._folder.job.layout == "gang"
         if (is_gang or not tasks) and status.running:  # of a gang only rank 0 has heartbeats: count attempts
-            running = [record for record in self._account.running if record["launch"] == launch]
-            return sum(record.get("weight", 1) for record in running), 0
+            running = [
+                record for record in map(AttemptRecord, self._account.running) if record.launch == launch
+            ]
+            return sum(map(count_ranks, running)), 0
         step = -(-len(tasks) // _MAX_HEARTBEATS) or 1
         sample = {task: self._folder.heartbeat(launch, task) for task in tasks[::step]}
         unfinished = {task: last for task, last in sample.items() if last and last["state"] != "ended"}
@@ -269,10 +272,10 @@ class _JobWatch:
         running = self._account.running
         if not running:
             return ""
-        newest = max(running, key=lambda record: float(record["started"]))
-        line = last_line(self._folder.log_url(newest["shard"], newest["attempt"], newest["rank"]))
-        is_first = newest["attempt"] in line  # the first line of a log names the attempt
-        return f"shard {newest['shard']}: {'starting' if is_first else line}" if line else ""
+        newest = max(map(AttemptRecord, running), key=lambda record: record.started)
+        line = last_line(self._folder.log_url(newest.shard, newest.attempt, newest.rank))
+        is_first = newest.attempt in line  # the first line of a log names the attempt
+        return f"shard {newest.shard}: {'starting' if is_first else line}" if line else ""
 
 
 def main_counters(counters: Mapping[str, float]) -> dict[str, float]:

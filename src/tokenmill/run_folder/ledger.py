@@ -404,6 +404,14 @@ class JobFolder:
             key=lambda record: (record["shard"], record["started"], record["rank"], record["attempt"]),
         )
 
+    def read_attempts(self, part: str = "") -> list[AttemptRecord]:
+        """As ``attempts``, but typed."""
+        return list(map(AttemptRecord, self.attempts(part)))
+
+    def read_first_ranks(self) -> list[AttemptRecord]:
+        """Rank 0's record of each attempt, in any order."""
+        return list(map(AttemptRecord, self.attempt_files.read_new(set(), only_rank0=True)))
+
     def rank_records(self, attempt: str) -> list[dict[str, Any]]:
         """Records of one attempt of an unfinished gang, by rank."""
         return self.attempt_files.read_ranks(attempt)
@@ -451,7 +459,7 @@ class JobFolder:
 
     def num_stopped(self) -> int:
         """Number of attempts that saved their progress and stopped on request."""
-        return sum(record["outcome"] == "stopped" for record in self.attempts())
+        return sum(record.outcome == "stopped" for record in self.read_attempts())
 
     def intent(self, launch: str) -> dict[str, Any]:
         """Immutable record of a launch's request; empty if there is none."""
@@ -543,9 +551,9 @@ class JobFolder:
 
     def release(self) -> None:
         """Take all shards out of quarantine and reset their failure counts."""
-        for record in self.recent_attempts():
-            if record["outcome"] in ("error", "lost"):
-                self.write_attempt(record | {"outcome": "forgiven"})
+        for record in map(AttemptRecord, self.recent_attempts()):
+            if record.has_failed:
+                self.write_attempt({**record.stored, "outcome": "forgiven"})
         Remover(self.url, is_state=True).remove_all(self._layout.paths("quarantine"))
 
     # withdrawal

@@ -1,7 +1,6 @@
 """The contract of executors: the same recipe gives the same files, the same failures and the same resume."""
 
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -10,6 +9,7 @@ from tokenmill.backends.queues import recipe_status
 from tokenmill.errors import JobError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.launch import Executor
+from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.testing.jobs import LEFT_WAITING, make_recipe
@@ -27,8 +27,8 @@ def _checksums(run: Path) -> dict[str, str]:
     }
 
 
-def _attempts(run: Path, job: str) -> list[dict[str, Any]]:
-    return folders_of(str(run))[job].attempts()
+def _attempts(run: Path, job: str) -> list[AttemptRecord]:
+    return folders_of(str(run))[job].read_attempts()
 
 
 class ExecutorContract:
@@ -77,16 +77,16 @@ class ExecutorContract:
         with pytest.raises(JobError, match="1 of 100 shards failed"):  # it is not tried again
             run_recipe(recipe, str(run), executor)
         before = _attempts(run, "array")
-        assert {record["shard"] for record in before} == set(range(100))
-        failed = [record for record in before if record["outcome"] == "error"]
+        assert {record.shard for record in before} == set(range(100))
+        failed = [record for record in before if record.outcome == "error"]
         max_attempts = recipe.jobs[0].resources.max_attempts
-        assert {record["shard"] for record in failed} == {0}
+        assert {record.shard for record in failed} == {0}
         assert max_attempts <= len(failed) <= max_attempts + 1  # an idle task may help with a slow shard
         flag.unlink()
         run_recipe(recipe, str(run), executor, retry_failed=True)
         after = _attempts(run, "array")
         assert len(before) + 1 <= len(after) <= len(before) + 2
-        assert [record["shard"] for record in after if record["outcome"] == "error"] == []
+        assert [record.shard for record in after if record.outcome == "error"] == []
         assert len(_checksums(run)) == 100 + 1 + 2
 
     def test_a_rank_that_fails_fails_the_gang(self, executor: Executor, tmp_path: Path) -> None:

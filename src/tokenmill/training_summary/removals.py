@@ -119,5 +119,5 @@ def _list_readers(jobs: Iterable[JobFolder], run_url: str) -> Iterator[JobFolder
 
 
 def _began_before(job: JobFolder, time: float) -> bool:
-    attempts = job.attempt_files.read_new(set(), only_rank0=True)
-    return min((float(each["started"]) for each in attempts), default=0.0) < time
+    attempts = job.read_first_ranks()
+    return min((each.started for each in attempts), default=0.0) < time

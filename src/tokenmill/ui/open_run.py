@@ -9,9 +9,10 @@ from tokenmill import storage
 from tokenmill.api.placement import redactor_of
 from tokenmill.object_store.confinement import check_url
 from tokenmill.operations.cost import is_large_gang
-from tokenmill.operations.report import collect, mark_lost
+from tokenmill.operations.report import close_dead_attempts, collect
 from tokenmill.operations.runs.listing import RunSummary, RunWatch
 from tokenmill.operations.watch import JobView
+from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.files.events import Event, read_events
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import driver_of, read_run
@@ -101,6 +102,10 @@ class OpenRun:
             return sorted(self._events.values(), key=lambda event: event.time)
 
     def attempts(self, job: str) -> list[dict[str, Any]]:
+        """As ``read_attempts``, but as they are stored."""
+        return [dict(each.stored) for each in self.read_attempts(job)]
+
+    def read_attempts(self, job: str) -> list[AttemptRecord]:
         """Return the records of a job's attempts, by shard, the newest first."""
         now = self.now
         index = self.remember(("attempts", job), now.folder(job).url, lambda: _Attempts(now.folder(job)))
@@ -133,35 +138,37 @@ class _Attempts:
         self._lock = threading.Lock()
         self._is_large = False
         self._ended: set[str] = set()
-        self._records: dict[tuple[int, str, int], dict[str, Any]] = {}
+        self._records: dict[tuple[int, str, int], AttemptRecord] = {}
         self._last_attempt: object = None
         self.polled = Polled(self.read, poll_seconds(folder.url))
 
-    def read(self) -> list[dict[str, Any]]:
+    def read(self) -> list[AttemptRecord]:
         with self._lock:
             self._is_large = self._is_large or is_large_gang(self._folder)
             for record in self._folder.attempt_files.read_new(self._ended, only_rank0=self._is_large):
-                self._keep(record)
+                self._keep(AttemptRecord(record))
             if self._is_large:
                 self._read_last_ranks()
             records = list(self._records.values())
-        running = [each for each in records if each["outcome"] == "running"]
+        running = [each for each in records if each.outcome == "running"]
         if running:
-            running = mark_lost(self._folder, running, driven=driver_of(self._folder.run_url) is not None)
-        records = [*running, *(each for each in records if each["outcome"] != "running")]
-        starts = {each["attempt"]: each["started"] for each in records}  # one time for all ranks
-        return sorted(records, key=lambda each: (each["shard"], -starts[each["attempt"]], each["rank"]))
+            running = close_dead_attempts(
+                self._folder, running, driven=driver_of(self._folder.run_url) is not None
+            )
+        records = [*running, *(each for each in records if each.outcome != "running")]
+        starts = {each.attempt: each.started for each in records}  # one time for all ranks
+        return sorted(records, key=lambda each: (each.shard, -starts[each.attempt], each.rank))
 
-    def _keep(self, record: Mapping[str, Any]) -> None:
-        key = (record["shard"], record["attempt"], record["rank"])
-        self._records[key] = {name: record.get(name) for name in self._KEYS}
+    def _keep(self, record: AttemptRecord) -> None:
+        key = (record.shard, record.attempt, record.rank)
+        self._records[key] = AttemptRecord({name: record.stored.get(name) for name in self._KEYS})
 
     def _read_last_ranks(self) -> None:
-        first_ranks = {key: each for key, each in self._records.items() if not each["rank"]}
-        last = max(first_ranks.values(), key=lambda each: each["started"])
-        has_stepped = storage.exists(self._folder.at("status", f"{last['attempt']}.json"))
-        if (state := (last["attempt"], last["outcome"], has_stepped)) != self._last_attempt:
+        first_ranks = {key: each for key, each in self._records.items() if not each.rank}
+        last = max(first_ranks.values(), key=lambda each: each.started)
+        has_stepped = storage.exists(self._folder.at("status", f"{last.attempt}.json"))
+        if (state := (last.attempt, last.outcome, has_stepped)) != self._last_attempt:
             self._records = first_ranks
-            for record in self._folder.attempts(f"{last['attempt']}."):
+            for record in self._folder.read_attempts(f"{last.attempt}."):
                 self._keep(record)
             self._last_attempt = state

@@ -2,7 +2,6 @@
 
 import shlex
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
 
 from tokenmill import storage
 from tokenmill.executors.control.code_updates import resume_command
@@ -73,7 +72,7 @@ def classify_losses(
     has_pools = folder.job.layout == "array" and uses_pools(folder.intent(launch))
     for record in of_launch:
         if record.outcome == "running":
-            kind = mark_lost(folder, record.stored, ends.get(str(record.stored.get("scheduler_id")), ""))
+            kind = mark_lost(folder, record, ends.get(record.scheduler_id, ""))
             counts[kind] = counts.get(kind, 0) + 1
         elif record.outcome == "lost" and has_pools:
             counts[record.kind] = counts.get(record.kind, 0) + 1
@@ -87,7 +86,7 @@ def classify_losses(
             report_stop(folder, attempt)  # unless its supervisor has, or the attempt has a verdict
     failed -= folder.done() | set(folder.quarantined())
     for shard, records in _by_shard(folder, failed).items():
-        history = read_records(records, folder.launch_number)
+        history = read_records((each.stored for each in records), folder.launch_number)
         failure = final_failure(history, folder.job.resources)
         if bounded and not failure:
             failure = final_failure(history, bounded, _SITE_FIX)
@@ -133,25 +132,26 @@ def acquit_idle_launches(folder: JobFolder) -> list[str]:
     return [exclusion.node for exclusion in exclusions]
 
 
-def _by_shard(folder: JobFolder, shards: set[int]) -> dict[int, list[dict[str, Any]]]:
-    records: dict[int, list[dict[str, Any]]] = {shard: [] for shard in sorted(shards)}
-    for record in folder.recent_attempts() if shards else []:  # one listing, however many shards there are
-        if record["shard"] in records:
-            records[record["shard"]].append(record)
+def _by_shard(folder: JobFolder, shards: set[int]) -> dict[int, list[AttemptRecord]]:
+    records: dict[int, list[AttemptRecord]] = {shard: [] for shard in sorted(shards)}
+    stored = folder.recent_attempts() if shards else []  # one listing, however many shards there are
+    for record in map(AttemptRecord, stored):
+        if record.shard in records:
+            records[record.shard].append(record)
     return records
 
 
-def mark_lost(folder: JobFolder, record: Mapping[str, Any], reported: str) -> str:
+def mark_lost(folder: JobFolder, record: AttemptRecord, reported: str) -> str:
     """Record the end of an attempt whose task has died, and return its class; ``reported`` is a hint."""
-    heartbeat = folder.heartbeat(record["launch"], record.get("task", 0))
+    heartbeat = folder.heartbeat(record.launch, record.task or 0)
     # The heartbeat of a gang is rank 0's, which shows neither the memory nor the time of another rank.
     own = None if folder.job.layout == "gang" else heartbeat
-    kind = death_class(record, own, reported, folder.intent(record["launch"]))
-    on_shard = heartbeat if heartbeat is not None and heartbeat["shard"] == record["shard"] else None
-    seconds = record.get("killed_after_seconds", 0.0) if on_shard is None else on_shard["seconds"]
-    folder.write_attempt(as_lost({**record, "seconds": seconds}, kind))
-    if folder.job.layout == "array" and is_queued(folder, record["launch"]):  # a gang reports its restart
-        report_loss(folder, record["launch"], kind, record["host"])
+    kind = death_class(record.stored, own, reported, folder.intent(record.launch))
+    on_shard = heartbeat if heartbeat is not None and heartbeat["shard"] == record.shard else None
+    seconds = (record.killed_after_seconds or 0.0) if on_shard is None else on_shard["seconds"]
+    folder.write_attempt(as_lost({**record.stored, "seconds": seconds}, kind))
+    if folder.job.layout == "array" and is_queued(folder, record.launch):  # a gang reports its restart
+        report_loss(folder, record.launch, kind, record.host)
     return kind
 
 
@@ -161,9 +161,12 @@ def next_resources(folder: JobFolder, shards: Sequence[int], bounded: Resources 
     # What a gang once ran out of stays increased, whichever rank it was and however long ago.
     newest = {verdict.kind: verdict.attempt for verdict in (read_verdicts(folder) if shards else ())}
     records += [
-        each for kind in ("oom", "timeout") if kind in newest for each in folder.rank_records(newest[kind])
+        AttemptRecord(each)
+        for kind in ("oom", "timeout")
+        if kind in newest
+        for each in folder.rank_records(newest[kind])
     ]
-    failed = [record for record in records if record["outcome"] in ("error", "lost")]
+    failed = [record.stored for record in records if record.has_failed]
     return grow_resources(bounded or folder.job.resources, failed)
 
 

@@ -3,7 +3,7 @@
 import contextlib
 import os
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict
 from typing import Any
 
@@ -11,6 +11,7 @@ from tokenmill.executors.documents.stalls import StallThread, StallTimer
 from tokenmill.native.compiling import around_compiling
 from tokenmill.run_folder.evidence.records import (
     AttemptFailure,
+    AttemptRecord,
     as_lost,
 )
 from tokenmill.run_folder.jobs.job import Task
@@ -20,6 +21,9 @@ from tokenmill.run_folder.task.document_faults import RECORD_KEY, FaultSearch
 from tokenmill.run_folder.task.document_watch import SearchStep
 
 __all__: list[str] = []
+
+_DEATHS = ("killed", "lost", "timeout")
+"""Failure classes that a document may have caused."""
 
 
 @contextlib.contextmanager
@@ -68,7 +72,12 @@ def record_search_step(
     if step.excused is not None:
         note["excused"].append([step.excused.block, step.excused.kind])
     message = folder.redactor.text(str(step))
-    ended = {**record, "ended": time.time(), "seconds": time.time() - record["started"], RECORD_KEY: note}
+    ended = {
+        **record,
+        "ended": time.time(),
+        "seconds": time.time() - AttemptRecord(record).started,
+        RECORD_KEY: note,
+    }
     if has_died:
         folder.write_attempt(as_lost(ended, "document", message))
     else:
@@ -86,3 +95,27 @@ def _note(folder: JobFolder, search: FaultSearch) -> dict[str, Any]:
         "faults": [],
         "excused": [],
     }
+
+
+def list_search_notes(records: Iterable[AttemptRecord]) -> list[Mapping[str, Any]]:
+    """Return the notes for ``resume_search``; none from before a ``resume``, which may bring new code."""
+    return [each.stored[RECORD_KEY] for each in records if each.has_failed and RECORD_KEY in each.stored]
+
+
+def needs_isolation(records: Iterable[AttemptRecord], *, num_alive: int, is_at_memory_cap: bool) -> bool:
+    """Return whether a process has died in an attempt at a shard, perhaps from a document.
+
+    Args:
+        records: of the shard's attempts.
+        num_alive: attempts that are known to run. Other records without an outcome are those of dead tasks.
+        is_at_memory_cap: whether the task has all the memory that it can get. Until then more is tried first.
+    """
+    num_running = 0
+    for record in (record for record in records if RECORD_KEY in record.stored):
+        kind = record.recorded_kind
+        if kind in _DEATHS or (kind == "oom" and is_at_memory_cap):
+            return True
+        if kind == "document" and record.outcome == "lost":
+            return True
+        num_running += record.outcome == "running"
+    return num_running > num_alive

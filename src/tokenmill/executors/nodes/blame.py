@@ -85,7 +85,7 @@ def judge_attempt(
     if known := [verdict for verdict in history if verdict.attempt == attempt]:
         return known[0]
     records = folder.rank_records(attempt) if records is None else records
-    ranks = [AttemptRecord.from_json(record) for record in records]
+    ranks = [AttemptRecord(record) for record in records]
     ruling = reach_verdict(attempt, ranks, end, history, on_cluster=on_cluster, now=time.time())
     verdict = ruling.verdict
     for earlier in ruling.overturned:
@@ -127,9 +127,9 @@ def _acquit(folder: JobFolder, verdict: Verdict) -> None:
     """Take back the blame on nodes, so that the attempt counts against the job again."""
     for node in verdict.excluded:
         clear_node(folder.run_url, node, "the error for which it was excluded recurs on other nodes")
-    for record in folder.rank_records(verdict.attempt) if verdict.excluded else ():
-        if "own_class" in record:
-            folder.write_attempt({**record, "class": record["own_class"]})
+    for record in map(AttemptRecord, folder.rank_records(verdict.attempt) if verdict.excluded else ()):
+        if record.own_kind:
+            folder.write_attempt({**record.stored, "class": record.own_kind})
     _write(folder, replace(verdict, suspects=(), excluded=()))
 
 

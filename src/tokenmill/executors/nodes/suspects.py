@@ -70,7 +70,7 @@ def is_minority(num_faulty: int, num_nodes: int) -> bool:
 
 def find_cause(records: Sequence[Record], end: StepEnd) -> Cause:
     """Return the cause of an attempt that failed, given the records of its ranks."""
-    return weigh_evidence([AttemptRecord.from_json(record) for record in records], end)
+    return weigh_evidence([AttemptRecord(record) for record in records], end)
 
 
 def weigh_evidence(records: Sequence[AttemptRecord], end: StepEnd) -> Cause:

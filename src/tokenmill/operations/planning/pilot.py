@@ -11,6 +11,7 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.forecast import Forecast
 from tokenmill.operations.funnel import blocks_of
+from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.files.layout import is_reference
 from tokenmill.run_folder.graph import Node, lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe
@@ -169,7 +170,7 @@ def _measure(node: Node) -> Measurement:
     ]
     if job.sharding.mode == "count":  # all shards get all files, and each does its part
         sizes = [size / len(sizes) for size in sizes]
-    firsts = _first_attempts(folder.attempts())
+    firsts = _first_attempts(folder.read_attempts())
     rows = list(zip(commits, sizes, strict=True))
     # a shard without a document starts no extractor and loads no model
     busy = [row for row in rows if row[0]["counters"].get("read/documents") != 0]
@@ -224,10 +225,10 @@ def _file_bytes(port: str, rows: Sequence[tuple[Mapping[str, Any], float]]) -> f
     return _fit_line([(_bytes_by_port(commit["outputs"]).get(port, 0), size) for commit, size in rows])[0]
 
 
-def _first_attempts(attempts: Sequence[Mapping[str, Any]]) -> set[str]:
+def _first_attempts(attempts: Sequence[AttemptRecord]) -> set[str]:
     """Return the first attempt of each task, whose time includes the start of that task."""
-    latest_first = sorted(attempts, key=lambda record: -record["started"])
-    return set({(record["launch"], record["task"]): record["attempt"] for record in latest_first}.values())
+    latest_first = sorted(attempts, key=lambda record: -record.started)
+    return set({(record.launch, record.task): record.attempt for record in latest_first}.values())
 
 
 def _fit_line(pairs: Sequence[tuple[float, float]]) -> tuple[float, float, float]:

@@ -299,7 +299,7 @@ def _known_culprits(records: Iterable[AttemptRecord]) -> list[AttemptRecord]:
 
 def at_fault(records: Iterable[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
     """Records of the ranks that caused each failed attempt of a gang; none where that is unclear."""
-    return [record.stored for record in _known_culprits(map(AttemptRecord.from_json, records))]
+    return [record.stored for record in _known_culprits(map(AttemptRecord, records))]
 
 
 def _at_cap(record: AttemptRecord, kind: str, key: str, cap: float) -> bool:
@@ -338,7 +338,7 @@ def bad_hosts(records: Sequence[Mapping[str, Any]]) -> list[str]:
     """Nodes on which several shards failed and none was done, while others did some; sorted."""
     failed: dict[str, set[int]] = defaultdict(set)
     good: set[str] = set()
-    for record in map(AttemptRecord.from_json, records):
+    for record in map(AttemptRecord, records):
         if record.outcome in ("done", "late"):
             good.add(record.host)
         elif record.has_failed and record.kind not in _NO_BAD_HOST:

@@ -1,7 +1,7 @@
 """The record of an attempt, its failure, and the order of attempts."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, fields
 from typing import Any, Protocol, Self, TypeVar
 
 from tokenmill.errors import GangError, StartError, TokenmillError
@@ -64,64 +64,160 @@ class AttemptFailure:
 _FACTS = tuple(each.name for each in fields(AttemptFailure) if each.name != "message")
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(slots=True)
 class AttemptRecord:
-    """One rank's record of one attempt at a shard. It has no times, since the clocks of nodes differ."""
+    """One rank's record of one attempt at a shard, from any release.
 
-    shard: int
-    attempt: str
-    launch: str
-    sequence: tuple[int, ...]
-    """Sequence number among the shard's attempts: the launch's number, then a gang's segment, requeue and
-    restart, or an array's earlier attempts. All ranks know it without asking each other."""
-    rank: int
-    world_size: int
-    host: str
-    outcome: str
-    """running, done, late, stopped, error, lost, or ``forgiven`` after ``resume``."""
-    kind: str
-    """Failure class that the retry limits count; see ``failures``."""
-    has_class: bool = True
-    """Whether ``kind`` was recorded, and is not only assumed."""
-    own_kind: str
-    """The class before a node or the storage was blamed instead; empty if none was."""
-    failure: AttemptFailure
-    hanging_ranks: Sequence[int]
-    """Ranks that the hang watchdog has named."""
-    progress: Sequence[str] | None
-    """Saved progress that a gang began from; None in an array."""
-    stored: Mapping[str, Any] = field(repr=False, compare=False)
+    A key is decoded only when it is asked for, since a report reads a few keys of 100,000 records. The clocks
+    of nodes differ, so decisions order attempts by ``sequence``, never by their times.
+    """
+
+    stored: Mapping[str, Any]
     """The whole JSON object, so that a rewrite loses no key."""
+    launch_number: int = UNKNOWN_LAUNCH
+    """Needed only for the ``sequence`` of an earlier release's record."""
 
     @classmethod
     def from_json(cls, stored: Mapping[str, Any], launch_number: _LaunchNumbers | None = None) -> Self:
-        """Read a record of any release; an earlier one needs ``launch_number`` for its sequence number."""
-        attempt = str(stored.get("attempt", ""))
-        launch = str(stored.get("launch", attempt.partition("-")[0]))
-        sequence = stored.get("sequence")
+        """Read a record, and look up the number of its launch if it has no sequence number."""
+        record = cls(stored)
+        if launch_number and stored.get("sequence") is None:
+            record.launch_number = launch_number(record.launch)
+        return record
+
+    @property
+    def shard(self) -> int:
+        """Index of its shard."""
+        return self.stored.get("shard") or 0
+
+    @property
+    def attempt(self) -> str:
+        """Name of the attempt, which all ranks share."""
+        return self.stored.get("attempt") or ""
+
+    @property
+    def launch(self) -> str:
+        """Token of its launch."""
+        return self.stored.get("launch") or self.attempt.partition("-")[0]
+
+    @property
+    def sequence(self) -> tuple[int, ...]:
+        """Sequence number among the shard's attempts, which all ranks know without asking each other.
+
+        It has the launch's number, then a gang's segment, requeue and restart, or an array's earlier
+        attempts.
+        """
+        sequence = self.stored.get("sequence")
         if sequence is None:
-            number = launch_number(launch) if launch_number else UNKNOWN_LAUNCH
-            sequence = (number, *recover_place_in_launch(attempt))
-        kind = stored.get("class") or ""
-        if not kind and stored["outcome"] in ("error", "lost"):
-            kind = "error"
-        return cls(
-            shard=stored.get("shard", 0),
-            attempt=attempt,
-            launch=launch,
-            sequence=tuple(sequence),
-            rank=stored.get("rank", 0),
-            world_size=stored.get("world_size", 1),
-            host=stored.get("host", ""),
-            outcome=stored["outcome"],
-            kind=kind,
-            has_class=bool(stored.get("class")),
-            own_kind=stored.get("own_class", ""),
-            failure=AttemptFailure.from_json(stored),
-            hanging_ranks=stored.get("hangs", ()),
-            progress=stored.get("progress"),
-            stored=stored,
-        )
+            return (self.launch_number, *recover_place_in_launch(self.attempt))
+        return tuple(sequence)
+
+    @property
+    def rank(self) -> int:
+        """Rank in its gang; 0 in an array."""
+        return self.stored.get("rank") or 0
+
+    @property
+    def world_size(self) -> int:
+        """Ranks of its gang; 1 in an array."""
+        return self.stored.get("world_size") or 1
+
+    @property
+    def task(self) -> int | None:
+        """Number of its task in the launch; None if it was not recorded."""
+        return self.stored.get("task")
+
+    @property
+    def host(self) -> str:
+        """Name of its node."""
+        return self.stored.get("host") or ""
+
+    @property
+    def pid(self) -> int:
+        """Process id on that node."""
+        return int(self.stored["pid"])
+
+    @property
+    def scheduler_id(self) -> str:
+        """The scheduler's id of its task; empty if there is none."""
+        return str(self.stored.get("scheduler_id") or "")
+
+    @property
+    def outcome(self) -> str:
+        """One of running, done, late, stopped, error, lost, or ``forgiven`` after ``resume``."""
+        return str(self.stored["outcome"])
+
+    @property
+    def started(self) -> float:
+        """Unix time of its start, by its node's clock."""
+        return float(self.stored["started"])
+
+    @property
+    def ended(self) -> float | None:
+        """Unix time of its end; None if none was recorded."""
+        return self.stored.get("ended")
+
+    @property
+    def seconds(self) -> float | None:
+        """Duration; None if none was recorded."""
+        return self.stored.get("seconds")
+
+    @property
+    def killed_after_seconds(self) -> float | None:
+        """Time for which the rank had run when the driver killed it; else None."""
+        return self.stored.get("killed_after_seconds")
+
+    @property
+    def cpu_seconds(self) -> float:
+        """CPU time; 0 until it has ended."""
+        return self.stored.get("cpu_seconds") or 0.0
+
+    @property
+    def max_rss_bytes(self) -> int:
+        """Peak resident memory; 0 until it has ended."""
+        return self.stored.get("max_rss_bytes") or 0
+
+    @property
+    def memory_bytes(self) -> int:
+        """Memory that its task had asked for."""
+        return int(self.stored["memory_bytes"])
+
+    @property
+    def recorded_kind(self) -> str:
+        """Failure class in the record; empty if there is none."""
+        return self.stored.get("class") or ""
+
+    @property
+    def kind(self) -> str:
+        """Failure class that the retry limits count; see ``failures``."""
+        if self.has_failed:
+            return self.recorded_kind or "error"
+        return self.recorded_kind
+
+    @property
+    def has_class(self) -> bool:
+        """Whether ``kind`` was recorded, and is not only assumed."""
+        return bool(self.recorded_kind)
+
+    @property
+    def own_kind(self) -> str:
+        """The class before a node or the storage was blamed instead; empty if none was."""
+        return self.stored.get("own_class") or ""
+
+    @property
+    def failure(self) -> AttemptFailure:
+        """Its failure, whose message is empty if there was none."""
+        return AttemptFailure.from_json(self.stored)
+
+    @property
+    def hanging_ranks(self) -> Sequence[int]:
+        """Ranks that the hang watchdog has named."""
+        return self.stored.get("hangs") or ()
+
+    @property
+    def progress(self) -> Sequence[str] | None:
+        """Saved progress that a gang began from; None in an array."""
+        return self.stored.get("progress")
 
     @property
     def error_type(self) -> str:

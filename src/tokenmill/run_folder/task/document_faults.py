@@ -22,8 +22,6 @@ RECORD_KEY = "documents"
 """Key in the record of every attempt that has worked on documents."""
 _MIN_FIRST_DOCUMENTS = {"stalled": 2, "crashed": 4}
 """First documents on which a block must fail to be excused; fewer for stalls, since each takes minutes."""
-_DEATHS = ("killed", "lost", "timeout")
-"""Failure classes that a document may have caused."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -80,13 +78,12 @@ class FaultSearch:
         return not self.is_exhausted and (block, kind) not in self.excused
 
 
-def resume_search(records: Iterable[Mapping[str, Any]], inputs: str, max_unconfirmed: int) -> FaultSearch:
-    """Return the conclusions from the records of a shard's attempts, in any order.
+def resume_search(notes: Iterable[Mapping[str, Any]], inputs: str, max_unconfirmed: int) -> FaultSearch:
+    """Return the conclusions from the notes of a shard's failed attempts, in any order.
 
-    Attempts at other ``inputs`` do not count, nor those before a ``resume``, which may bring repaired code.
+    Attempts at other ``inputs`` do not count.
     """
-    failed = [record for record in records if record["outcome"] in ("error", "lost") and RECORD_KEY in record]
-    notes = [record[RECORD_KEY] for record in failed if record[RECORD_KEY]["inputs"] == inputs]
+    notes = [note for note in notes if note["inputs"] == inputs]
     found = [(DocumentFault(**fault), note) for note in notes for fault in note["faults"]]
     excused = {(block, kind) for note in notes for block, kind in note["excused"]}
     excused |= _failing_from_the_start([fault for fault, _ in found])
@@ -114,22 +111,3 @@ def _failing_from_the_start(faults: Sequence[DocumentFault]) -> set[tuple[str, s
     firsts = {(fault.block, fault.kind, fault.key) for fault in faults if fault.last == 0}
     counts = Counter((block, kind) for block, kind, _ in firsts if kind in _MIN_FIRST_DOCUMENTS)
     return {(block, kind) for (block, kind), count in counts.items() if count >= _MIN_FIRST_DOCUMENTS[kind]}
-
-
-def needs_isolation(records: Iterable[Mapping[str, Any]], *, num_alive: int, is_at_memory_cap: bool) -> bool:
-    """Return whether a process has died in an attempt at a shard, perhaps from a document.
-
-    Args:
-        records: of the shard's attempts.
-        num_alive: attempts that are known to run. Other records without an outcome are those of dead tasks.
-        is_at_memory_cap: whether the task has all the memory that it can get. Until then more is tried first.
-    """
-    num_running = 0
-    for record in (record for record in records if RECORD_KEY in record):
-        kind = record.get("class")
-        if kind in _DEATHS or (kind == "oom" and is_at_memory_cap):
-            return True
-        if kind == "document" and record["outcome"] == "lost":
-            return True
-        num_running += record["outcome"] == "running"
-    return num_running > num_alive

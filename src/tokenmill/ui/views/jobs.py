@@ -18,6 +18,7 @@ from tokenmill.operations.job_labels import rate_label, state_label, tasks_label
 from tokenmill.operations.report import add_curves
 from tokenmill.operations.report_sections.jobs import job_html
 from tokenmill.operations.watch import JobView
+from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.ui.open_run import OpenRun
 from tokenmill.ui.pagination import paginate
 from tokenmill.ui.query import Query
@@ -42,7 +43,7 @@ def render(run: OpenRun, query: Query) -> list[Html]:
     parts = [_job_table([now.jobs[job]], query)]
     if query.text("shard"):
         shard = query.count("shard")
-        records = [each for each in run.attempts(job) if each["shard"] == shard]
+        records = [each.stored for each in run.read_attempts(job) if each.shard == shard]
         return [*parts, _explanation(run, job, f"{job}/{shard}"), attempt_table(records, job, query)]
     pages = {"shards": base.address(), "figures, outputs and options": base.address(part="report")}
     if query.text("part"):
@@ -109,9 +110,9 @@ def _explanation(run: OpenRun, job: str, target: str) -> Html:
 
 def _shard_table(run: OpenRun, job: str, query: Query) -> Html:
     """Return a page of shards, those first that need attention."""
-    by_shard: dict[int, list[Mapping[str, Any]]] = {}
-    for record in run.attempts(job):
-        by_shard.setdefault(record["shard"], []).append(record)
+    by_shard: dict[int, list[AttemptRecord]] = {}
+    for record in run.read_attempts(job):
+        by_shard.setdefault(record.shard, []).append(record)
     states = _shard_states(run, job, by_shard)
     counts = Counter(states)
     labels = {"all": "all"} | {state: f"{counts[state]:,} {state}" for state in _SHARD_STATES}
@@ -127,7 +128,7 @@ def _shard_table(run: OpenRun, job: str, query: Query) -> Html:
         [
             link(shard, query.only("run").address(view="jobs", job=job, shard=shard)),
             pill(states[shard]),
-            len({each["attempt"] for each in by_shard.get(shard, ())}),
+            len({each.attempt for each in by_shard.get(shard, ())}),
             *(_attempt_cells(by_shard[shard][0], job, query) if shard in by_shard else [""] * 4),
         ]
         for shard in shown
@@ -136,7 +137,7 @@ def _shard_table(run: OpenRun, job: str, query: Query) -> Html:
     return section("Shards", choices(offered, labels[only]), listed, pages) if states else join()
 
 
-def _shard_states(run: OpenRun, job: str, attempts: Mapping[int, Sequence[Mapping[str, Any]]]) -> list[str]:
+def _shard_states(run: OpenRun, job: str, attempts: Mapping[int, Sequence[AttemptRecord]]) -> list[str]:
     now = run.now
     status = now.jobs[job].status
     if status.state == "complete":
@@ -147,7 +148,7 @@ def _shard_states(run: OpenRun, job: str, attempts: Mapping[int, Sequence[Mappin
         return dict.fromkeys(folder.quarantined(), "failed") | dict.fromkeys(folder.done(), "done")
 
     states = {
-        shard: "running" if records[0]["outcome"] == "running" and status.running else "to be tried again"
+        shard: "running" if records[0].outcome == "running" and status.running else "to be tried again"
         for shard, records in attempts.items()
     }
     states |= run.remember(("settled", job), (now.stage(job), status.done), read_settled)
@@ -159,25 +160,27 @@ def attempt_table(records: Sequence[Mapping[str, Any]], job: str, query: Query) 
     shown, pages = paginate(records, query, _PAGE_SIZE)
     rows = (
         [
-            each["shard"],
-            each["rank"],
-            units.moment(each["started"]),
-            pill("error" if each["outcome"] == "forgiven" else each["outcome"]),
+            each.shard,
+            each.rank,
+            units.moment(each.started),
+            pill("error" if each.outcome == "forgiven" else each.outcome),
             *_attempt_cells(each, job, query),
         ]
-        for each in shown
+        for each in map(AttemptRecord, shown)
     )
     columns = ["shard", "rank", "started", "outcome", "node", "time", "log", "error"]
     return section("Attempts", table(columns, rows), pages)
 
 
-def _attempt_cells(record: Mapping[str, Any], job: str, query: Query) -> list[object]:
-    seconds = "" if record["seconds"] is None else units.duration(record["seconds"])
-    error = _shorten(record["error"] or "")
-    return [record["host"], seconds, link(record["attempt"], log_address(record, job, query)), error]
+def _attempt_cells(record: AttemptRecord, job: str, query: Query) -> list[object]:
+    seconds = "" if record.seconds is None else units.duration(record.seconds)
+    error = _shorten(record.failure.message)
+    return [record.host, seconds, link(record.attempt, log_address(record.stored, job, query)), error]
 
 
 def log_address(record: Mapping[str, Any], job: str, query: Query) -> str:
     """Return the address of an attempt's log."""
-    names = {name: record[name] for name in ("shard", "attempt", "rank")}
-    return query.only("run").address(view="logs", job=job, **names)
+    typed = AttemptRecord(record)
+    return query.only("run").address(
+        view="logs", job=job, shard=typed.shard, attempt=typed.attempt, rank=typed.rank
+    )

@@ -2,7 +2,7 @@
 
 from tokenmill import storage
 from tokenmill.html.markup import Html, choices, note, section, tag
-from tokenmill.ui.logs import choose_attempt
+from tokenmill.ui.logs import find_attempt
 from tokenmill.ui.open_run import OpenRun
 from tokenmill.ui.query import Query
 from tokenmill.ui.views.jobs import attempt_table, log_address
@@ -12,17 +12,19 @@ __all__: list[str] = []
 
 def render(run: OpenRun, query: Query) -> list[Html]:
     """Return the choice of jobs, the place of the log, and the job's other attempts."""
-    job, record = choose_attempt(run, query)
+    job, record = find_attempt(run, query)
     jobs = choices({name: query.only("run", "view").address(job=name) for name in run.now.jobs}, job)
     if record is None:
-        missing = "There is no such attempt." if run.attempts(job) else "No attempt has begun."
+        missing = "There is no such attempt." if run.read_attempts(job) else "No attempt has begun."
         return [jobs, section(job, note(missing, " ", run.now.jobs[job].status.message))]
-    title = f"{job}, shard {record['shard']}, rank {record['rank']}"
+    title = f"{job}, shard {record.shard}, rank {record.rank}"
     remark = "" if storage.is_local(run.url) else "; an object store has its log only once it has ended"
-    place = tag("pre", id="log", data_query=log_address(record, job, query).removeprefix("#"), tabindex=0)
-    newest_first = sorted(run.attempts(job), key=lambda each: -each["started"])
+    place = tag(
+        "pre", id="log", data_query=log_address(record.stored, job, query).removeprefix("#"), tabindex=0
+    )
+    newest_first = sorted(run.read_attempts(job), key=lambda each: -each.started)
     return [
         jobs,
-        section(title, note(f"attempt {record['attempt']} on {record['host']}{remark}"), place),
-        attempt_table(newest_first, job, query),
+        section(title, note(f"attempt {record.attempt} on {record.host}{remark}"), place),
+        attempt_table([each.stored for each in newest_first], job, query),
     ]

@@ -62,18 +62,18 @@ def render(run: OpenRun, query: Query) -> list[Html]:
 
 
 def _count_attempts(run: OpenRun, job: str, nodes: defaultdict[str, _Node]) -> None:
-    records = run.attempts(job)
+    records = run.read_attempts(job)
     status = run.now.jobs[job].status
     for record in records:
-        node = nodes[record["host"]]
-        node.num_running += record["outcome"] == "running" and status.running > 0
-        node.num_done += record["outcome"] == "done"
-        node.num_failed += record["outcome"] in FAILED_OUTCOMES
-    done = [each for each in records if each["outcome"] == "done" and each["seconds"]]
+        node = nodes[record.host]
+        node.num_running += record.outcome == "running" and status.running > 0
+        node.num_done += record.outcome == "done"
+        node.num_failed += record.outcome in FAILED_OUTCOMES
+    done = [(each.host, each.seconds) for each in records if each.outcome == "done" and each.seconds]
     if done and status.done >= _MIN_SHARDS:
-        median = statistics.median(each["seconds"] for each in done)
-        for record in done:
-            nodes[record["host"]].relative_times.append(record["seconds"] / median)
+        median = statistics.median(seconds for _, seconds in done)
+        for host, seconds in done:
+            nodes[host].relative_times.append(seconds / median)
 
 
 def _row(name: str, node: _Node) -> list[object]:

@@ -206,9 +206,9 @@ class WorkerPool:
         launch = self._first.launch
         if shard >= 0:
             winner = folder.committed(shard)["attempt"] if folder.is_done(shard) else ""
-            for record in folder.attempts(f"{shard:05d}."):
-                is_own = record["launch"] == launch and record.get("task") == task
-                if is_own and record["outcome"] == "running" and record["attempt"] != winner:
+            for record in folder.read_attempts(f"{shard:05d}."):
+                is_own = record.launch == launch and record.task == task
+                if is_own and record.outcome == "running" and record.attempt != winner:
                     mark_lost(folder, record, kind)
         if heartbeat := folder.heartbeat(launch, task):
             folder.write_heartbeat(launch, {**heartbeat, "state": "ended"})

@@ -266,7 +266,8 @@ class _Supervisor:
         if (settled := self._settled_code()) is not None:
             return settled
         records = self._folder.rank_records(self._attempt)
-        has_stopped = code == worker.EXIT_STOPPED or any(record["outcome"] == "stopped" for record in records)
+        outcomes = {AttemptRecord(record).outcome for record in records}
+        has_stopped = code == worker.EXIT_STOPPED or "stopped" in outcomes
         if has_stopped and not _has_failed(records) and not end.failed_nodes:
             return self._after_stop()
         verdict = self._judge(self._attempt, replace(end, is_outage=self._watch.saw_outage), records)
@@ -348,7 +349,7 @@ def _starts_nowhere(streak: Sequence[Verdict], max_lost: int) -> bool:
 
 
 def _has_failed(records: Sequence[dict[str, object]]) -> bool:
-    return any(record.has_failed or record.is_silent for record in map(AttemptRecord.from_json, records))
+    return any(record.has_failed or record.is_silent for record in map(AttemptRecord, records))
 
 
 def _step_command(srun: Sequence[str], step: int, nodes: Sequence[str]) -> list[str]:
