@@ -6,6 +6,7 @@ from typer.testing import CliRunner
 
 from tokenmill import storage
 from tokenmill.cli import app
+from tokenmill.executors.launch import Launch, record_intent
 from tokenmill.executors.run_state import missing_log_hint
 from tokenmill.run_folder.files.events import read_events
 
@@ -47,3 +48,12 @@ def test_a_launch_without_a_log_points_at_the_run_folder(tmp_path):
     assert "cannot write to the run folder" in missing_log_hint(folder, "aaaaaaaa")
     storage.write_atomic(folder.at("submissions", "aaaaaaaa", "chunk0.7.out"), b"")
     assert missing_log_hint(folder, "aaaaaaaa") == ""
+
+
+def test_a_launch_behind_a_failed_parent_does_not_blame_the_run_folder(tmp_path, monkeypatch):
+    folders = ledgers.make_run(tmp_path / "run", {"upper": 1, "count": 1}, {"count": ("upper",)})
+    parent = ledgers.launch(folders["upper"], "aaaaaaaa", executor="slurm")
+    record_intent(Launch(token="bbbbbbbb", folder=folders["count"], num_tasks=1, after=(parent,)), "slurm")
+    assert "behind job upper, which did not finish" in missing_log_hint(folders["count"], "bbbbbbbb")
+    monkeypatch.setattr(type(parent.folder), "manifest", lambda _: {"num_shards": 1})
+    assert "cannot write to the run folder" in missing_log_hint(folders["count"], "bbbbbbbb")

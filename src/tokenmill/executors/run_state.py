@@ -11,7 +11,9 @@ from tokenmill.executors.launch import is_queued
 from tokenmill.executors.waiting.episodes import WaitEpisode
 from tokenmill.executors.waiting.submissions import QueueAnswer, submission_of
 from tokenmill.run_folder.evidence.last_failure import describe_last_failure
+from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of
 from tokenmill.telemetry import Number
 
 __all__ = ["JobStatus", "State", "job_status", "missing_log_hint"]
@@ -173,10 +175,25 @@ def missing_log_hint(folder: JobFolder, launch: str) -> str:
         return ""
     if "chunk0.sbatch" in names and "receipt0.json" not in names:
         return "its last submission was refused or interrupted"
+    if parent := _find_unfinished_parent(folder, launch):
+        return f"it never started, since it was queued behind job {parent}, which did not finish"
     return (
         "SLURM has not even created a log, so unless the job was cancelled in the queue, its node cannot "
         "write to the run folder: --run-dir must be shared and writable there, not /tmp or a read-only home"
     )
+
+
+def _find_unfinished_parent(folder: JobFolder, launch: str) -> str:
+    """Return a job that a launch has waited for in vain; empty if there is none."""
+    awaited = set(folder.intent(launch).get("after", ()))
+    if not awaited or not is_run(folder.run_url):
+        return ""
+    for name, parent in folders_of(folder.run_url).items():
+        if name == folder.job.name:  # the jobs after it may share its allocation, but are not its parents
+            break
+        if awaited.intersection(parent.launch_order()) and parent.manifest() is None:
+            return name
+    return ""
 
 
 def _reasons(quarantined: Mapping[int, str]) -> str:
