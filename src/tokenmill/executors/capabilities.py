@@ -89,6 +89,9 @@ class LimitPolicy(Protocol):
     def choose_cores(self, job: Job) -> int:
         """Return the cores for each task of a job with GPUs whose recipe names none."""
 
+    def fit_default_time(self, job: Job) -> Job:
+        """Return a job whose recipe names no time with the longest one allowed, if the default is more."""
+
     def find_ceiling(self, job: Job) -> TaskCeiling:
         """Return the most time and memory that a task of an array can get."""
 

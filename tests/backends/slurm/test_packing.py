@@ -25,7 +25,7 @@ from tokenmill.backends.slurm.scripts.arithmetic import (
 from tokenmill.cli import app
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.adapter import ExecutorAdapter
-from tokenmill.executors.control.driver import run_recipe
+from tokenmill.executors.control.driver import Driver, run_recipe
 from tokenmill.executors.control.preparation import prepare_run
 from tokenmill.executors.control.preview import preview_recipe
 from tokenmill.executors.frozen.snapshot import current_url
@@ -35,6 +35,8 @@ from tokenmill.executors.sites.site import Site
 from tokenmill.recipes import load_site
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding
+from tokenmill.run_folder.jobs.sizes import leave_open
+from tokenmill.run_folder.jobs.workload import Workload
 from tokenmill.run_folder.ledger import JobFolder
 
 GB = 10**9
@@ -261,3 +263,23 @@ def test_workers_beyond_the_queue_are_packed_if_the_site_allows_them(limit, is_p
     rules = PackingRules(node=NodeSize(128), max_launch_jobs=50, max_tasks=limit, max_queued=100)
     assert rules.count_tasks(Resources(), 10_000) == limit
     assert bool(rules.pack(Resources(), limit)) == is_packed
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+@pytest.mark.parametrize(("layout", "workload"), [("array", None), ("array", Workload()), ("gang", None)])
+@pytest.mark.parametrize(("shown", "stated"), [("MaxTime=00:20:00", 0), ("", 1200)])
+def test_only_a_time_that_is_not_written_fits_the_ceiling(
+    answers, tmp_path, shown, stated, layout, workload, is_written
+):
+    answers["partition"] += shown
+    job = replace(make_recipe(1, tasks=1).jobs[0], layout=layout)
+    job = leave_open(job, workload, {"time_seconds"} if is_written else set())
+    recipe = Recipe(name="timed", inputs={}, jobs=(job,))
+    slurm = SlurmExecutor(Site(name="s", max_time_seconds=stated))
+    assert bool(slurm.check_requests([job])) == is_written
+    flag = "--time=60\n" if is_written else "--time=20\n"
+    assert flag in preview_recipe(recipe, str(tmp_path), slurm)[0].scripts[0]
+    graph = lay_out(recipe, str(tmp_path))
+    prepare_run(recipe, str(tmp_path), graph, retry_failed=False, is_successor=False)
+    Driver(graph, slurm).tick()
+    assert flag in next(tmp_path.rglob("chunk0.sbatch")).read_text()

@@ -247,6 +247,8 @@ def test_a_time_beyond_the_partition_would_stop_it(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(ClusterFacts, "partitions", {"short": {"Default": "YES", "MaxTime": "00:05:00"}})
     monkeypatch.setattr("tokenmill.api.driving.drive_run", lambda *_: None)
     write_recipe(["a", "b"])
+    assert not summary(*DATA, *SLURM)["stops"]
+    write_recipe(["a", "b"], resources={"time_seconds": 3600})
     [stop] = summary(*DATA, *SLURM)["stops"]
     assert stop.startswith("a and 1 more: the time limit is 60 min, but partition short allows 5 min")
     assert stop in CliRunner().invoke(app, ["run", *DATA, *SLURM]).stderr

@@ -103,6 +103,8 @@ def granted_resources(job: Job, size: JobSize, executor: Executor, partners: Seq
     adapter = ExecutorAdapter(executor)
     if "cpus" in job.sized:
         job = replace(job, resources=replace(job.resources, cpus=adapter.choose_cores(job, partners)))
+    if adapter.limit_policy:
+        job = adapter.limit_policy.fit_default_time(job)
     own = job.resources
     wanted = sized_resources(
         job, size.input_bytes, size.num_shards, num_tasks_of(job, size.num_shards, executor)

@@ -44,7 +44,7 @@ class LaunchSizer:
         if "cpus" in node.job.sized:
             names = find_partners([each.job for each in self._nodes.values()], {name})
             partners = [each.job for other, each in self._nodes.items() if other in names]
-        size = self._size_of(name)
+        size = self._size_of(name) if node.job.workload else JobSize()  # a forecast lists the inputs
         resources = granted_resources(node.job, size, self._executor, partners)
         if self._executor.queues and size.is_final:  # the input may be larger than the plan expected
             for line in describe_shortages(node.job, size, self._executor):
@@ -87,7 +87,7 @@ class LaunchSizer:
             return ""
         size = self._size_of(name)
         memory_bytes = self.place(name).resources.memory_bytes
-        if node.job.sized and memory_bytes > intent["memory_bytes"]:
+        if node.job.workload and node.job.sized and memory_bytes > intent["memory_bytes"]:
             return f"{memory_bytes:,} bytes of memory, not {intent['memory_bytes']:,}"
         wanted = num_tasks_of(node.job, size.num_shards, self._executor)
         if wanted <= launch.num_tasks:

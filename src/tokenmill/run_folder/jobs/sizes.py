@@ -22,12 +22,14 @@ def leave_open(job: Job, workload: Workload | None, named: Set[str]) -> Job:
 
     Args:
         job: the job as its recipe gives it.
-        workload: declared cost of its entry; if None, or if the job is a gang, only cores are chosen.
+        workload: declared cost of its entry; if None, or if the job is a gang, only cores are chosen,
+            and the default time is fitted to the cluster.
         named: keys of sharding and resources that the recipe sets; their values are kept.
     """
     cores = ("cpus",) if job.resources.gpus and not job.resources.parts and "cpus" not in named else ()
     if workload is None or job.layout != "array":
-        return replace(job, sized=cores)
+        time = () if "time_seconds" in named else ("time_seconds",)
+        return replace(job, sized=time + cores)
     sharding = job.sharding
     if sharding.mode == "pieces" and "target_bytes" not in named:
         sharding = replace(sharding, target_bytes=0)
@@ -67,7 +69,7 @@ def sized_resources(job: Job, total_bytes: float, num_shards: int, num_tasks: in
     """
     own = job.resources
     workload = job.workload
-    if workload is None:
+    if workload is None or job.layout != "array":
         return own
     shard_bytes = total_bytes / max(1, num_shards)
     if "memory_bytes" in job.sized:

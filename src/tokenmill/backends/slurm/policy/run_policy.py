@@ -34,7 +34,7 @@ from tokenmill.backends.slurm.policy.requests import (
 )
 from tokenmill.backends.slurm.policy.shortening import JobShortener
 from tokenmill.backends.slurm.policy.stated import find_unknown_clusters
-from tokenmill.backends.slurm.policy.time_limits import find_time_limit, has_reservation
+from tokenmill.backends.slurm.policy.time_limits import find_time_limit, fit_default_time, has_reservation
 from tokenmill.backends.slurm.scripts.request import fixes_memory
 from tokenmill.backends.slurm.scripts.script import LaunchChunk, parts_of
 from tokenmill.errors import QueueFullError, SubmissionError
@@ -93,7 +93,8 @@ class RunPolicy:
                 facts = ClusterFacts()
                 problems += find_access_problems(group, self._site, facts, self.site_file)
                 problems += filter(None, [find_size_problem(job, self._site, facts) for job in group])
-                problems += find_problems(group, self._site, facts)
+                timed = [fit_default_time(job, self._site, facts) for job in group]
+                problems += find_problems(timed, self._site, facts)
                 problems += find_partner_problems(group, self._site, facts)
                 problems += filter(None, [find_width_problem(job, self._site, facts) for job in group])
         return problems
@@ -118,6 +119,12 @@ class RunPolicy:
         """As ``LimitPolicy.choose_cores``."""
         with on_cluster(find_route(job, self._site)):
             return choose_cores(job, self._site, self._facts())
+
+    def fit_default_time(self, job: Job) -> Job:
+        """As ``LimitPolicy.fit_default_time``."""
+        with on_cluster(find_route(job, self._site)), contextlib.suppress(SubmissionError):
+            return fit_default_time(job, self._site, self._facts())
+        return job
 
     def find_ceiling(self, job: Job) -> TaskCeiling:
         """As ``LimitPolicy.find_ceiling``."""

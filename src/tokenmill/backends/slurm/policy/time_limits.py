@@ -39,7 +39,7 @@ def describe_excess_time(jobs: Sequence[Job], site: Site, cluster: ClusterFacts)
     """Return a sentence with a fix for each limit that some of the jobs exceed."""
     by_limit: dict[tuple[str, int], dict[str, int]] = {}
     for job in jobs:
-        asked = fitted(job.resources, site, cluster).time_seconds
+        asked = fitted(fit_default_time(job, site, cluster).resources, site, cluster).time_seconds
         limit = find_time_limit(job, site, cluster)
         if limit and asked > 60 * limit.value and not _can_split(job, site):
             by_limit.setdefault((limit.source, int(60 * limit.value)), {})[job.name] = asked
@@ -52,6 +52,20 @@ def describe_excess_time(jobs: Sequence[Job], site: Site, cluster: ClusterFacts)
             f"allows {seconds // 60} min: {_describe_fix(list(requests), seconds, site)}"
         )
     return lines
+
+
+def fit_default_time(job: Job, site: Site, cluster: ClusterFacts) -> Job:
+    """As ``LimitPolicy.fit_default_time``."""
+    own = job.resources
+    # A program may have set the time after it loaded the recipe.
+    is_default = "time_seconds" in job.sized and own.time_seconds == Resources.time_seconds
+    if not is_default or "time" in site.for_job(own).flags or has_reservation(job, site):
+        return job
+    limit = find_time_limit(job, site, cluster)
+    if limit is None or not 0 < 60 * limit.value < own.time_seconds:
+        return job
+    seconds = int(60 * limit.value)
+    return replace(job, resources=replace(own, time_seconds=seconds))
 
 
 def within_time_limit(job: Job, asked: Resources, site: Site, cluster: ClusterFacts) -> Resources:
