@@ -283,3 +283,18 @@ def test_only_a_time_that_is_not_written_fits_the_ceiling(
     prepare_run(recipe, str(tmp_path), graph, retry_failed=False, is_successor=False)
     Driver(graph, slurm).tick()
     assert flag in next(tmp_path.rglob("chunk0.sbatch")).read_text()
+
+
+@pytest.mark.parametrize("partition", ["", "cpu"])
+def test_gpus_are_not_planned_where_there_are_none(answers, partition):
+    answers["sinfo"] = "cpu|16|64000|(null)|40|(null)"
+    site = Site(name="s", partition=partition)
+    policy = SlurmExecutor(site).limit_policy
+    jobs = make_recipe(1, gpus=1).jobs
+    assert "SLURM shows none" in policy.describe_problems(jobs)[0]
+    assert policy.admit(jobs)
+    answers["config"] += "GresTypes = (null)\n"
+    with pytest.raises(SubmissionError, match=r"--set jobs\.work\.resources\.gpus=0"):
+        policy.admit(jobs)
+    assert not policy.admit(make_recipe(1, gpus=0).jobs)
+    assert not SlurmExecutor(replace(site, flags={"gpus-per-task": ""})).limit_policy.admit(jobs)

@@ -1,11 +1,13 @@
 """Finds workers that no node holds, and gangs that no partition holds, before any job is queued."""
 
-from tokenmill.backends.slurm.cluster.limits import ClusterFacts
+from tokenmill.backends.slurm.cluster.limits import ClusterFacts, count_gpus
 from tokenmill.backends.slurm.cluster.nodes import count_nodes, node_size
+from tokenmill.backends.slurm.commands.headers import read_place
 from tokenmill.backends.slurm.policy.checks import LimitProblem
 from tokenmill.backends.slurm.policy.requests import find_smallest_request
-from tokenmill.backends.slurm.scripts.request import flags_of
-from tokenmill.executors.sites.flags import MEMORY
+from tokenmill.backends.slurm.scripts.request import flags_of, part_flags
+from tokenmill.backends.slurm.scripts.script import part_sites, parts_of
+from tokenmill.executors.sites.flags import GPUS, MEMORY
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.job import Job
 
@@ -43,6 +45,33 @@ def find_size_problem(job: Job, site: Site, cluster: ClusterFacts) -> LimitProbl
         f"--set jobs.{job.name}.resources.section=NAME",
         is_final=True,
     )
+
+
+def find_gpu_problem(job: Job, site: Site, cluster: ClusterFacts) -> LimitProblem | None:
+    """Return the problem if a job asks SLURM for GPUs where no node has any."""
+    parts = parts_of(job.resources)
+    for part, place in zip(parts, part_sites(parts, site, job.resources.section), strict=True):
+        flags = part_flags({}, part, place)
+        # A site may give GPUs without a flag, and then SLURM need not know of them.
+        is_requested = any(map(flags.get, GPUS)) or "gpu" in str(flags.get("gres", ""))
+        if not (part.gpus and is_requested):
+            continue
+        # If none is named, a plugin of the cluster may choose any partition.
+        named = read_place(flags)[0]
+        partitions = named.split(",") if named else list(cluster.partitions)
+        nodes = [each for each in cluster.node_types if each["partition"] in partitions]
+        if not nodes or any(count_gpus(each["gres"]) for each in nodes):
+            continue
+        where = f"partition {named}" if named else "the cluster"
+        fix = f"name a partition or a cluster with GPUs in site {site.name}"
+        if not job.resources.parts:
+            fix += f", or run it on CPUs: --set jobs.{job.name}.resources.gpus=0"
+        return LimitProblem(
+            text=f"{job.name}: it asks for GPUs, but SLURM shows none in {where}",
+            fix=fix,
+            is_final="gpu" not in cluster.config.get("GresTypes", "gpu"),  # sinfo alone may hide nodes
+        )
+    return None
 
 
 def find_width_problem(job: Job, site: Site, cluster: ClusterFacts) -> LimitProblem | None:

@@ -26,7 +26,7 @@ from tokenmill.backends.slurm.policy.checks import (
     find_problems,
 )
 from tokenmill.backends.slurm.policy.gpu_jobs import choose_cores, find_partner_problems
-from tokenmill.backends.slurm.policy.refusal import find_size_problem, find_width_problem
+from tokenmill.backends.slurm.policy.refusal import find_gpu_problem, find_size_problem, find_width_problem
 from tokenmill.backends.slurm.policy.requests import (
     TresRequest,
     find_smallest_request,
@@ -93,6 +93,7 @@ class RunPolicy:
                 facts = ClusterFacts()
                 problems += find_access_problems(group, self._site, facts, self.site_file)
                 problems += filter(None, [find_size_problem(job, self._site, facts) for job in group])
+                problems += filter(None, [find_gpu_problem(job, self._site, facts) for job in group])
                 timed = [fit_default_time(job, self._site, facts) for job in group]
                 problems += find_problems(timed, self._site, facts)
                 problems += find_partner_problems(group, self._site, facts)
