@@ -127,6 +127,6 @@ def test_another_number_of_ranks(
     environment.setenv("WORLD_SIZE", "1")
     with (
         TorchrunExecutor(str(tmp_path)) as executor,
-        pytest.raises(WorldError, match=r"expected: 2 ranks(.|\n)*got: 1 ranks(.|\n)*with 2 processes"),
+        pytest.raises(WorldError, match=r"expected: 2 ranks(.|\n)*got: 1 rank\b(.|\n)*with 2 processes"),
     ):
         run_recipe(recipe, str(tmp_path / "run"), executor)

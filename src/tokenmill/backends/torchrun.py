@@ -34,6 +34,7 @@ from tokenmill.executors.worker import (
     watch_parent,
     work,
 )
+from tokenmill.html.units import counted
 from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.ledger import JobFolder
 
@@ -107,8 +108,8 @@ class TorchrunExecutor(BlockingExecutor):
             raise WorldError(
                 "torchrun has started a gang of the wrong size",
                 where=f"job {launch.folder.job.name}",
-                expected=f"{ranks} ranks, resources.tasks of the job",
-                got=f"{self._rank.world_size} ranks",
+                expected=f"{counted(ranks, 'rank')}, resources.tasks of the job",
+                got=f"{counted(self._rank.world_size, 'rank')}",
                 fix=f"start torchrun with {ranks} processes over all nodes, or change resources.tasks",
             )
         if launch.asked.mean_gpus:
@@ -161,7 +162,7 @@ def _open_session(run_url: str, world_size: int) -> str:
             raise GangError(
                 "ranks of torchrun are not there",
                 where=folder,
-                expected=f"{world_size} ranks within {START_SECONDS:g} s",
+                expected=f"{counted(world_size, 'rank')} within {START_SECONDS:g} s",
                 got=f"missing: rank {', '.join(map(str, missing))}",
                 fix="the run folder must be one folder on all nodes",
             )

@@ -14,6 +14,7 @@ from tokenmill.backends.slurm.cluster.nodes import count_nodes, node_size, witho
 from tokenmill.backends.slurm.policy.access import Charge, find_default_account, list_charges
 from tokenmill.environment import variable
 from tokenmill.executors.sites.site import DEFAULT_MAX_TASKS, Site
+from tokenmill.html.units import counted
 from tokenmill.run_folder.jobs.job import Resources
 
 __all__ = ["site_text"]
@@ -73,7 +74,7 @@ def _gpu_types(cluster: ClusterFacts, partition: str) -> set[str]:
 
 def _describe(cluster: ClusterFacts, name: str) -> str:
     limits, settings = cluster.limits(name), cluster.partitions[name]
-    notes = ["no time limit" if limits.seconds == math.inf else f"{limits.seconds / 60:.0f} minutes"]
+    notes = ["no time limit" if limits.seconds == math.inf else counted(round(limits.seconds / 60), "minute")]
     sizes = {"task": limits.memory_bytes, "CPU": limits.memory_per_cpu_bytes} if limits.has_memory else {}
     notes += [f"{size / 1e9:.1f} GB a {what}" for what, size in sizes.items() if size < math.inf]
     notes += [f"GPUs {kind}".strip() for kind in sorted(_gpu_types(cluster, name))]

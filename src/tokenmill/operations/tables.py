@@ -199,7 +199,7 @@ def print_one_script(previews: Sequence[JobPreview], preferred: str) -> None:
     own = (one for one in scripted if preferred in (one.group.jobs if one.group else (one.name,)))
     shown = next(own, scripted[0])
     names = ", ".join(shown.group.jobs) if shown.group else shown.name
-    note = f": its shards are known later; shown for {shown.tasks} tasks"
+    note = f": its shards are known later; shown for {counted(shown.tasks, 'task')}"
     print(
         f"--- {names}{note if shown.shards is None and shown.arrays else ''}\n{shown.scripts[0].rstrip()}\n"
     )
@@ -228,7 +228,7 @@ def print_plan(previews: Sequence[JobPreview], last: str) -> None:
         for preview in previews
     ]
     for preview in previews:
-        shown = f": its shards are known later; shown for {preview.tasks} tasks"
+        shown = f": its shards are known later; shown for {counted(preview.tasks, 'task')}"
         note = shown if preview.shards is None and preview.arrays else ""
         for number, script in enumerate(preview.scripts, 1):
             of = f", {number} of {len(preview.scripts)}" if len(preview.scripts) > 1 else ""

@@ -298,3 +298,8 @@ def test_gpus_are_not_planned_where_there_are_none(answers, partition):
         policy.admit(jobs)
     assert not policy.admit(make_recipe(1, gpus=0).jobs)
     assert not SlurmExecutor(replace(site, flags={"gpus-per-task": ""})).limit_policy.admit(jobs)
+
+
+def test_one_task_is_singular(answers):
+    lines = SlurmExecutor(Site(name="s", max_tasks=1, max_array_size=1)).limits()
+    assert [line.split(" in ")[0] for line in lines] == ["at most 1 task"] * 2

@@ -36,6 +36,7 @@ from tokenmill.executors.launch import Launch, record_intent
 from tokenmill.executors.machine_gpus import GpuPool
 from tokenmill.executors.planning.groups import find_trainer
 from tokenmill.executors.worker import VISIBLE_GPUS, allocated_tasks, variables
+from tokenmill.html.units import counted
 from tokenmill.object_store.beneath import open_unless_link
 from tokenmill.run_folder.jobs.job import Job
 
@@ -195,7 +196,7 @@ def _never_started(launch: Launch, starter: MpiLauncher, seconds: float) -> Gang
     return GangError(
         "the ranks did not find each other",
         where=f"job {launch.folder.job.name}, {launch.url}",
-        expected=f"{launch.num_tasks} ranks at work within {seconds:.0f} s",
+        expected=f"{counted(launch.num_tasks, 'rank')} at work within {seconds:.0f} s",
         got="none",
         fix=start_fix(starter.library),
     )

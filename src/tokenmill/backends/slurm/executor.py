@@ -59,6 +59,7 @@ from tokenmill.executors.sites.billing import Quote
 from tokenmill.executors.sites.container import HostView, missing_image, other_form, write_wrapper
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.waiting.submissions import QueueAnswer, controllers_of, submission_of
+from tokenmill.html.units import counted
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.jobs.job import Job, Resources
 from tokenmill.run_folder.ledger import JobFolder
@@ -227,11 +228,11 @@ class SlurmExecutor(SlurmQueue):
     def limits(self) -> list[str]:
         """Limits on submissions, each with its source."""
         size, source = self._array_limit
-        tasks = f"{self.site.max_tasks:,} tasks in a launch of a job"
+        tasks = f"{counted(self.site.max_tasks, 'task')} in a launch of a job"
         note = "" if self.site.worker_limit else " (the default, which packed workers may exceed)"
         return [
             f"at most {tasks}: max_tasks of site {self.site.name}{note}",
-            f"at most {size:,} tasks in an array: {source}",
+            f"at most {counted(size, 'task')} in an array: {source}",
         ]
 
     @cached_property

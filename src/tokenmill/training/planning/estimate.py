@@ -15,6 +15,7 @@ from tokenmill.executors.planning.estimate import (
     JobEstimate,
     problem_text,
 )
+from tokenmill.html.units import counted
 from tokenmill.installer import extra_hint
 from tokenmill.run_folder.jobs.hardware import Hardware
 from tokenmill.training.optimization.table import entry_of
@@ -356,9 +357,9 @@ class _Estimator:
         )
         rows = [] if asked is None else [self._layout_row("asked", asked)]
         rows += [self._layout_row(str(number), each) for number, each in enumerate(proposals, 1)]
-        title = f"layouts of {self._requested.world_size} ranks that fit, the fastest first"
+        title = f"layouts of {counted(self._requested.world_size, 'rank')} that fit, the fastest first"
         if not proposals:
-            title = f"no layout of {self._requested.world_size} ranks fits"
+            title = f"no layout of {counted(self._requested.world_size, 'rank')} fits"
         return EstimateTable(title=title, columns=(*columns, "tokens/s of a rank", "MFU"), rows=tuple(rows))
 
     def _layout_row(self, label: str, estimate: LayoutEstimate) -> tuple[str, ...]:

@@ -18,6 +18,7 @@ from tokenmill.executors.control.driver import Driver
 from tokenmill.executors.control.polling import poll_until_done
 from tokenmill.executors.launch import STOPPED_MARK, Launch, record_intent
 from tokenmill.executors.sites.site import Site
+from tokenmill.html.units import counted
 from tokenmill.run_folder.graph import Node
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.ledger import JobFolder
@@ -44,7 +45,9 @@ class _GroupExecutor(AllocationExecutor):
         return self._cpus.get(job.name) or super().choose_cores(job, partners)
 
     def _record(self, launch: Launch) -> None:
-        _log.info("job %s starts %d tasks; see %s", launch.folder.job.name, launch.num_tasks, launch.url)
+        _log.info(
+            "job %s starts %s; see %s", launch.folder.job.name, counted(launch.num_tasks, "task"), launch.url
+        )
         placeholder = launch.folder.intent(self._token)
         launch = replace(launch, allocation=self._token, epoch=placeholder["epoch"])
         record_intent(

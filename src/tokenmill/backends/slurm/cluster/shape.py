@@ -16,6 +16,7 @@ from tokenmill.backends.slurm.scripts.request import fixes_memory, part_flags, s
 from tokenmill.backends.slurm.scripts.script import part_sites, parts_of
 from tokenmill.errors import ConfigError
 from tokenmill.executors.sites.site import Site
+from tokenmill.html.units import counted
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.jobs.job import Resources
 
@@ -148,6 +149,7 @@ def _check_site_shape(resources: Resources, job: str, site: Site) -> None:
 def _warn_of_split_groups(resources: Resources, job: str, per_node: int) -> None:
     if split := [group for group in resources.node_groups if per_node % group]:
         warn_once(
-            f"job {job}: with {per_node} ranks on a node, its tensor or expert parallel groups of {split[0]} "
+            f"job {job}: with {counted(per_node, 'rank')} on a node, its tensor or expert parallel "
+            f"groups of {split[0]} "
             "ranks span several nodes, and their messages cross the network"
         )
