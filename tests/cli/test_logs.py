@@ -9,7 +9,6 @@ from typer.testing import CliRunner
 
 from tokenmill import cli, recipes
 from tokenmill.backends.slurm.commands.queue_view import QueueView
-from tokenmill.executors import run_state
 from tokenmill.executors.waiting.submissions import QueuedJob
 from tokenmill.operations.report import collect
 from tokenmill.operations.watch import Watcher
@@ -79,7 +78,7 @@ def test_a_damaged_earlier_folder_is_named_and_hides_nothing_else(
     pattern, content, replaced, tmp_path, monkeypatch
 ):
     warnings = []
-    monkeypatch.setattr(run_state, "warn_once", warnings.append)
+    monkeypatch.setattr("tokenmill.run_folder.reading.warn_once", warnings.append)
     next(Path(replaced.url).glob(pattern)).write_text(content)
     for command in ("status", "report", "logs"):
         warnings.clear()

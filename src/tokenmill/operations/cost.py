@@ -382,5 +382,10 @@ def _widen_life(lives: _Lives, key: _TaskKey, record: AttemptRecord, seconds: fl
 
 
 def _widen(spans: dict[_Key, tuple[float, float]], key: _Key, started: float, seconds: float) -> None:
-    start, end = spans.get(key, (started, started))
-    spans[key] = (min(start, started), max(end, started + seconds))
+    # This runs twice for each attempt, and comparisons cost much less than min and max.
+    start, end = spans.get(key) or (started, started)
+    if started < start:  # noqa: PLR1730
+        start = started
+    if started + seconds > end:  # noqa: PLR1730
+        end = started + seconds
+    spans[key] = (start, end)

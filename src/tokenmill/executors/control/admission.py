@@ -17,7 +17,7 @@ __all__: list[str] = []
 
 
 @dataclass(frozen=True)
-class Admission:
+class LaunchAdmission:
     """Admits the launches of one driver."""
 
     adapter: ExecutorAdapter

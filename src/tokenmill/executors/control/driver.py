@@ -20,7 +20,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from tokenmill import storage
 from tokenmill.errors import ConfigError, JobError, SubmissionError
 from tokenmill.executors.adapter import ExecutorAdapter
-from tokenmill.executors.control.admission import Admission
+from tokenmill.executors.control.admission import LaunchAdmission
 from tokenmill.executors.control.changed_requests import withdraw_changed_requests
 from tokenmill.executors.control.code_updates import prepare_code
 from tokenmill.executors.control.driver_lock import DriverLock, lock_run
@@ -188,7 +188,7 @@ class Driver:
         self._complete: dict[str, JobStatus] = {}
         self._scheduler_outage = SchedulerOutage(self._lock.run_url, clock)
         self._obstacles = ObstacleWatch(self._adapter, clock)
-        self._admission = Admission(
+        self._admission = LaunchAdmission(
             self._adapter, self._progress, self._room, self._shared, self._sizer, self._obstacles
         )
         self.is_queued = False

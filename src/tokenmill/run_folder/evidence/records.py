@@ -135,7 +135,8 @@ class AttemptRecord:
     @property
     def pid(self) -> int:
         """Process id on that node."""
-        return int(self.stored["pid"])
+        pid: int = self.stored["pid"]
+        return pid
 
     @property
     def scheduler_id(self) -> str:
@@ -145,12 +146,14 @@ class AttemptRecord:
     @property
     def outcome(self) -> str:
         """One of running, done, late, stopped, error, lost, or ``forgiven`` after ``resume``."""
-        return str(self.stored["outcome"])
+        outcome: str = self.stored["outcome"]
+        return outcome
 
     @property
     def started(self) -> float:
         """Unix time of its start, by its node's clock."""
-        return float(self.stored["started"])
+        started: float = self.stored["started"]
+        return started
 
     @property
     def ended(self) -> float | None:
@@ -180,7 +183,8 @@ class AttemptRecord:
     @property
     def memory_bytes(self) -> int:
         """Memory that its task had asked for."""
-        return int(self.stored["memory_bytes"])
+        memory_bytes: int = self.stored["memory_bytes"]
+        return memory_bytes
 
     @property
     def recorded_kind(self) -> str:
