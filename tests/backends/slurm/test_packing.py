@@ -24,17 +24,19 @@ from tokenmill.backends.slurm.scripts.arithmetic import (
 )
 from tokenmill.cli import app
 from tokenmill.errors import SubmissionError
-from tokenmill.executors.control.driver import run_recipe
+from tokenmill.executors.adapter import ExecutorAdapter
+from tokenmill.executors.control.driver import Driver, run_recipe
 from tokenmill.executors.control.preparation import prepare_run
 from tokenmill.executors.control.preview import preview_recipe
 from tokenmill.executors.frozen.snapshot import current_url
 from tokenmill.executors.launch import Launch, launches_of
-from tokenmill.executors.planning.forecast import bound_resources
 from tokenmill.executors.sites.container import Container
 from tokenmill.executors.sites.site import Site
 from tokenmill.recipes import load_site
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding
+from tokenmill.run_folder.jobs.sizes import leave_open
+from tokenmill.run_folder.jobs.workload import Workload
 from tokenmill.run_folder.ledger import JobFolder
 
 GB = 10**9
@@ -209,7 +211,9 @@ def test_a_worker_larger_than_a_node_is_refused(answers, key, size):
 @pytest.mark.parametrize(("flags", "cap"), [({}, 5 * GB), ({"mem": ""}, 5 * GB), ({"mem": "1G"}, 2 * GB)])
 def test_memory_grows_up_to_a_whole_node_even_if_none_is_asked_for(answers, flags, cap):
     site = Site(name="s", whole_nodes=True, memory_bytes_per_node=5 * GB, flags=flags)
-    assert bound_resources(make_recipe(1).jobs[0], SlurmExecutor(site)).max_memory_bytes == cap
+    assert (
+        ExecutorAdapter(SlurmExecutor(site)).bound_resources(make_recipe(1).jobs[0]).max_memory_bytes == cap
+    )
 
 
 @pytest.mark.slurm
@@ -259,3 +263,43 @@ def test_workers_beyond_the_queue_are_packed_if_the_site_allows_them(limit, is_p
     rules = PackingRules(node=NodeSize(128), max_launch_jobs=50, max_tasks=limit, max_queued=100)
     assert rules.count_tasks(Resources(), 10_000) == limit
     assert bool(rules.pack(Resources(), limit)) == is_packed
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+@pytest.mark.parametrize(("layout", "workload"), [("array", None), ("array", Workload()), ("gang", None)])
+@pytest.mark.parametrize(("shown", "stated"), [("MaxTime=00:20:00", 0), ("", 1200)])
+def test_only_a_time_that_is_not_written_fits_the_ceiling(
+    answers, tmp_path, shown, stated, layout, workload, is_written
+):
+    answers["partition"] += shown
+    job = replace(make_recipe(1, tasks=1).jobs[0], layout=layout)
+    job = leave_open(job, workload, {"time_seconds"} if is_written else set())
+    recipe = Recipe(name="timed", inputs={}, jobs=(job,))
+    slurm = SlurmExecutor(Site(name="s", max_time_seconds=stated))
+    assert bool(slurm.check_requests([job])) == is_written
+    flag = "--time=60\n" if is_written else "--time=20\n"
+    assert flag in preview_recipe(recipe, str(tmp_path), slurm)[0].scripts[0]
+    graph = lay_out(recipe, str(tmp_path))
+    prepare_run(recipe, str(tmp_path), graph, retry_failed=False, is_successor=False)
+    Driver(graph, slurm).tick()
+    assert flag in next(tmp_path.rglob("chunk0.sbatch")).read_text()
+
+
+@pytest.mark.parametrize("partition", ["", "cpu"])
+def test_gpus_are_not_planned_where_there_are_none(answers, partition):
+    answers["sinfo"] = "cpu|16|64000|(null)|40|(null)"
+    site = Site(name="s", partition=partition)
+    policy = SlurmExecutor(site).limit_policy
+    jobs = make_recipe(1, gpus=1).jobs
+    assert "SLURM shows none" in policy.describe_problems(jobs)[0]
+    assert policy.admit(jobs)
+    answers["config"] += "GresTypes = (null)\n"
+    with pytest.raises(SubmissionError, match=r"--set jobs\.work\.resources\.gpus=0"):
+        policy.admit(jobs)
+    assert not policy.admit(make_recipe(1, gpus=0).jobs)
+    assert not SlurmExecutor(replace(site, flags={"gpus-per-task": ""})).limit_policy.admit(jobs)
+
+
+def test_one_task_is_singular(answers):
+    lines = SlurmExecutor(Site(name="s", max_tasks=1, max_array_size=1)).limits()
+    assert [line.split(" in ")[0] for line in lines] == ["at most 1 task"] * 2

@@ -26,7 +26,7 @@ from tokenmill.backends.slurm.policy.checks import (
     find_problems,
 )
 from tokenmill.backends.slurm.policy.gpu_jobs import choose_cores, find_partner_problems
-from tokenmill.backends.slurm.policy.refusal import find_size_problem, find_width_problem
+from tokenmill.backends.slurm.policy.refusal import find_gpu_problem, find_size_problem, find_width_problem
 from tokenmill.backends.slurm.policy.requests import (
     TresRequest,
     find_smallest_request,
@@ -34,7 +34,7 @@ from tokenmill.backends.slurm.policy.requests import (
 )
 from tokenmill.backends.slurm.policy.shortening import JobShortener
 from tokenmill.backends.slurm.policy.stated import find_unknown_clusters
-from tokenmill.backends.slurm.policy.time_limits import find_time_limit, has_reservation
+from tokenmill.backends.slurm.policy.time_limits import find_time_limit, fit_default_time, has_reservation
 from tokenmill.backends.slurm.scripts.request import fixes_memory
 from tokenmill.backends.slurm.scripts.script import LaunchChunk, parts_of
 from tokenmill.errors import QueueFullError, SubmissionError
@@ -75,7 +75,6 @@ class RunPolicy:
         self._waits: Counter[tuple[str, str]] = Counter()
         self.site_file = Place(f"site {site.name}")
         self.keeps_slot = controllers.is_controller()
-        self.partner_slots: dict[str, int] = {}
         self.leaves_rest_to_gate = False
         self.is_in_the_way = False
 
@@ -94,7 +93,9 @@ class RunPolicy:
                 facts = ClusterFacts()
                 problems += find_access_problems(group, self._site, facts, self.site_file)
                 problems += filter(None, [find_size_problem(job, self._site, facts) for job in group])
-                problems += find_problems(group, self._site, facts)
+                problems += filter(None, [find_gpu_problem(job, self._site, facts) for job in group])
+                timed = [fit_default_time(job, self._site, facts) for job in group]
+                problems += find_problems(timed, self._site, facts)
                 problems += find_partner_problems(group, self._site, facts)
                 problems += filter(None, [find_width_problem(job, self._site, facts) for job in group])
         return problems
@@ -119,6 +120,12 @@ class RunPolicy:
         """As ``LimitPolicy.choose_cores``."""
         with on_cluster(find_route(job, self._site)):
             return choose_cores(job, self._site, self._facts())
+
+    def fit_default_time(self, job: Job) -> Job:
+        """As ``LimitPolicy.fit_default_time``."""
+        with on_cluster(find_route(job, self._site)), contextlib.suppress(SubmissionError):
+            return fit_default_time(job, self._site, self._facts())
+        return job
 
     def find_ceiling(self, job: Job) -> TaskCeiling:
         """As ``LimitPolicy.find_ceiling``."""
@@ -218,11 +225,11 @@ class RunPolicy:
 
     def can_defer(self, launch: Launch) -> bool:
         """Return whether a launch waits for parents, and no trainer or sampler waits for it."""
-        return bool(launch.after) and launch.folder.job.name not in self.partner_slots
+        return bool(launch.after) and launch.folder.job.name not in launch.partner_slots
 
     def keep_slots(self, script: str, launch: Launch, chunk: LaunchChunk) -> None:
         """As ``keep_slot``, but a trainer and its samplers come before the gate and before jobs that wait."""
-        others = dict(self.partner_slots)
+        others = dict(launch.partner_slots)
         is_awaited = bool(others.pop(launch.folder.job.name, 0))
         # One sampler can do the parts of all, so a wider array is halved before it takes the gate's slot.
         if is_awaited and chunk.number == 0 and (launch.folder.job.layout == "gang" or chunk.num_tasks == 1):
