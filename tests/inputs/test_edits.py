@@ -184,6 +184,8 @@ def test_gc_keeps_what_a_run_in_another_subfolder_may_read(rows):
     assert old.exists()
     Path("runs/a/y/run.json").write_text('{"of": "another program"}')
     (old / "stall.json").write_text("{}")
+    assert "runs/b/y has read it and is not found" in invoke("gc runs/a/x --superseded")
+    next(old.glob("readers/*")).unlink()
     invoke("gc runs/a/x --superseded")
     assert not old.exists()
 

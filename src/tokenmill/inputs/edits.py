@@ -26,7 +26,13 @@ from tokenmill.run_folder.jobs.job import InputContents, Recipe
 from tokenmill.run_folder.jobs.ports import MODEL_INPUTS
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.reading import folders_of, list_job_folders, read_run, skip_if_damaged
+from tokenmill.run_folder.reading import (
+    folders_of,
+    list_job_folders,
+    read_first_paths,
+    read_run,
+    skip_if_damaged,
+)
 from tokenmill.run_folder.restore import jobs_to_do
 
 __all__: list[str] = []
@@ -90,8 +96,7 @@ def follow_edits(
     earlier = dict(record.get("earlier_contents", {}))
     verified: list[str] = []
     inputs = _find_local_inputs(recipe)
-    first_paths = record.get("first_paths", {})
-    digests = {key: _digest_content(paths, run_url, first_paths) for key, (_, paths) in inputs.items()}
+    digests = {key: _digest_content(paths, run_url) for key, (_, paths) in inputs.items()}
     if keeps_old:
         recipe, earlier = _undo_last_edits(recipe, run_url, digests, first, earlier)
     replaced: dict[str, str] = {}
@@ -195,7 +200,7 @@ def _is_shipped(path: str) -> bool:
     return all(file.url.removeprefix(f"{home}/configs/") in SHIPPED_FILES for file in list_input(path))
 
 
-def _digest_content(paths: Sequence[str], run_url: str, first_paths: Mapping[str, str]) -> str:
+def _digest_content(paths: Sequence[str], run_url: str) -> str:
     """Return the digest of the names and bytes of an input's files; empty if they are gone or unreadable."""
     own = f"{run_url.rstrip('/')}/"
     files = [file for path in paths for file in list_input(path) if not file.url.startswith(own)]
@@ -206,6 +211,7 @@ def _digest_content(paths: Sequence[str], run_url: str, first_paths: Mapping[str
     if not files or not all(path.is_file() and os.access(path, os.R_OK) for path in local):
         return ""
     digest = hashlib.sha256()
+    first_paths = read_first_paths(run_url)
     moves = [split_move(first_paths[path], path) for path in paths if path in first_paths]
     for checkout in (each for each in files if commit_of(each.version)):
         digest.update(os.fsencode(f"{_name_first(checkout.url, moves)}\0{checkout.version}"))

@@ -20,7 +20,12 @@ def find_undocumented(root: Path, released: Mapping[str, str]) -> list[str]:
     files = [*root.glob("src/**/*.py"), *root.glob("src/**/*.pyi")]
     sources = {file.relative_to(root / "src").as_posix(): file.read_text("utf-8") for file in files}
     promised = _list_names({path: text for path, text in released.items() if sources.get(path) != text})
-    promised |= set(map(current_name, promised))
+    # A module that has moved may still list a name which it only imports.
+    parts = [name.rpartition(".") for name in promised]
+    promised |= {
+        *map(current_name, promised),
+        *(f"{current_name(module)}.{name}" for module, _, name in parts),
+    }
     listed = _list_names({path: text for path, text in sources.items() if released.get(path) != text})
     # The pages of docs/reference are generated, so a name there is no decision to promise it.
     pages = [_read_code(page) for page in (*root.glob("README.md"), *root.glob("docs/*.md"))]
