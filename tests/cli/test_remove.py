@@ -151,7 +151,7 @@ def read_ids(run: Path, name: str) -> list[str]:
 
 
 def read_files(run: Path) -> dict[Path, bytes]:
-    return {path: path.read_bytes() for path in list_files(run / "jobs")}
+    return {path: path.read_bytes() for path in list_files(run / "jobs") if path.parent.name != "readers"}
 
 
 def read_named(paths: list[Path]) -> list[tuple[str, list[int]]]:
@@ -571,3 +571,128 @@ def test_a_branch_of_a_training_waits_for_consent_too(tmp_path):
     remove(run, "--continue-training")
     invoke("resume", run, "--quiet")
     assert folders_of(str(run))["branch"].manifest()
+
+
+@pytest.mark.not_quick
+def test_a_repetition_claims_no_later_removal_and_finds_a_renamed_origin(tmp_path):
+    run = start(tmp_path, only("clean"), make_pages())
+    for site in ("site1.test", "site2.test"):
+        remove(run, "--domain", site, "--yes")
+        invoke("repeat", run, "--run-dir", tmp_path / "b", "--executor", "local")
+    moved = run.rename(run.with_name("moved"))
+    [record] = remove(tmp_path / "b")["removals"]
+    assert (record["domains"], record["num_documents"], record["origin"]) == (["site1.test"], 0, str(moved))
+
+
+@pytest.mark.not_quick
+def test_a_removal_in_a_copy_leaves_the_original_and_names_an_unknown_format(run):
+    files = read_files(run)
+    copy = shutil.copytree(run, run.with_name("copy"), symlinks=True)
+    outputs(copy, "lines", "documents")[0].with_name("own.pickle").write_bytes(b"?")
+    [left] = remove(copy, "--text", SECRET, "--yes", code=1)["left"]
+    assert "lines.documents, 1 of the files could not be searched" in left["reason"]
+    assert read_files(run) == files
+    assert find_traces(copy, [SECRET]) == []
+    invoke("verify", copy)
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("revision", [5, 6])
+def test_urls_in_the_metadata_match_and_missing_ones_are_named(tmp_path, monkeypatch, revision):
+    monkeypatch.setattr("tokenmill.run_folder.ledger._REVISION", revision)
+    pages = [{"metadata": {"url": page.pop("url")}, **page} for page in make_pages()[:3]]
+    jobs = only("clean", "tokenizer", "tokens")
+    jobs["tokens"]["inputs"]["documents"] = "clean.documents"
+    jobs["tokens"]["config"] = {"heldout_share": 0}
+    run = start(tmp_path, jobs, [*pages, {"id": "bare", "text": make_text(50)}])
+    assert any(row["url"] for row in read_items(outputs(run, "clean", "documents")[0])) == (revision == 6)
+    [left] = remove(run, "--domain", "site1.test", "--yes", code=1)["left"]
+    assert "1 of the documents have no URL" in left["reason"]
+    assert [name for name, _ in read_named(outputs(run, "tokens", "train"))] == ["page-0", "page-2", "bare"]
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("kind", ["conversations", "preferences", "prompts"])
+def test_examples_go_and_stay_away(tmp_path, kind):
+    answers = {"chosen": "yes", "rejected": "no"} if kind == "preferences" else {"completion": "yes"}
+    rows = [{"prompt": page["text"], **answers} for page in make_pages()[:4]]
+    jobs = only("tokenizer")
+    jobs["tokenizer"]["config"]["reader"] = {"text_key": "prompt"}
+    config = {"kind": kind, "chat_template": "plain", "heldout_share": 0}
+    inputs = {"rows": "pages", "tokenizer": "tokenizer.tokenizer"}
+    run = start(tmp_path, jobs | {"examples": job("tokenmill.alignment.prepare.run", inputs, config)}, rows)
+    before = outputs(run, "examples", "examples")[-1].read_bytes().splitlines()
+    remove(run, "--text", SECRET, "--yes")
+    for command in (["verify"], ["resume", "--set", "jobs.examples.config.max_tokens=999"]):
+        invoke(*command, run)
+        assert outputs(run, "examples", "examples")[-1].read_bytes().splitlines()[1:] == before[2:]
+        assert folders_of(str(run))["examples"].manifest()["counters"]["train_examples"] == 3
+        assert find_traces(run, [SECRET]) == []
+
+
+@pytest.mark.not_quick
+def test_the_same_command_publishes_again_after_each_removal(tmp_path):
+    corpus = start(tmp_path, only("clean"), make_pages())
+    run = tmp_path / "elsewhere/publish"
+    command = [
+        "run",
+        "publish",
+        "--run-dir",
+        run,
+        "--executor",
+        "local",
+        "--set",
+        f"inputs.documents={corpus}",
+    ]
+    command += ["--set", f"jobs.publish.config.folder={tmp_path}/public"]
+    invoke(*command)
+    for number, target in enumerate([corpus, run, corpus], 1):
+        notes = remove(target, "--domain", f"site{number}.test", "--yes")["notes"]
+        assert f"tokenmill resume {run}" in str(notes)
+        invoke(*command)
+        rows = [row for path in tmp_path.glob("public/data/*") for row in read_items(path)]
+        card = (tmp_path / "public/README.md").read_text()
+        assert len(rows) == 30 - 3 * number
+        assert f"{len(rows)} documents" in card
+        assert "removed on request" in card
+        assert find_traces(run, [make_text(number)[:50]]) == []
+        invoke("verify", run)
+    cards = outputs(run, "publish", "card")
+    invoke(*command)
+    assert outputs(run, "publish", "card") == cards
+
+
+@pytest.mark.slow
+def test_a_preference_leaves_the_reference_and_its_tuning_is_named_after_a_rename(tmp_path):
+    rows = [{"prompt": make_text(n)[:30], "chosen": "yes", "rejected": "no"} for n in range(9)]
+    rows[4]["rejected"] = SECRET
+    jobs = only("tokenizer")
+    words = {"tokenizer": "tokenizer.tokenizer"}
+    jobs["tokens"] = job("tokenmill.data.tokenize.run", {"documents": "pages", **words}, {"heldout_share": 0})
+    for each in jobs.values():
+        each["config"]["reader"] = {"text_key": "prompt"}
+    config = {"preset": "test", "seq_len": 96, "batch_size": 1, "microbatch_size": 1, "device": "cpu"}
+    config |= {"num_steps": 2, "schedule": {"warmup_steps": 1}}
+    jobs["train"] = job("tokenmill.training.trainer.run", {"tokens": "tokens.train"}, config, layout="gang")
+    config = {"kind": "preferences", "as_chat": False, "heldout_share": 0, "max_tokens": 96}
+    jobs["examples"] = job("tokenmill.alignment.prepare.run", {"rows": "pages", **words}, config)
+    inputs = {"checkpoint": "train.checkpoint", "examples": "examples.examples", **words}
+    jobs["reference"] = job("tokenmill.alignment.preferences.reference.run", inputs, layout="gang")
+    inputs = inputs | {"examples": "reference.examples"}
+    config = {"num_steps": 2, "batch_size": 2, "checkpoint_every_steps": 1}
+    jobs["dpo"] = job("tokenmill.alignment.preferences.dpo.run", inputs, config, layout="gang")
+    run = start(tmp_path, jobs, rows)
+    before = outputs(run, "reference", "examples")[-1].read_bytes().splitlines()
+    remove(run, "--text", SECRET, "--yes")
+    run = run.rename(run.with_name("moved"))
+    assert outputs(run, "reference", "examples")[-1].read_bytes().splitlines() == before[:5] + before[6:]
+    assert not list(run.glob("jobs/*/progress/parts/*"))
+    folder = folders_of(str(run))["dpo"]
+    assert folder.url in [each["folder"] for each in remove(run)["removals"][0]["trainings"]]
+    invoke("verify", run)
+    assert "examples were removed" in invoke("training-summary", run, "--job", "dpo", "--json").stdout
+    folder.withdraw("manifest.json")
+    folder.withdraw_commit(0)
+    assert "--continue-training" in invoke("resume", run, code=1).stderr
+    remove(run, "--continue-training")
+    invoke("resume", run, "--quiet")

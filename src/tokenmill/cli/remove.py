@@ -142,10 +142,11 @@ def _print_outcome(value: Mapping[str, Any], run_dir: str) -> None:
     elif value["number"] is None and not value["entries"]:
         print("No recorded removal was unfinished. If a command was killed as it began, repeat it whole.")
     elif value["number"] is None:
-        print("Nothing is left to remove.")
+        print("Nothing more was found." if value["left"] else "Nothing is left to remove.")
     else:
         record = storage.join(run_dir, FOLDER, f"{value['number']:04d}.json")
-        print(f"Removal {value['number']} is finished; its record is {record}")
+        state = "has done what it can" if value["left"] else "is finished"
+        print(f"Removal {value['number']} {state}; its record is {record}")
 
 
 def _warn(value: Mapping[str, Any]) -> None:
@@ -155,7 +156,7 @@ def _warn(value: Mapping[str, Any]) -> None:
     if idle:
         print_warning(f"warning: {len(idle):,} of the entries match no document, such as: {idle[0][:100]}")
     for each in value["left"][:MAX_SHOWN]:
-        print_warning(f"warning: {each['path']} stays as it is: {each['reason']}")
+        print_warning(f"warning: {each['path']} may still hold them: {each['reason']}")
     if len(value["left"]) > MAX_SHOWN:
         print_warning(f"warning: and {len(value['left']) - MAX_SHOWN:,} more, which --json lists")
 

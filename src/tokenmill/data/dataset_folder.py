@@ -24,13 +24,14 @@ from tokenmill.data.formats.tables import COLUMNS, TableSink
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.publishing.destination import Destination, copy_checked
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
-from tokenmill.data.removal.later_jobs import without_removed
 from tokenmill.data.writers import PortWriter, WriterConfig
 from tokenmill.errors import ConfigError
 from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.republishing import list_former_outputs
 from tokenmill.values import added
 
 __all__ = ["DatasetExportConfig", "FolderConfig", "copy_checked", "run", "run_folder"]
@@ -91,7 +92,7 @@ def run(config: DatasetExportConfig, task: Task) -> None:
     pieces = pieces_of(task, config.reader.input)
     writer = WriterConfig(format="parquet", level=config.level, group_bytes=config.group_bytes)
     name = f"data/{config.split}-{task.shard.index:05d}-of-{task.num_shards:05d}"
-    documents = without_removed(task, read_documents(pieces, config.reader, account))
+    documents = read_documents(pieces, config.reader, account)
     if config.schema_input:
         _write_typed(documents, f"dataset/{name}.parquet", config, task)
     else:
@@ -141,8 +142,12 @@ def run_folder(config: FolderConfig, task: Task) -> None:
         copied.append({"path": path, "bytes": piece.num_bytes, "rows": rows, "sha256": digest})
         task.counters.add("documents", rows)
     destination = Destination(config.folder)
-    destination.prepare(private=True)
-    destination.write(files, card(counts, config.licence), task)
+    present = destination.prepare(private=True)
+    stale = []
+    if list_former_outputs(JobFolder(task.job_url)):  # after a removal there may be fewer files
+        own = tuple(f"data/{split}-" for split in counts)
+        stale = [path for path in present if path.startswith(own) and path not in files]
+    destination.write(files, card(counts, config.licence), task, stale)
     with task.output("folder/files.json") as file:
         file.write(storage.dump_json({"folder": config.folder, "files": copied}))
 

@@ -237,6 +237,8 @@ def run_blocks(
     _make_names_unique(steps)
     account = account_of(task)
     samples = Samples(removals=read_run_rules(task))
+    # The writers apply the lists. They see a page as `remove` did, without the boilerplate that may match.
+    account.is_removed = None
     pieces = pieces_of(task, reader.input)
     documents = read_documents(pieces, reader, account)
     with contextlib.ExitStack() as stack:

@@ -41,6 +41,7 @@ from tokenmill.data.formats.text import read_text
 from tokenmill.data.formats.warc import read_warc
 from tokenmill.data.formats.xlsx import read_xlsx
 from tokenmill.data.guard import report_skipped
+from tokenmill.data.removal.later_jobs import read_run_rules
 from tokenmill.data.wiki.reader import read_mediawiki, wiki_worker
 from tokenmill.errors import FormatError, InputError
 from tokenmill.run_folder.jobs.job import Piece, Task
@@ -126,8 +127,33 @@ def read_documents(
     account.may_lack_text = config.missing_column == "count"
     with pdf_worker(config) as pdf, wiki_worker(config) as wiki:
         documents = _read_pieces(pieces, config, account, pdf, wiki)
+        if account.is_removed:
+            documents = _skip_removed(documents, account.is_removed, account)
         yield from documents if config.duplicate_ids == "ignore" else _check_ids(documents, config, account)
     account.check_share(config.max_broken_share)
+
+
+def number_documents(
+    task: Task, pieces: Iterable[Piece], config: ReaderConfig, account: Account
+) -> Iterator[tuple[int, Document]]:
+    """As ``read_documents``, with numbers that do not shift where a removed document is skipped."""
+    own = account_of(task, progress="none")
+    account.is_removed = own.is_removed
+    account.reads_nested_names = own.reads_nested_names
+    before = account.skipped.get("removed", 0)
+    for number, document in enumerate(read_documents(pieces, config, account)):
+        yield number + account.skipped.get("removed", 0) - before, document
+
+
+def _skip_removed(
+    documents: Iterator[Document], match: Callable[[Document], object], account: Account
+) -> Iterator[Document]:
+    for document in documents:
+        if match(document):
+            account.documents -= 1
+            account.skip("removed")
+        else:
+            yield document
 
 
 def _read_pieces(
@@ -260,6 +286,8 @@ def _check_dataset(piece: Piece) -> None:
 def account_of(task: Task, *, progress: Literal["eta", "count", "none"] = "eta") -> Account:
     """An account that logs the first broken records and PDF files without text, and counts all.
 
+    A reader with this account skips the documents and rows that were removed from the task's run.
+
     Args:
         task: the attempt that reads.
         progress: ``eta`` if the entry works as it reads, ``count`` if its main work follows, and ``none`` if
@@ -269,6 +297,9 @@ def account_of(task: Task, *, progress: Literal["eta", "count", "none"] = "eta")
     # A job that an earlier release began goes on without, so that a repair writes the same bytes again.
     account.records_consent = functools.cache(lambda: JobFolder(task.job_url).revision > 2)
     account.has_first_crawlers = functools.cache(lambda: JobFolder(task.job_url).revision < 5)
+    account.reads_nested_names = functools.cache(lambda: JobFolder(task.job_url).revision > 5)
+    if rules := read_run_rules(task):
+        account.is_removed = rules.is_removed
     if progress != "none" and task.job.layout != "gang":
         account.progress = ReadProgress(task, with_eta=progress == "eta")
     return account

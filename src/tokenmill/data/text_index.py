@@ -29,7 +29,7 @@ from numpy.typing import NDArray
 from tokenmill import storage
 from tokenmill.data.document import ByteSink, Document, read_frames
 from tokenmill.data.heldout import choose_heldout
-from tokenmill.data.readers import ReaderConfig, account_of, read_documents
+from tokenmill.data.readers import ReaderConfig, account_of, number_documents, read_documents
 from tokenmill.data.tokenize import (
     TokenizeConfig,
     count_broken,
@@ -103,7 +103,7 @@ def run_index(config: TokenizeConfig, task: Task) -> None:
     def read_blocks() -> Iterator[Document]:
         account, reader = account_of(task), _block_reader(config.reader)
         for number, block in enumerate(blocks):
-            for position, document in enumerate(read_documents([block], reader, account)):
+            for position, document in number_documents(task, [block], reader, account):
                 locations[id(document)] = number, position
                 yield document
         account.check_share(config.reader.max_broken_share)

@@ -28,7 +28,7 @@ from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.reading import find_original, folders_of
 from tokenmill.run_folder.record.fields import RunChoices, RunRecord, RunSoftware
 from tokenmill.run_folder.record.stored import read_record, write_record
-from tokenmill.run_folder.removals import copy_removals
+from tokenmill.run_folder.removals import inherit_removals
 
 __all__: list[str] = []
 
@@ -143,7 +143,7 @@ def begin_repetition(run_url: str, new_url: str) -> None:
     for name in storage.list_names(storage.join(run_url, "inputs")):
         listing = storage.read_bytes(storage.join(run_url, "inputs", name))
         storage.publish_once(storage.join(new_url, "inputs", name), listing)
-    copy_removals(run_url, new_url)
+    inherit_removals(new_url, [run_url])
 
 
 def _limit_permissions(run_url: str, new_url: str) -> None:

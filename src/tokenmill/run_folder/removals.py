@@ -1,6 +1,7 @@
 """The marks that ``tokenmill remove`` leaves for drivers; ``data.removal`` does the work.
 
 removals/unfinished               in the run: its files are between two states
+removals/NNNN.place               where the runs lay that a record names; see ``files.places``
 jobs/JOB/removed/stale.json       tables that no longer fit once this job's documents are computed again
 """
 
@@ -14,9 +15,11 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import IdentityError
 from tokenmill.run_folder.files.marks import mark_url
-from tokenmill.run_folder.files.paths import find_run, split_job_url
+from tokenmill.run_folder.files.paths import find_run, locate_job_folder, parse_job_path, split_job_url
+from tokenmill.run_folder.files.places import Relocator, describe_place
 from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.reading import list_job_folders
 
 __all__: list[str] = []
 
@@ -83,29 +86,23 @@ def refuse_unfinished(run_url: str, input_urls: Iterable[str] = ()) -> None:
             )
 
 
-def copy_removals(run_url: str, new_url: str) -> None:
-    """Give a run that repeats another its lists, so that the documents do not come back."""
-    refuse_unfinished(run_url)
-    for record in _read_records(run_url):
-        _publish(new_url, record | {"shards": [], "trainings": []})
-
-
 def list_earlier_runs(recipe: Recipe) -> list[str]:
     """Return the runs whose corpus a recipe continues, by its input ``earlier``."""
     results = (recipe.results.get(text) for text in recipe.inputs.get("earlier", ()))
     return [split_job_url(result.folder).run_url for result in results if result]
 
 
-def inherit_removals(recipe: Recipe, run_url: str, *, has_begun: bool) -> None:
-    """Give a run the lists of its earlier runs; once it has begun, warn of those that it lacks.
+def inherit_removals(run_url: str, other_urls: Iterable[str]) -> None:
+    """Give a run the lists of the runs that it continues or repeats; once it has begun, only warn.
 
     A list that came later would not reach the finished files, and its record would claim that it had.
     """
-    for earlier in list_earlier_runs(recipe):
-        own = _read_records(run_url)
+    for earlier in other_urls:
+        refuse_unfinished(earlier)
+        own = read_records(run_url)
         known = {entry for record in own for entry in _list_entries(record)}
-        missing = [record for record in _read_records(earlier) if not _list_entries(record) <= known]
-        if missing and has_begun:
+        missing = [record for record in read_records(earlier) if not _list_entries(record) <= known]
+        if missing and any(folder.launch_order() for folder in list_job_folders(run_url)):
             _log.warning(
                 "warning: documents were removed from %s after this run began, so it may have copies of "
                 "them. Give the same entries to: tokenmill remove %s",
@@ -116,22 +113,50 @@ def inherit_removals(recipe: Recipe, run_url: str, *, has_begun: bool) -> None:
         for number, record in enumerate(missing, first):
             nothing_cut = {"num_documents": 0, "num_tokens": 0, "shards": [], "trainings": [], "left": []}
             origin = record.get("origin") or earlier
-            _publish(run_url, record | nothing_cut | {"number": number, "origin": origin, "signed": []})
+            record.pop("examples", None)
+            store_record(run_url, record | nothing_cut | {"number": number, "origin": origin, "signed": []})
 
 
-def _read_records(run_url: str) -> list[dict[str, Any]]:
+def read_records(run_url: str) -> list[dict[str, Any]]:
+    """Return the records of a run's removals as plain values, in order."""
     names = filter(RECORD_NAME.fullmatch, storage.list_names(storage.join(run_url, FOLDER)))
-    return [storage.read_json(storage.join(run_url, FOLDER, name)) for name in sorted(names)]
+    return [load_record(run_url, storage.join(run_url, FOLDER, name)) for name in sorted(names)]
 
 
 def _list_entries(record: Mapping[str, Any]) -> set[tuple[str, str]]:
     return {(name, entry) for name in ENTRY_LISTS for entry in record.get(name, ())}
 
 
-def _publish(run_url: str, record: Mapping[str, Any]) -> None:
-    storage.publish_once(
-        storage.join(run_url, FOLDER, f"{record['number']:04d}.json"), storage.dump_json(record)
-    )
+def load_record(run_url: str, url: str) -> dict[str, Any]:
+    """Return the record of a removal, with its origin and its trainings where they are now."""
+    record = dict(storage.read_json(url))
+    if record.get("origin") or record.get("trainings"):
+        place_url = _locate_record(run_url, record["number"], "place")
+        relocator = Relocator(run_url, storage.read_json(place_url) if storage.exists(place_url) else None)
+        if record.get("origin"):
+            record["origin"] = relocator.locate_run(record["origin"])
+        for training in record.get("trainings", ()):
+            training["folder"] = relocator.locate(training["folder"])
+    return record
+
+
+def store_record(run_url: str, record: Mapping[str, Any]) -> None:
+    """Store the record of a removal. Its place lies beside it, since earlier releases refuse further keys."""
+    runs = [record["origin"], *(find_run(each["folder"]) for each in record["trainings"])]
+    if any(runs):
+        place = storage.dump_json(describe_place(run_url, runs))
+        storage.write_atomic(_locate_record(run_url, record["number"], "place"), place)
+    storage.write_atomic(_locate_record(run_url, record["number"], "json"), storage.dump_json(record))
+
+
+def delete_record(run_url: str, number: int) -> None:
+    """Delete the record of a removal that has changed nothing."""
+    for extension in ("place", "json"):
+        storage.remove(_locate_record(run_url, number, extension))
+
+
+def _locate_record(run_url: str, number: int, extension: str) -> str:
+    return storage.join(run_url, FOLDER, f"{number:04d}.{extension}")
 
 
 def release_stale_tables(job_url: str) -> bool:
@@ -143,11 +168,11 @@ def release_stale_tables(job_url: str) -> bool:
     if not storage.exists(url):
         return False
     for name, port in storage.read_json(url):
-        other = storage.join(job_url.rpartition("/")[0], os.path.basename(name))
+        other = locate_job_folder(split_job_url(job_url).run_url, os.path.basename(name))
         if storage.list_names(other):
             storage.write_atomic(mark_url(other, os.path.basename(port)), RELEASED_MARK)
             prefix = storage.join(other, "data", os.path.basename(port))
-            paths = (info.url.rpartition(f"/{name}/")[2] for info in storage.list_files(prefix))
-            Remover(other).remove_all(paths)
+            paths = (parse_job_path(info.url) for info in storage.list_files(prefix))
+            Remover(other).remove_all(path.inner for path in paths if path)
     storage.remove(url)
     return True

@@ -6,11 +6,11 @@ from dataclasses import dataclass, field, replace
 from tokenmill.data.formats.reading import ReaderConfig
 from tokenmill.data.publishing.history import PastJob, read_result_history
 from tokenmill.run_folder.files.paths import parse_job_path
+from tokenmill.run_folder.files.places import resolve_links
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.jobs.plan import load_header
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import find_job
-from tokenmill.training.samples.cuts import resolve_url
 from tokenmill.training.samples.job_files import read_inputs
 from tokenmill.training_summary.lineage import list_writers, name_lost_results, name_model, name_served_model
 from tokenmill.training_summary.routes import InputRoute, list_given_routes, list_routes
@@ -139,7 +139,7 @@ def _list_ports(folder: JobFolder, name: str, writer: JobFolder, urls: Sequence[
     """Return the ports of a job from which these files of an input come; an empty one if that is unknown."""
     job = writer.url.rpartition("/")[2]
     firsts = {url.rpartition("/")[0]: url for url in urls}
-    paths = [parse_job_path(resolve_url(url)) for url in firsts.values()]
+    paths = [parse_job_path(resolve_links(url)) for url in firsts.values()]
     ports = [path.port for path in paths if path and path.port and path.folder_name == job]
     named = [each.port for each in folder.sources[name].results if each.folder.endswith(job)]
     return list(dict.fromkeys(ports or named)) or [""]

@@ -10,11 +10,11 @@ from tokenmill.checkpoint_index import INDEX_NAME, list_steps
 from tokenmill.data.publishing.history import name_paths, public_name
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.files.paths import is_job, split_job_url
+from tokenmill.run_folder.files.places import resolve_links
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import find_job, list_ancestors
 from tokenmill.run_folder.reading import folders_of
-from tokenmill.training.samples.cuts import resolve_url
 from tokenmill.training.samples.history import Stretch, read_stretches
 from tokenmill.training.samples.job_files import read_inputs
 
@@ -229,7 +229,7 @@ def _follow(folder: JobFolder, name: str, lineage: Lineage) -> None:
     writers = list_writers(folder, name, pieces)
     if not writers and (label := name_input(folder, name)) not in lineage.external_models:
         lineage.external_models.append(label)
-    urls = [resolve_url(piece.url) for piece in pieces]
+    urls = [resolve_links(piece.url) for piece in pieces]
     for writer in writers:
         own = [url for url in urls if f"/{name_run(writer.url)}/" in url]
         steps = [int(match[1]) for url in own if (match := _STEP.search(url))]

@@ -8,6 +8,7 @@ import numpy as np
 from tokenmill import storage
 from tokenmill.errors import FormatError, InputError
 from tokenmill.run_folder.files.paths import find_run
+from tokenmill.run_folder.files.places import resolve_links
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import find_job
@@ -16,7 +17,7 @@ from tokenmill.tokens.mixture import StagedMixture
 from tokenmill.tokens.packing import Array
 from tokenmill.tokens.shards import TokenShard, TokenSource
 from tokenmill.training.samples.corpus import list_pieces, open_input
-from tokenmill.training.samples.cuts import DatedCut, find_cuts, list_data_times, resolve_url
+from tokenmill.training.samples.cuts import DatedCut, find_cuts, list_data_times
 from tokenmill.training.samples.former import as_read_at
 from tokenmill.training.samples.history import Stretch
 from tokenmill.training.samples.job_files import read_inputs
@@ -116,7 +117,7 @@ class PretrainingCount:
         reading = SourceReading(stream, count.name, config["seed"], turns)
         count.epochs = (count.epochs or 0.0) + sum(map(len, turns)) / len(stream)
         for number, shard in enumerate(shards):
-            key = (resolve_url(shard.url), len(cuts[number]))
+            key = (resolve_links(shard.url), len(cuts[number]))
             if key not in self._shards:
                 family = self._find_family(stretch.folder, count.name, shard.url)
                 if isinstance(shard, TokenShard):

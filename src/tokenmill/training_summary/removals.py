@@ -8,9 +8,11 @@ from typing import Any
 from tokenmill.data.removal.record import Removal, read_removals
 from tokenmill.data.stats.groups import domain_of
 from tokenmill.run_folder.files.paths import find_run
+from tokenmill.run_folder.files.places import resolve_links
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.lineage import list_parents
 from tokenmill.run_folder.removals import refuse_unfinished
-from tokenmill.training.samples.cuts import resolve_url
+from tokenmill.training.samples.cuts import find_first_attempt
 from tokenmill.training_summary.lineage import name_run
 
 __all__: list[str] = []
@@ -58,7 +60,7 @@ class RemovalLog:
         """
         if not run_url:
             return []
-        run_url = resolve_url(run_url)
+        run_url = resolve_links(run_url)
         if run_url not in self._by_run:
             refuse_unfinished(run_url)
             removals = read_removals(run_url)
@@ -67,7 +69,9 @@ class RemovalLog:
 
     def find(self, shard_url: str, time: float) -> RemovalCount:
         """Return the removal that has cut a shard at some time."""
-        return next(each for each in self.list_of_run(find_run(resolve_url(shard_url))) if each.time == time)
+        return next(
+            each for each in self.list_of_run(find_run(resolve_links(shard_url))) if each.time == time
+        )
 
     def add_route(self, job_urls: Iterable[str], reader: JobFolder, doubt: str = "") -> None:
         """Add the jobs that lead to a training's files.
@@ -85,9 +89,9 @@ class RemovalLog:
         for run_url in {job.run_url for job in jobs}:
             for count in self.list_of_run(run_url):
                 copiers = _list_readers(jobs, count.run_url)
-                if doubt and _began_before(reader, count.time):
+                if doubt and find_first_attempt(reader) < count.time:
                     count.doubt = doubt
-                elif any(_began_before(job, count.time) for job in copiers):
+                elif any(find_first_attempt(job) < count.time for job in copiers):
                     count.doubt = "another run had copied the data"
 
     def describe(self) -> list[dict[str, Any]]:
@@ -111,13 +115,7 @@ class RemovalLog:
 def _list_readers(jobs: Iterable[JobFolder], run_url: str) -> Iterator[JobFolder]:
     """Yield those jobs of other runs that have an input from a run."""
     for job in jobs:
-        if resolve_url(job.run_url) == run_url:
+        if resolve_links(job.run_url) == run_url:
             continue
-        folders = {url.rpartition("/")[0] for name in job.sources for url in job.planned_files(name)}
-        if any(find_run(resolve_url(url)) == run_url for url in folders if find_run(url)):
+        if any(resolve_links(parent.run_url) == run_url for parent in list_parents(job)):
             yield job
-
-
-def _began_before(job: JobFolder, time: float) -> bool:
-    attempts = job.attempt_files.read_new(set(), only_rank0=True)
-    return min((float(each["started"]) for each in attempts), default=0.0) < time

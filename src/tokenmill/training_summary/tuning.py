@@ -11,6 +11,7 @@ from tokenmill.alignment.examples import Example, count_draws
 from tokenmill.errors import InputError
 from tokenmill.operations.curves.reading import CurveReader
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.training.samples.cuts import has_lost_examples
 from tokenmill.training.samples.job_files import read_inputs
 from tokenmill.training_summary.datasets import DatasetFinder, SourceDataset
 from tokenmill.training_summary.lineage import list_writers, name_model, name_served_model
@@ -48,8 +49,11 @@ def count_tuning(
         lengths = np.fromiter(_read_lengths(folder), np.int64)
     except InputError:
         lengths = np.zeros(0, np.int64)
-    if not len(lengths) or not folder.job.kind.is_built_in_for(*_METHODS):
+    is_cut = has_lost_examples(folder)
+    if is_cut or not len(lengths) or not folder.job.kind.is_built_in_for(*_METHODS):
         reason = "its method is custom code" if len(lengths) else "its examples were released or deleted"
+        if is_cut:
+            reason = "some of its examples were removed after it began"
         tally.note(f"The tokens of the job {job} are in no count, since {reason}.")
         tally.add_unknown(dataset, "examples", 0, None, None)
         return []

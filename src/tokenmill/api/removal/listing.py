@@ -7,7 +7,7 @@ from typing import Any
 
 from tokenmill.api.removal.other_runs import describe_readers, describe_sources
 from tokenmill.data.removal import derived
-from tokenmill.data.removal.files import RunFiles
+from tokenmill.data.removal.files import RunFile, RunFiles
 from tokenmill.data.removal.hits import DocumentHit
 from tokenmill.data.removal.journal import list_deleted
 from tokenmill.data.removal.record import Removal
@@ -16,7 +16,7 @@ from tokenmill.data.removal.scan import ScanResult
 from tokenmill.html.units import counted
 from tokenmill.operations.tables import print_table
 from tokenmill.run_folder.files.marks import released_ports
-from tokenmill.run_folder.files.paths import split_job_url
+from tokenmill.run_folder.files.paths import JobPath, split_job_url
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.starts import read_starts
 
@@ -99,6 +99,40 @@ def _list_left(findings: ScanResult) -> Iterator[dict[str, str]]:
     }
     for reason, paths in reasons.items():
         yield from ({"path": path, "reason": reason} for path in paths if path not in deleted)
+    ports: dict[tuple[str, str, str], int] = Counter()
+    for file in files.files.values():
+        for reason, count in _list_gaps(findings, file) if file.path not in deleted else ():
+            ports[file.job, file.port, reason] += count
+    for (job, port, reason), count in ports.items():
+        if count:
+            label = f"{_label_job(files, job)}.{port}"
+            path = JobPath("", job, f"data/{port}").url
+            yield {"path": path, "reason": f"in the port {label}, {reason.format(f'{count:,}')}"}
+
+
+def _list_gaps(findings: ScanResult, file: RunFile) -> Iterator[tuple[str, int]]:
+    """Yield each reason why an output was not searched in full, with the count for its braces."""
+    if file.content in (None, "weights", "tokenizer", "numbers") or not file.num_bytes:
+        return
+    files = findings.files
+    if file.port == derived.RELEASED_PORTS.get(files.jobs[file.job].job.kind.role):
+        return  # it is released, unless its input has proved clean
+    if file.path.endswith(".bin") and f"{file.path.removesuffix('.bin')}.idx" in files.files:
+        return
+    gaps = findings.gaps.get(file.path, Counter())
+    is_plain = file.kind == "text" or gaps["other"] > 0
+    needs_names = file.content != "text" and (findings.rules.reads_url or findings.rules.reads_id)
+    is_encoded = file.content in ("tokens", "examples") and file.kind not in ("tokens", "examples")
+    if file.kind == "other" or is_encoded or (is_plain and needs_names):
+        advice = "check them yourself"
+        if file.content == "unknown":
+            advice += ", or declare `contents` in the entry's @ports if they hold no text"
+        yield f"{{}} of the files could not be searched, since their format is unknown; {advice}", 1
+    for name in ("URL", "id") if needs_names else ():
+        yield (
+            f"{{}} of the documents have no {name} to match; find them by a sentence, with --text",
+            gaps[name],
+        )
 
 
 def _describe_bystanders(findings: ScanResult) -> Iterator[str]:
@@ -139,10 +173,8 @@ def _list_notes(findings: ScanResult, request: Request, readers: Sequence[JobFol
         ports = {output["name"].partition("/")[0] for output in (folder.manifest() or {}).get("outputs", ())}
         for port in sorted(ports & _MODEL_PORTS.keys()):
             yield f"Job {name} has read them, and its {_MODEL_PORTS[port]}."
-        if "checkpoint" in ports and not read_starts(folder.url):
+        if "checkpoint" in ports and not read_starts(folder.url) and not folder.job.kind.is_tuning:
             yield f"Job {name} has made a model from files with these documents."
-        if ports & {"card", "folder"} and (destination := folder.job.config.get("folder")):
-            yield f"Job {name} has published them to {destination}; publish the data set again."
 
 
 def print_findings(value: Mapping[str, Any]) -> None:
@@ -151,7 +183,7 @@ def print_findings(value: Mapping[str, Any]) -> None:
     rows = [(each["kind"], each["entry"][:100], f"{each['documents']:,}") for each in entries]
     _print_some(["kind", "entry", "documents"], rows)
     rows = [
-        (each["name"] or "(unknown)", ", ".join(each["matched_by"]), ", ".join(each["jobs"]))
+        (each["name"] or "(no id)", ", ".join(each["matched_by"]), ", ".join(each["jobs"]))
         for each in value["documents"]
     ]
     _print_some(["document", "matched by", "in the jobs"], rows)

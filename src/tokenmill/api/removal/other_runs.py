@@ -3,13 +3,17 @@
 import re
 import shlex
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
+from tokenmill import storage
+from tokenmill.data.publishing.destination import Destination
 from tokenmill.data.removal.scan import ScanResult
 from tokenmill.run_folder.files.paths import find_run
+from tokenmill.run_folder.files.places import resolve_links
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import is_training
-from tokenmill.training.samples.cuts import resolve_url
+from tokenmill.run_folder.reading import folders_of, list_job_folders
+from tokenmill.run_folder.republishing import PUBLISHING_ROLES
 
 __all__: list[str] = []
 
@@ -26,13 +30,13 @@ def _list_read(folder: JobFolder) -> set[tuple[str, str]]:
     names = [name for name, source in folder.sources.items() if not source.folder]
     urls = (url for name in names if folder.num_shards() is not None for url in folder.planned_files(name))
     read = {(kind, find_run(url)) for url in urls for kind, form in _KINDS.items() if form.fullmatch(url)}
-    return {(kind, resolve_url(run_url)) for kind, run_url in read if run_url}
+    return {(kind, resolve_links(run_url)) for kind, run_url in read if run_url}
 
 
 def describe_sources(findings: ScanResult) -> Iterator[str]:
     """Yield notes on the runs whose documents this one reads, or whose corpus it continues."""
     read = {each for folder in findings.files.jobs.values() for each in _list_read(folder)}
-    runs = {run_url for kind, run_url in read if kind != "signatures"} - {resolve_url(findings.files.url)}
+    runs = {run_url for kind, run_url in read if kind != "signatures"} - {resolve_links(findings.files.url)}
     if runs:
         yield (
             "This run reads documents or tokens of other runs, which were not searched. "
@@ -52,11 +56,15 @@ def describe_sources(findings: ScanResult) -> Iterator[str]:
 
 def describe_readers(findings: ScanResult, readers: Sequence[JobFolder]) -> Iterator[str]:
     """Yield what there is to do in the runs that read this one's documents or tokens, or continue it."""
-    own = resolve_url(findings.files.url)
+    own = resolve_links(findings.files.url)
     runs = defaultdict(set)
     for folder in readers:
         for kind in (kind for kind, run_url in _list_read(folder) if run_url == own):
+            if folder.job.kind.role in PUBLISHING_ROLES:
+                runs["publishing"].add(folder.run_url)
             runs["training" if kind == "tokens" and is_training(folder) else kind].add(folder.run_url)
+    for run_url in sorted({own, *runs["publishing"]}) if findings.hits else ():
+        yield from _describe_publications(run_url)
     if runs["signatures"]:
         yield (
             "These runs continue this one, and may hold the same pages or their duplicates. "
@@ -72,4 +80,21 @@ def describe_readers(findings: ScanResult, readers: Sequence[JobFolder]) -> Iter
             yield (
                 f"{run_url} trains on this run's tokens, and keeps no copy of them. To resume or extend a "
                 f"training whose shards were cut: tokenmill remove {shlex.quote(run_url)} --continue-training"
+            )
+
+
+def _describe_publications(run_url: str) -> Iterator[str]:
+    def list_destinations(folders: Iterable[JobFolder]) -> set[str]:
+        return {each.job.config["folder"] for each in folders if each.job.kind.is_built_in_for("publication")}
+
+    current = list_destinations(folders_of(run_url).values())
+    for url in sorted(list_destinations(each for each in list_job_folders(run_url) if each.launch_order())):
+        command = f"tokenmill resume {shlex.quote(run_url)}"
+        if url not in current:
+            command = f"repeat the command that published it from {run_url}"
+        yield f"The data set at {url} may hold them. To publish it again without them: {command}"
+        if storage.is_hub(url):
+            yield (
+                "The Hub keeps the former files in the repository's history. After publishing, erase that: "
+                f'huggingface_hub.super_squash_history("{Destination(url).name}", repo_type="dataset")'
             )

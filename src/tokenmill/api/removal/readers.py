@@ -1,61 +1,55 @@
-"""The jobs that read a run's files: its own, and those of the runs in the same parent folder."""
+"""The jobs that read a run's files: its own, and those of other runs."""
 
 import os
 import shlex
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 from tokenmill import storage
 from tokenmill.backends.queues import queue_of
 from tokenmill.errors import IdentityError, TokenmillError
 from tokenmill.executors.run_state import job_status
-from tokenmill.object_store.names import RUN_JSON
-from tokenmill.run_folder.files.paths import has_manifest, is_job, is_run
+from tokenmill.run_folder.files.paths import has_manifest, is_run
+from tokenmill.run_folder.files.places import resolve_links
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.reading import driver_of, folders_of
-from tokenmill.training.samples.cuts import accept_changed_data, has_changed_data, resolve_url
+from tokenmill.run_folder.lineage import find_readers, list_nearby_runs, list_parents
+from tokenmill.run_folder.reading import driver_of, folders_of, list_job_folders
+from tokenmill.training.samples.cuts import accept_changed_data, has_changed_data
 
 __all__: list[str] = []
 
 
-def list_job_folders(run_url: str) -> list[JobFolder]:
-    """Return the folders of a run's jobs, superseded ones included."""
-    jobs_url = storage.join(run_url, "jobs")
-    folders = (JobFolder(storage.join(jobs_url, name)) for name in storage.list_names(jobs_url))
-    return [folder for folder in folders if is_job(folder.url)]
-
-
-def find_readers_beside(run_url: str, warn: Callable[[str], None]) -> list[JobFolder]:
-    """Return the jobs of the runs beside one that have an input in it."""
-    own = resolve_url(run_url)
-    parent = own.rpartition("/")[0]
+def find_reading_jobs(run_url: str, warn: Callable[[str], None]) -> list[JobFolder]:
+    """Return the jobs with an input in a run: of the runs that have noted so, and of those nearby."""
+    own = resolve_links(run_url)
+    notes = [find_readers(folder) for folder in list_job_folders(own)]
+    for url in sorted({url for _, lost in notes for url in lost}):
+        warn(f"warning: {url} has read this run, and is not found; if it has moved, give it the same entries")
+    runs = list_nearby_runs([own, *(url for found, _ in notes for url in found)])
     readers = []
-    for url in (storage.join(parent or "/", name) for name in _list_beside(parent or "/", warn)):
+    for url in sorted({*runs, *_list_beside(own, warn)} - {own}):
         try:
-            if resolve_url(url) != own and is_run(url):
+            if is_run(url):
                 readers += [each for each in list_job_folders(url) if _reads_run(each, own)]
         except (TokenmillError, OSError, LookupError, TypeError, ValueError):
-            if not storage.is_local(url) or os.path.lexists(storage.local_path(url) / RUN_JSON):
-                warn(f"warning: {url} cannot be read, so it is unknown whether its jobs read this run")
+            warn(f"warning: {url} cannot be read, so it is unknown whether its jobs read this run")
     return readers
 
 
-def _list_beside(parent: str, warn: Callable[[str], None]) -> list[str]:
+def _list_beside(run_url: str, warn: Callable[[str], None]) -> list[str]:
+    """Return the neighbours of a run in an object store, where readers leave no notes."""
+    parent = os.path.dirname(run_url)
     try:
-        return storage.list_names(parent)
+        names = storage.list_names(parent)
     except TokenmillError:
         warn(f"warning: {parent} cannot be listed, so it is unknown whether other runs read this one")
         return []
+    return [] if storage.is_local(parent) else [storage.join(parent, name) for name in names]
 
 
 def _reads_run(folder: JobFolder, run_url: str) -> bool:
-    return any(resolve_url(url).startswith(f"{run_url}/") for url in _list_inputs(folder))
-
-
-def _list_inputs(folder: JobFolder) -> Iterator[str]:
-    for source in folder.sources.values():
-        # The sources of a copied run name the original's jobs until it is resumed.
-        for part in () if source.folder else (source, *source.parts):
-            yield from filter(None, (part.folder, *part.paths))
+    urls = [url for source in folder.sources.values() for url in source.urls]
+    urls += [parent.url for parent in list_parents(folder)]
+    return any(resolve_links(url).startswith(f"{run_url}/") for url in urls)
 
 
 def refuse_active(readers: list[JobFolder]) -> None:

@@ -1,17 +1,20 @@
 """List what a request would remove from a run, or remove it."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.alignment.examples import Example, read_file
 from tokenmill.api.options import print_warning
 from tokenmill.api.placement import redactor_of
 from tokenmill.api.removal.listing import describe_findings, describe_record
-from tokenmill.api.removal.readers import find_readers_beside, list_job_folders, refuse_active
+from tokenmill.api.removal.readers import find_reading_jobs, refuse_active
+from tokenmill.data.document import Document
 from tokenmill.data.removal import derived, journal
 from tokenmill.data.removal.record import Removal, read_removals
 from tokenmill.data.removal.request import Request
+from tokenmill.data.removal.rules import list_strings
 from tokenmill.data.removal.scan import ScanResult, scan_run
 from tokenmill.data.removal.workers import Workers
 from tokenmill.errors import InputError, TokenmillError
@@ -20,12 +23,12 @@ from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.launch import Executor
 from tokenmill.operations.idle import refuse_live
 from tokenmill.operations.report import write_report
+from tokenmill.run_folder.files.places import resolve_links
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.reading import folders_of
+from tokenmill.run_folder.reading import folders_of, list_job_folders
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import TokenShard
 from tokenmill.tokens.tokenizer import Tokenizer
-from tokenmill.training.samples.cuts import resolve_url
 from tokenmill.training.samples.decoding import find_tokenizer
 from tokenmill.training.samples.job_files import read_inputs
 from tokenmill.training.samples.removed import find_affected
@@ -68,6 +71,20 @@ def _list_tokenizer(url: str) -> list[_TokenizerFile]:
     return [_TokenizerFile(info.url, info.url) for info in storage.list_files(storage.absolute(url))]
 
 
+def _decode_examples(url: str, load: Callable[[str], Tokenizer]) -> Iterator[Document]:
+    """Yield the header and each example of a file as a document, whose position is its line."""
+    header, lines = read_file(url)
+    yield Document("", "", metadata=header)
+    if not lines:
+        return
+    tokenizer = load(header["tokenizer_sha256"])
+    for number, example in enumerate(map(Example.parse, lines), 1):
+        columns = dict(example.columns)
+        sequences = [[*example.prompt, *answer.ids] for answer in example.answers] or [list(example.prompt)]
+        text = "\n".join([*map(tokenizer.decode, sequences), *list_strings(columns)])
+        yield Document(str(columns.get("id", "")), text, metadata=columns, position=number)
+
+
 def _read_input_digest(folder: JobFolder) -> str:
     urls = (piece.url for pieces in read_inputs(folder).values() for piece in pieces)
     shards = (TokenShard(url) for url in urls if url.endswith(".tokens") and storage.exists(url))
@@ -88,14 +105,14 @@ class RemovalTask:
         return describe_findings(findings, request, trainings, readers)
 
     def _scan(self, request: Request) -> tuple[ScanResult, list[dict[str, Any]], list[JobFolder]]:
-        findings = scan_run(self.run_url, request, self.tokenizers, self.workers)
+        findings = scan_run(self.run_url, request, self.tokenizers, _decode_examples, self.workers)
         files = findings.files.files
         documents = {
-            resolve_url(files[path].url): set(hits)
+            resolve_links(files[path].url): set(hits)
             for path, hits in findings.hits.items()
-            if files[path].kind == "tokens"
+            if files[path].kind in ("tokens", "examples")
         }
-        readers = find_readers_beside(self.run_url, lambda _: None)
+        readers = find_reading_jobs(self.run_url, lambda _: None)
         folders = [*findings.files.jobs.values(), *readers] if documents else []
         affected = (find_affected(folder, documents) for folder in folders)
         return findings, [asdict(each) for each in affected if each], readers
@@ -113,7 +130,7 @@ class RemovalTask:
         folders_of(self.run_url)  # refuses a folder that is no run, before the lock is written into it
         with lock_run(self.run_url):
             refuse_live(self.run_url, list_job_folders(self.run_url), executor, is_locked=True)
-            refuse_active(find_readers_beside(self.run_url, print_warning))
+            refuse_active(find_reading_jobs(self.run_url, print_warning))
             unfinished = journal.find_unfinished(self.run_url)
             result: dict[str, Any] = {}
             if unfinished and not journal.has_journal(self.run_url):

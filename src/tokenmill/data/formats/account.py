@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
+from tokenmill.data.document import Document
 from tokenmill.data.formats.encodings import guess_file_encoding
 from tokenmill.data.formats.progress import ReadProgress
 from tokenmill.errors import FormatError, TokenmillError
@@ -67,6 +68,10 @@ class Account:
     """Whether pages get their opt-outs and licence as metadata."""
     has_first_crawlers: Callable[[], bool] = lambda: False
     """Whether only the crawlers of version 1 count for these opt-outs."""
+    reads_nested_names: Callable[[], bool] = lambda: True
+    """Whether ids and URLs are also found below other keys."""
+    is_removed: Callable[[Document], bool] | None = None
+    """Whether a removal matches a document, so that the reader skips it; None without removals."""
     lost_files: dict[str, str] = field(default_factory=dict)
     """Files that yielded nothing or are truncated: URL -> description."""
     num_bytes: int = 0

@@ -148,7 +148,8 @@ def _columns_to_read(names: Sequence[str], source: ReadContext) -> list[str]:
     config = source.config
     if config.metadata_keys is None:
         return list(names)
-    keys = {config.text_key, config.text_key.partition(".")[0], config.id_key, config.url_key, "metadata"}
+    keys = {config.text_key, config.id_key, config.url_key, "metadata"}
+    keys |= {key.partition(".")[0] for key in keys}
     return [name for name in names if name in keys or name in config.metadata_keys]
 
 

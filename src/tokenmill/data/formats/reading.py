@@ -52,9 +52,9 @@ class ReaderConfig:
     """Key or column of the text. ``a.b`` is the key ``b`` of the object ``a`` unless that key exists; the
     texts of a list are joined by line ends. Empty: records have no text, only metadata."""
     id_key: str = "id"
-    """Key or column of the id; the default id is made of file name and position."""
+    """Key or column of the id, or a dotted path; the default id is made of file name and position."""
     url_key: str = "url"
-    """Key or column of the URL."""
+    """Key or column of the URL, or a dotted path; a plain key is also searched in ``metadata``."""
     sheet: str = added("")
     """Name of the sheet of an Excel workbook; empty: the only visible one that has values."""
     metadata_keys: tuple[str, ...] | None = None
@@ -204,6 +204,13 @@ class ReadContext:
             self.fault("too_long", f"{place} {position}", f"more than {max_bytes} bytes")
             return None
         identity, url = value.pop(config.id_key, None), value.pop(config.url_key, None)
+        if identity is None and "." in config.id_key:
+            identity = self._find_nested(value, config.id_key)
+        if not url and config.url_key:
+            is_dotted = "." in config.url_key
+            url = (
+                self._find_nested(value, config.url_key if is_dotted else f"metadata.{config.url_key}") or url
+            )
         metadata = value.pop("metadata", None)
         if type(metadata) is not dict:
             metadata = {} if metadata is None else {"metadata": metadata}
@@ -223,6 +230,12 @@ class ReadContext:
         )
         self.account.documents += 1
         return document
+
+    def _find_nested(self, value: Any, key: str) -> str | int | None:
+        """Return the id or URL at a dotted path; it stays in the metadata, where a block may read it."""
+        for part in key.split("."):
+            value = value.get(part) if isinstance(value, dict) else None
+        return value if isinstance(value, str | int) and self.account.reads_nested_names() else None
 
     def _nested_text(self, value: dict[str, Any], text: Any, where: str) -> str | None:
         key = self.config.text_key

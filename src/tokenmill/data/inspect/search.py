@@ -21,7 +21,6 @@ from tokenmill import storage
 from tokenmill.data.document import ByteSink, Document
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
-from tokenmill.data.removal.later_jobs import without_removed
 from tokenmill.data.stats.groups import domain_of
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.native import optional
@@ -69,7 +68,7 @@ def run(config: SearchIndexConfig, task: Task) -> None:
     account = account_of(task)
     documents = read_documents(pieces_of(task, config.reader.input), config.reader, account)
     with tempfile.TemporaryDirectory(prefix="tokenmill-index-") as folder:
-        count = make_index(without_removed(task, documents), Path(folder))
+        count = make_index(documents, Path(folder))
         with task.output(f"index/{task.shard_name}.zip") as file:
             pack(Path(folder), file)
     report_reading(task, account)

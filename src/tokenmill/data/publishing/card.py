@@ -185,6 +185,8 @@ def _funnel(history: History) -> Iterator[str]:
             rows.append((step.name, block["name"], before, after, _share(after, before), reasons))
     columns = ("job", "block", "in", "out", "kept", "main reasons for dropping")
     yield write_table(columns, "llrrrl", rows) or "No filtering is on record."
+    if history.has_removals:
+        yield "Further documents were removed on request. They are not in this data set."
     if not any("pii/documents_in" in step.counters and step.port == "documents" for step in steps):
         yield "**No removal of personal data (PII) is on record.**"
     for step in history.steps.values():

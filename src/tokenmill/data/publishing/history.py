@@ -60,12 +60,19 @@ class History:
     origins: list[Origin] = field(default_factory=list)
     lost: list[str] = field(default_factory=list)
     """Jobs whose run was moved or deleted."""
+    has_removals: bool = False
+    """Whether documents were removed that the counters of the steps still include."""
 
 
 def read_history(folder: JobFolder) -> History:
     """Return the history of the documents that a job has read."""
     history = History()
     _follow(folder, measured_input(folder.job), history, has_documents=True)
+    counters = [step.counters for step in history.steps.values() if step.port]
+    counters.append((folder.manifest() or {}).get("counters", {}))
+    history.has_removals = any(
+        each.keys() & {"removed_documents", "read/skipped/removed"} for each in counters
+    )
     return history
 
 

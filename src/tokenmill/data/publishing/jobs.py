@@ -20,6 +20,7 @@ from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.run_folder.ledger import JobFolder, input_files
 from tokenmill.run_folder.reading import folders_of
+from tokenmill.run_folder.republishing import list_former_outputs
 from tokenmill.values import Place
 
 __all__ = ["DatasetPublishConfig", "SchemaConfig", "SurveyConfig", "run_publish", "run_schema", "run_survey"]
@@ -144,10 +145,16 @@ def run_publish(config: DatasetPublishConfig, task: Task) -> None:
         task.report.note("Warnings of the data set", "A sample is not published.", kind="warning")
         return
     own = [path for path, name in splits.items() if name == split]
-    if not config.overwrite:
+    if not config.overwrite and not (CARD in present and _has_former_card(config.folder, task)):
         _refuse_other_data(config.folder, files, own, card if CARD in present else None)
     destination.write(files, card, task, stale=[path for path in own if path not in files])
     _report(task, facts, config.folder)
+
+
+def _has_former_card(folder: str, task: Task) -> bool:
+    """Return whether the destination holds what this job had published before a removal."""
+    former = list_former_outputs(JobFolder(task.job_url))
+    return bool(former) and storage.sha256_of(storage.join(folder, CARD)) in former
 
 
 def _find_exporter(task: Task) -> JobFolder:

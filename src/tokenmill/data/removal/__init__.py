@@ -3,7 +3,7 @@
     request ──► scan ──► hits ──► staging ──► journal ──► RUN/removals/NNNN.json ──► later jobs and runs
 
     request, record, rules    the entries as typed, as stored, and as they match
-    later_jobs                drops what they match, wherever a job writes documents
+    later_jobs                drops what they match, wherever a job reads or writes documents or rows
     files                     a run's files by kind
     hits, scan                matches, and the other copies, parts and duplicates of each
     earlier                   duplicates of the documents that an earlier run has removed

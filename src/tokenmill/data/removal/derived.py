@@ -12,11 +12,13 @@ from tokenmill.run_folder.removals import is_merge
 
 __all__: list[str] = []
 
-_RELEASED_PORTS = {
-    "tokenmill.data.dedup.substrings.": "suffixes",  # they hold the text
-    "tokenmill.data.inspect.atlas.": "map",  # it shows how each document begins
-    "tokenmill.tokens.merge.": "chunks",  # of the former lengths
+RELEASED_PORTS = {
+    "dedup_tables": "suffixes",  # they hold the text
+    "inspection": "map",  # it shows how each document begins
+    "tokens_order": "chunks",  # of the former lengths
 }
+"""By the role of their job."""
+DEDUP_ROLES = ("minhash", "dedup_buckets", "dedup_tables", "dedup_filter")
 _TABLE_PORTS = ("signatures", "pairs", "clusters", "leaving", "hashes", "spans", "suffixes", "repeats")
 """They name documents by position."""
 
@@ -38,14 +40,9 @@ def list_released(findings: ScanResult) -> list[tuple[str, str]]:
     }
     found = []
     for job in sorted(readers | unseen):
-        entry = files.jobs[job].job.entry
-        for prefix, port in _RELEASED_PORTS.items():
-            if (
-                entry.startswith(prefix)
-                and port in _list_ports(files, job)
-                and (job in readers or port != "chunks")
-            ):
-                found.append((job, port))
+        port = RELEASED_PORTS.get(files.jobs[job].job.kind.role, "")
+        if port in _list_ports(files, job) and (job in readers or port != "chunks"):
+            found.append((job, port))
     orders = {child for job, port in found if port == "chunks" for child in files.list_children(job)}
     return found + [(job, "order") for job in sorted(orders) if "order" in _list_ports(files, job)]
 
@@ -55,7 +52,7 @@ def list_stale_tables(files: RunFiles) -> dict[str, list[tuple[str, str]]]:
 
     def is_table_job(job: str) -> bool:
         ports = {*_list_ports(files, job), *released_ports(files.jobs[job].url)}
-        return files.jobs[job].job.entry.startswith("tokenmill.data.dedup.") and ports <= set(_TABLE_PORTS)
+        return files.jobs[job].job.kind.is_built_in_for(*DEDUP_ROLES) and ports <= set(_TABLE_PORTS)
 
     stale = {}
     for job, folder in files.jobs.items():
@@ -79,8 +76,10 @@ def refuse_half_read(files: RunFiles, paths: Set[str]) -> None:
     for path in paths:
         for job in set(files.readers.get(path, ())).intersection(files.current):
             folder = files.jobs[job]
-            is_divided = is_merge(folder.job) or (
-                path.endswith((".parquet", ".arrow")) and folder.job.sharding.split_files
+            is_divided = (
+                is_merge(folder.job)
+                or files.files[path].kind == "examples"
+                or (path.endswith((".parquet", ".arrow")) and folder.job.sharding.split_files)
             )
             if is_divided and not has_manifest(folder.url) and folder.done():
                 raise IdentityError(

@@ -15,7 +15,7 @@ from tokenmill import storage
 from tokenmill.data.dedup.order import content_hash, hash_name
 from tokenmill.data.dedup.signatures import NAME, TEXT, Rows, SignatureFile
 from tokenmill.data.document import Document
-from tokenmill.data.removal.files import RunFiles, path_in_run
+from tokenmill.data.removal.files import RunFiles
 from tokenmill.data.removal.record import read_removals
 from tokenmill.data.removal.request import Request
 from tokenmill.data.text.plain import plain_of
@@ -74,12 +74,14 @@ def find_earlier_duplicates(files: RunFiles, request: Request) -> EarlierDuplica
 def _list_comparisons(files: RunFiles) -> Iterator[tuple[list[str], list[str]]]:
     """Yield the URLs of the signatures and of the index of each job that has compared the two."""
     for name, folder in files.jobs.items():
-        if not folder.job.entry.startswith("tokenmill.data.dedup.") or not folder.job.config.get("index"):
+        if not folder.job.kind.is_built_in_for("dedup_buckets", "dedup_tables") or not folder.job.config.get(
+            "index"
+        ):
             continue
         planned = files.read_planned(name)
         own = planned.get(folder.job.config.get("signatures", ""), [])
         index = planned.get(folder.job.config["index"], [])
-        yield [storage.join(files.url, path_in_run(url)) if path_in_run(url) else url for url in own], index
+        yield own, index
 
 
 def _read_removed(run_url: str, request: Request) -> tuple[set[int], bool]:

@@ -10,7 +10,15 @@ from typing import Literal
 
 from tokenmill import storage
 from tokenmill.object_store.names import MANIFEST_JSON, RUN_JSON
-from tokenmill.run_folder.files.paths import is_job, list_folder_names, locate_job_folder
+from tokenmill.run_folder.files.paths import (
+    JobPath,
+    is_job,
+    list_folder_names,
+    locate_job_folder,
+    parse_job_path,
+    split_job_url,
+)
+from tokenmill.run_folder.jobs.kinds import PortContent
 from tokenmill.run_folder.jobs.plan import load_header
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
@@ -18,25 +26,33 @@ from tokenmill.run_folder.removals import FOLDER
 
 __all__: list[str] = []
 
-Kind = Literal["rows", "tokens", "ledger", "log", "cache", "text", "input", "other"]
+Kind = Literal["rows", "examples", "tokens", "ledger", "log", "cache", "text", "input", "other"]
 """rows: documents in any format; ledger: commits and manifests; log: any record that may quote a document;
 cache: a command makes it again; text: searched, but never changed; input: the run reads it as its input."""
 _UNSEARCHED = ("code", "sources", "container", "latest", FOLDER)
-_KINDS: dict[Kind, str] = {
-    "other": rf"({'|'.join(_UNSEARCHED)})/.*"
-    r"|jobs/[^/]+/(data/tokenizer/.*|(withdrawn/)?plan\.jsonl)",
-    "cache": r"(report\.(json|html)|inspect\.html|inspect/.*\.zip|(.*/)?\.[^/]+\.[0-9a-f]+\.partial)",
-    "ledger": rf"jobs/[^/]+/(withdrawn/)?({re.escape(MANIFEST_JSON)}|(done|restoring)/.*\.jsonl?)",
-    "log": r"(events|alerts)/.*\.(jsonl?|log)|.*\.(log|out)"
-    r"|jobs/[^/]+/((now|stall|last_failure)\.json|folded/.*\.zip"
-    r"|(attempts|quarantine|heartbeats|episodes|status|verdicts|exchange)/.*\.jsonl?)",
-    "tokens": r".*\.(tokens|textindex)|jobs/[^/]+/data/.*\.idx",
-    "rows": r"(?!jobs/[^/]+/(curves|progress)/).*\.((jsonl|ndjson)(\.gz|\.zst)?|parquet|arrow)"
-    r"|jobs/[^/]+/(withdrawn/)?data/index/.*\.zip",
-    "text": r".*\.(jsonl?|ya?ml|txt|html|md|csv|tsv)",
+_ROWS = r".*\.((jsonl|ndjson)(\.gz|\.zst)?|parquet|arrow)"
+_TEXT = r".*\.(jsonl?|ya?ml|txt|html|md|csv|tsv)"
+_PARTIAL = r"(.*/)?\.[^/]+\.[0-9a-f]+\.partial"
+_RUN_KINDS: dict[Kind, str] = {
+    "other": rf"({'|'.join(_UNSEARCHED)})/.*",
+    "cache": rf"report\.(json|html)|inspect\.html|inspect/.*\.zip|{_PARTIAL}",
+    "log": r"(events|alerts)/.*\.jsonl?|.*\.(log|out)",
+    "tokens": r".*\.(tokens|textindex)",
+    "rows": _ROWS,
+    "text": _TEXT,
 }
-"""The first pattern that matches a path gives its kind."""
-_IN_JOB = re.compile(r".*/(jobs/[^/]+-[0-9a-f]{10}/.+)")
+"""The first pattern that matches a path outside the jobs gives its kind."""
+_JOB_KINDS: dict[Kind, str] = {
+    "other": r"data/tokenizer/.*|(withdrawn/)?plan\.jsonl|readers/.*",
+    "cache": rf"{_PARTIAL}|progress/parts/(train|heldout)-\d+\.jsonl",  # examples, by their former numbers
+    "ledger": rf"(withdrawn/)?({re.escape(MANIFEST_JSON)}|(done|restoring)/.*\.jsonl?)",
+    "log": r".*\.(log|out)|(now|stall|last_failure)\.json|folded/.*\.zip"
+    r"|(attempts|quarantine|heartbeats|episodes|status|verdicts|exchange)/.*\.jsonl?",
+    "tokens": r".*\.(tokens|textindex)|data/.*\.idx",
+    "rows": rf"(?!(curves|progress)/){_ROWS}|(withdrawn/)?data/index/.*\.zip",
+    "text": _TEXT,
+}
+"""The same for a path below a job's folder."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -53,23 +69,35 @@ class RunFile:
     name: str = ""
     """Logical name, if a commit record has it; ``sha256`` is from there too."""
     sha256: str = ""
-
-    @property
-    def port(self) -> str:
-        """Its port, if it is below a job's ``data/``."""
-        parts = self.path.split("/")
-        return parts[3] if self.job and parts[2] == "data" and len(parts) > 4 else ""
+    port: str = ""
+    """Empty if it is no output."""
+    content: PortContent | None = None
+    """Of its port."""
+    has_tuning_rows: bool = False
+    """Whether examples are made of its rows, so that each counts as a document, whatever its columns."""
 
     @property
     def is_leftover(self) -> bool:
         """Whether it is an output that no commit record names: of a dead attempt, or withdrawn."""
-        return not self.name and (bool(self.port) or self.path.startswith(f"jobs/{self.job}/withdrawn/data/"))
+        return not self.name and bool(self.port)
 
 
 def path_in_run(url: str) -> str:
     """Return the path of a job's file below its run, wherever the run was when the URL was recorded."""
-    match = _IN_JOB.fullmatch(url)
-    return match[1] if match else ""
+    path = parse_job_path(url)
+    return path._replace(run_url="").url if path else ""
+
+
+def _has_examples_header(url: str) -> bool:
+    """Return whether a file has tokenmill's format of examples; a custom entry may have its own."""
+    if not url.endswith(".jsonl"):
+        return False
+    with storage.open_input(url) as file:
+        return b'"tokenizer_sha256"' in file.readline()
+
+
+def _find_kind(path: str, patterns: dict[Kind, str]) -> Kind:
+    return next((kind for kind, pattern in patterns.items() if re.fullmatch(pattern, path)), "other")
 
 
 class RunFiles:
@@ -89,7 +117,7 @@ class RunFiles:
         self.url = (
             os.path.normpath(storage.absolute(run_url)) if storage.is_local(run_url) else run_url.rstrip("/")
         )
-        self.current = [folder.url.rpartition("/")[2] for folder in folders_of(self.url).values()]
+        self.current = [folder.folder_name for folder in folders_of(self.url).values()]
         names = dict.fromkeys([*self.current, *list_folder_names(self.url)])
         folders = {name: JobFolder(locate_job_folder(self.url, name)) for name in names}
         self.jobs = {name: folder for name, folder in folders.items() if is_job(folder.url)}
@@ -112,7 +140,7 @@ class RunFiles:
     def _read_records(self, name: str, folder: JobFolder) -> None:
         for commit in folder.commits():
             for output in commit["outputs"]:
-                self._outputs[f"jobs/{name}/{output['path']}"] = (output["name"], output["sha256"])
+                self._outputs[JobPath("", name, output["path"]).url] = (output["name"], output["sha256"])
         for key, urls in self.read_planned(name).items():
             if not folder.sources[key].folder:
                 self._inputs.update(filter(None, map(self._locate, urls)))
@@ -135,7 +163,7 @@ class RunFiles:
         return [
             path
             for path in folders
-            if not path.startswith("jobs/") and storage.list_names(storage.join(self.url, path, "jobs"))
+            if not parse_job_path(path) and list_folder_names(storage.join(self.url, path))
         ]
 
     def read_planned(self, job: str) -> dict[str, list[str]]:
@@ -167,13 +195,29 @@ class RunFiles:
 
     def _describe(self, path: str, num_bytes: int) -> RunFile:
         url = storage.join(self.url, path)
-        kind: Kind = next((kind for kind, pattern in _KINDS.items() if re.fullmatch(pattern, path)), "other")
-        parts = path.split("/")
-        job = parts[1] if parts[0] == "jobs" and len(parts) > 2 and parts[1] in self.jobs else ""
-        if not job and path in self._inputs:
-            kind = "input"
+        place = parse_job_path(path)
+        if place is None or place.run_url or place.folder_name not in self.jobs:
+            kind: Kind = "input" if path in self._inputs else _find_kind(path, _RUN_KINDS)
+            return RunFile(path=path, url=url, num_bytes=num_bytes, kind=kind)
         name, sha256 = self._outputs.get(path, ("", ""))
-        return RunFile(path=path, url=url, num_bytes=num_bytes, kind=kind, job=job, name=name, sha256=sha256)
+        port = name.partition("/")[0] or place._replace(inner=place.inner.removeprefix("withdrawn/")).port
+        content = self.jobs[place.folder_name].job.kind.find_content(port) if port else None
+        kind = _find_kind(place.inner, _JOB_KINDS)
+        if content == "examples" and _has_examples_header(url):
+            kind = "examples"
+        roles = {self.jobs[job].job.kind.role for job in self.readers.get(path, ())}
+        return RunFile(
+            path=path,
+            url=url,
+            num_bytes=num_bytes,
+            kind=kind,
+            job=place.folder_name,
+            name=name,
+            sha256=sha256,
+            port=port,
+            content=content,
+            has_tuning_rows=not roles.isdisjoint(("examples", "task_rows")),
+        )
 
     def list_files(self, *kinds: Kind) -> list[RunFile]:
         """Return the files of some kinds."""
@@ -184,5 +228,5 @@ class RunFiles:
         return [
             name
             for name, folder in self.jobs.items()
-            if any(source.folder.endswith(f"/{job}") for source in folder.sources.values())
+            if any(split_job_url(source.folder).folder_name == job for source in folder.sources.values())
         ]

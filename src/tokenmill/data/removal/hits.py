@@ -197,7 +197,7 @@ def _overlaps(grams: Grams, others: list[Grams]) -> bool:
 
 def _build_hit(document: Document, path: str, job: str, causes: list[tuple[str, str]]) -> DocumentHit:
     kinds = {kind for kind, _ in causes}
-    is_addressed = not kinds.isdisjoint(("domain", "url"))
+    is_addressed = bool(document.url) and not kinds.isdisjoint(("domain", "url"))
     keys = []
     if document.id and not is_addressed:  # else all its copies match by themselves
         keys.append(hash_key("name", original_id(document.id), document.url))

@@ -17,7 +17,7 @@ from datetime import UTC, datetime
 
 from tokenmill import storage
 from tokenmill.data.removal import derived
-from tokenmill.data.removal.record import Removal, ShardCut, locate_record, read_removals, write_removal
+from tokenmill.data.removal.record import Removal, ShardCut, read_removals, write_removal
 from tokenmill.data.removal.request import Request
 from tokenmill.data.removal.scan import LoadTokenizer, ScanResult
 from tokenmill.data.removal.staging import Staged, stage_changes
@@ -25,10 +25,10 @@ from tokenmill.data.removal.workers import Workers
 from tokenmill.errors import FormatError
 from tokenmill.run_folder.files.latest import show_latest
 from tokenmill.run_folder.files.marks import mark_url
-from tokenmill.run_folder.files.paths import locate_job_folder
+from tokenmill.run_folder.files.paths import JobPath, locate_job_folder
 from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.removals import FOLDER, RELEASED_MARK, STALE, UNFINISHED
+from tokenmill.run_folder.removals import FOLDER, RELEASED_MARK, STALE, UNFINISHED, delete_record
 
 __all__: list[str] = []
 
@@ -70,7 +70,7 @@ def begin_removal(run_url: str, request: Request) -> Removal:
 def withdraw_removal(run_url: str, removal: Removal) -> None:
     """Take back a removal that has no journal, and so has changed no file."""
     _discard_staged(run_url)
-    storage.remove(locate_record(run_url, removal))
+    delete_record(run_url, removal.number)
     storage.remove(storage.join(run_url, UNFINISHED))
 
 
@@ -99,9 +99,9 @@ def prepare_removal(
     staged = stage_changes(findings, folder, load_tokenizer, workers)
     released = derived.list_released(findings)
     for job, port in released:
-        staged.write(mark_url(f"jobs/{job}", port), RELEASED_MARK)
+        staged.write(mark_url(locate_job_folder("", job), port), RELEASED_MARK)
     for job, tables in derived.list_stale_tables(files).items():
-        staged.write(f"jobs/{job}/{STALE}", storage.dump_json(tables))
+        staged.write(JobPath("", job, STALE).url, storage.dump_json(tables))
     deleted = set(list_deleted(findings))
     for parent in {os.path.dirname(path) for path in staged.moves}:
         Remover(files.url).check_inside(parent)  # after the first move, a link would stop it halfway
@@ -112,6 +112,7 @@ def prepare_removal(
         num_documents=len(findings.group_hits()),
         num_tokens=_count_tokens(findings, staged),
         shards=tuple(staged.cuts),
+        examples=tuple(file.path for file in files.list_files("examples") if file.path in findings.hits),
     )
     write_removal(files.url, results)
     if staged.moves:
@@ -139,7 +140,7 @@ def _count_tokens(findings: ScanResult, staged: Staged) -> int:
     ]
 
     def is_copy(cut: ShardCut) -> bool:
-        return files.jobs[files.files[cut.path].job].job.entry.startswith("tokenmill.tokens.")
+        return files.jobs[files.files[cut.path].job].job.kind.stage == "tokens"
 
     counted = [cut for cut in current if not is_copy(cut)] or current
     return sum(length for cut in counted for _, _, length in cut.documents)

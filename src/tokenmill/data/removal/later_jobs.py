@@ -1,4 +1,4 @@
-"""Keeps removed documents out of what a run's later jobs write."""
+"""Keeps removed documents out of what a run's later jobs read and write."""
 
 import functools
 import itertools
@@ -36,6 +36,6 @@ def _read_rules(run_url: str, launch: str) -> Rules | None:
 
 
 def without_removed(task: Task, documents: Iterator[Document]) -> Iterator[Document]:
-    """Return the documents that no removal of the task's run matches."""
+    """Return the documents that no removal of the task's run matches, if they may come from no reader."""
     rules = read_run_rules(task)
     return documents if rules is None else itertools.filterfalse(rules.match, documents)

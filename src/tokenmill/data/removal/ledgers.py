@@ -78,7 +78,7 @@ class LedgerEditor:
         for output in edited["outputs"]:
             if change := self._changes.get(path_in_run(self._folder.at(output["path"]))):
                 output |= {"bytes": change.num_bytes, "sha256": change.sha256}
-                _subtract(edited, output["name"].partition("/")[0], change)
+                _subtract(edited, output["name"], change)
         return edited
 
     def _edit_plan(self) -> bytes:
@@ -106,9 +106,6 @@ class LedgerEditor:
     def _list_input(self, name: str, planned: list[list[Any]]) -> list[InputFile]:
         """Return the files of an input with their checksums, if a job has written them."""
         source = self._folder.sources[name]
-        if source.folder:  # the run may have been moved
-            jobs_url = self._folder.url.rpartition("/")[0]
-            source = replace(source, folder=storage.join(jobs_url, source.folder.rpartition("/")[2]))
         try:
             if source.results and all(JobFolder(each.folder).manifest() for each in source.results):
                 return input_files(source, name, self._folder.run_url)
@@ -130,11 +127,15 @@ def _resize(row: bytes, resized: Mapping[tuple[str, int], tuple[int, int]]) -> b
     return storage.dump_json(shard)
 
 
-def _subtract(record: dict[str, Any], port: str, change: FileChange) -> None:
+def _subtract(record: dict[str, Any], name: str, change: FileChange) -> None:
+    port, _, file_name = name.partition("/")
     counters = record["counters"]
     if not change.num_documents:
         return
     counters["removed_documents"] = counters.get("removed_documents", 0) + change.num_documents
+    examples = f"{file_name.partition('-')[0]}_examples"
+    if examples in counters:
+        counters[examples] -= change.num_documents
     for prefix in (f"{port}_", "merge/", "megatron/", "index/"):
         for unit, count in (("documents", change.num_documents), ("tokens", change.num_tokens)):
             if prefix + unit in counters:

@@ -6,7 +6,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import FormatError, VersionError
-from tokenmill.run_folder.removals import FOLDER, RECORD_NAME
+from tokenmill.run_folder.removals import FOLDER, RECORD_NAME, load_record, store_record
 
 __all__: list[str] = []
 
@@ -58,12 +58,14 @@ class Removal:
     """In the shards that the run's current jobs tokenized; merged and superseded copies do not count."""
     shards: tuple[ShardCut, ...] = ()
     """Every rewritten token shard."""
+    examples: tuple[str, ...] = ()
+    """The path of every rewritten file of examples, within the run folder."""
     trainings: tuple[dict[str, Any], ...] = ()
     """The fields of ``training.samples.removed.AffectedTraining`` for each training on these shards."""
     left: tuple[dict[str, str], ...] = ()
     """The ``path`` of each file of the run that may still hold the documents, with the ``reason``."""
     origin: str = ""
-    """The earlier run from which this one took the lists before it began; empty for a removal of its own."""
+    """The run from which this one took the lists before it began; empty for a removal of its own."""
 
     @property
     def is_finished(self) -> bool:
@@ -80,13 +82,15 @@ def read_removals(run_url: str) -> list[Removal]:
     """
     folder = storage.join(run_url, FOLDER)
     names = filter(RECORD_NAME.fullmatch, storage.list_names(folder))
-    return sorted((_read(storage.join(folder, name)) for name in names), key=lambda each: each.number)
+    return sorted(
+        (_read(run_url, storage.join(folder, name)) for name in names), key=lambda each: each.number
+    )
 
 
-def _read(url: str) -> Removal:
+def _read(run_url: str, url: str) -> Removal:
     fix = "restore the file from a backup; without it, later jobs may store the removed documents again"
     try:
-        fields = dict(storage.read_json(url))
+        fields = load_record(run_url, url)
         version = fields.pop("version")
         if version > VERSION:
             raise VersionError(
@@ -107,12 +111,9 @@ def _read(url: str) -> Removal:
         ) from error
 
 
-def locate_record(run_url: str, removal: Removal) -> str:
-    """Return the URL of a removal's record."""
-    return storage.join(run_url, FOLDER, f"{removal.number:04d}.json")
-
-
 def write_removal(run_url: str, removal: Removal) -> None:
     """Store a record, or replace the one of its number."""
-    url = locate_record(run_url, removal)
-    storage.write_atomic(url, storage.dump_json({"version": VERSION, **dataclasses.asdict(removal)}))
+    record = {"version": VERSION, **dataclasses.asdict(removal)}
+    if not removal.examples:  # the frozen tasks of earlier releases refuse the key
+        del record["examples"]
+    store_record(run_url, record)

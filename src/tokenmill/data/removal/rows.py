@@ -19,6 +19,7 @@ from tokenmill import storage
 from tokenmill.data.document import ByteSink, Document, is_documents_file, read_frames
 from tokenmill.data.inspect import search
 from tokenmill.data.removal.frames import FrameLayout, cut_documents, read_frame_lines
+from tokenmill.data.removal.rules import list_strings
 from tokenmill.native import optional
 
 __all__: list[str] = []
@@ -26,17 +27,30 @@ __all__: list[str] = []
 _TABLES = (".parquet", ".arrow")
 
 
-def read_rows(url: str) -> Iterator[Document]:
+def read_rows(url: str, *, takes_all: bool = False) -> Iterator[Document]:
     """Yield the documents of a file; ``position`` is a documents file's offset, else the row's number."""
+    return (row for row in read_any_rows(url, takes_all=takes_all) if isinstance(row, Document))
+
+
+def read_any_rows(url: str, *, takes_all: bool = False, skips_tables: bool = False) -> Iterator[object]:
+    """Yield each row as a ``Document``, or as it is if it is none.
+
+    With ``takes_all``, the text of a row without one is all its strings. With ``skips_tables``, a table
+    without documents is not read.
+    """
     if url.endswith(".zip"):
         rows = _read_search_index(url)
     elif url.endswith(_TABLES):
-        rows = _read_table(url)
+        rows = _read_table(url, skips_tables)
     else:
         rows = _read_json_lines(url)
     for position, row in rows:
-        if isinstance(row, dict) and (document := _build_document(row, position)):
-            yield document
+        if isinstance(row, dict):
+            if takes_all and not row.get("text"):
+                row["text"] = "\n".join(list_strings(row)) or None
+            yield _build_document(row, position) or row
+        else:
+            yield row
 
 
 def cut_rows(url: str, positions: Set[int], sink: ByteSink, *, keeps_positions: bool) -> FrameLayout | None:
@@ -126,9 +140,9 @@ def _open_table(url: str) -> Iterator[tuple[Any, Iterator[Any]]]:
             yield reader.schema, (arrow.Table.from_batches([batch]) for batch in batches)
 
 
-def _read_table(url: str) -> Iterator[tuple[int, Any]]:
+def _read_table(url: str, needs_documents: bool) -> Iterator[tuple[int, Any]]:
     with _open_table(url) as (schema, groups):
-        if "text" not in schema.names and not {"id", "url"} <= set(schema.names):
+        if needs_documents and "text" not in schema.names and not {"id", "url"} <= set(schema.names):
             return
         types = optional("pyarrow", "searching Parquet and Arrow files").types
         names = [each.name for each in schema if not types.is_floating(each.type)]

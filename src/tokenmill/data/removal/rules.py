@@ -110,6 +110,12 @@ def digest_document(document: Document) -> str:
     return _digest(name.encode(errors="backslashreplace"))
 
 
+def find_url(document: Document) -> str:
+    """Return a document's URL, also from the metadata, where earlier releases have left datatrove's."""
+    url = document.url or document.metadata.get("url")
+    return url if isinstance(url, str) else ""
+
+
 def is_markup(text: str) -> bool:
     """Return whether a text seems to be HTML."""
     return "</" in text and text.lstrip("\ufeff \t\r\n").startswith("<")
@@ -166,13 +172,31 @@ class Rules:
         """Whether any entry is compared with the text."""
         return bool(self._patterns or self._texts)
 
+    @property
+    def reads_url(self) -> bool:
+        """Whether any entry is compared with the URL."""
+        return bool(self._domains or self._urls)
+
+    @property
+    def reads_id(self) -> bool:
+        """Whether any entry is compared with the id."""
+        return bool(self._ids)
+
+    def is_removed(self, document: Document) -> bool:
+        """Return whether an entry matches a document, or any column of a row without text, such as a chat."""
+        if self.match(document):
+            return True
+        columns = {} if document.text else document.metadata
+        words = (value for value in list_strings(columns) if " " not in value)
+        return any(map(self.match_text, words)) or bool(self.match_id(str(columns.get("id", ""))))
+
     def match(self, document: Document) -> list[tuple[str, str]]:
         """Return the kind and the stored form of each entry that matches a document.
 
         Patterns and texts are also searched in HTML without its tags, and in those values of the metadata
         that have a space, such as a title; the others are dates, codes and names of files.
         """
-        found = self.match_url(document.url)
+        found = self.match_url(find_url(document))
         if self._ids:
             names = (document.id, *list_member_ids(document))
             found += dict.fromkeys(entry for name in names for entry in self.match_id(name))

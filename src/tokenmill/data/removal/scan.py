@@ -12,7 +12,8 @@ import os
 import tempfile
 import zlib
 from array import array
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass, field, replace
 
 import numpy as np
@@ -20,18 +21,20 @@ import zstandard
 from numpy.typing import NDArray
 
 from tokenmill import storage
+from tokenmill.data.document import Document
 from tokenmill.data.removal.earlier import EarlierDuplicates, find_earlier_duplicates
 from tokenmill.data.removal.excerpts import Traces
 from tokenmill.data.removal.files import RunFile, RunFiles, path_in_run
 from tokenmill.data.removal.hits import DocumentHit, Grams, Matcher, hash_key, list_answered_keys, list_wholes
 from tokenmill.data.removal.ledgers import read_ledger_file
 from tokenmill.data.removal.request import Request
-from tokenmill.data.removal.rows import read_rows
-from tokenmill.data.removal.rules import Rules
+from tokenmill.data.removal.rows import read_any_rows, read_rows
+from tokenmill.data.removal.rules import Rules, find_url, list_strings
 from tokenmill.data.removal.shards import TokenJob, TokenSearch
 from tokenmill.data.removal.workers import Workers
 from tokenmill.data.selection.copies import original_id
 from tokenmill.errors import FormatError
+from tokenmill.run_folder.files.paths import parse_job_path, split_job_url
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.tokens.shards import TokenShard
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -40,7 +43,16 @@ __all__: list[str] = []
 
 LoadTokenizer = Callable[[str, str], Tokenizer]
 """Takes the URL of a job's folder and a tokenizer's digest, which is empty if it is unknown."""
-_COPYING_ENTRIES = ("tokenmill.data.", "tokenmill.tokens.")
+ReadExamples = Callable[[str, Callable[[str], Tokenizer]], Iterator[Document]]
+"""Decodes the file of examples at a URL, given a loader of tokenizers; its header has the position 0."""
+
+
+@dataclass(kw_only=True)
+class _FileResult:
+    """The hits in one file, and the counts of ``ScanResult.gaps``."""
+
+    hits: list[DocumentHit] = field(default_factory=list)
+    gaps: Counter[str] = field(default_factory=Counter)
 
 
 @dataclass(kw_only=True)
@@ -60,6 +72,8 @@ class ScanResult:
     """Paths of records and logs with excerpts."""
     quoting: list[str] = field(default_factory=list)
     """Paths of other text files with excerpts, which are never changed."""
+    gaps: dict[str, Counter[str]] = field(default_factory=dict)
+    """By path, the documents without a ``URL`` or an ``id`` to match, and the ``other`` rows."""
 
     def list_hits(self) -> list[DocumentHit]:
         """Return all hits, file by file."""
@@ -96,7 +110,13 @@ def check_intact(file: RunFile) -> None:
         )
 
 
-def scan_run(run_url: str, request: Request, load_tokenizer: LoadTokenizer, workers: Workers) -> ScanResult:
+def scan_run(
+    run_url: str,
+    request: Request,
+    load_tokenizer: LoadTokenizer,
+    read_examples: ReadExamples,
+    workers: Workers,
+) -> ScanResult:
     """Search all files of a run.
 
     Raises:
@@ -112,25 +132,26 @@ def scan_run(run_url: str, request: Request, load_tokenizer: LoadTokenizer, work
         name: describe_job(findings.files, name, load_tokenizer) for name in {each.job for each in tokens}
     }
 
-    def run(work: Callable[[RunFile], list[DocumentHit]], files: list[RunFile], label: str) -> list[int]:
+    def run(work: Callable[[RunFile], _FileResult], files: list[RunFile], label: str) -> list[int]:
         readable = [file for file in files if file.path not in findings.unreadable]
         return _add_hits(findings, matcher, workers.map(functools.partial(_guard, work), readable, label))
 
+    unsearched = {name for name in jobs if not _has_searched_input(findings.files, name)}
     with tempfile.TemporaryDirectory(prefix="tokenmill-remove-") as folder:
         new = run(functools.partial(_match_rules, matcher, folder), rows, "searching documents")
         if rules.reads_text:
-            unsearched = {name for name in jobs if not _has_searched_input(findings.files, name)}
             files = [file for file in tokens if file.job in unsearched]
             new += run(_SearchTokens(jobs, matcher, by_text=True), files, "decoding tokens")
         while new:
             keys = np.array(new, np.uint64)
             files = [file for file in rows if _answers_to(folder, file, keys)]
             new = run(functools.partial(_match_keys, matcher), files, "searching copies")
-        # Such as the details of an evaluation, or chats.
-        others = [
-            f for f in rows if f.path.endswith(".jsonl") and not os.path.getsize(_locate_keys(folder, f))
-        ]
-    run(_SearchTokens(jobs, matcher, by_text=False), tokens, "searching tokens")
+    run(_SearchTokens(jobs, matcher, by_text=False, counted=unsearched), tokens, "searching tokens")
+    search = functools.partial(_match_examples, matcher, read_examples, load_tokenizer)
+    run(search, findings.files.list_files("examples"), "decoding examples")
+    findings.quoting += [path for path, gaps in findings.gaps.items() if gaps["header"]]
+    # Such as the details of an evaluation, or chats.
+    others = [findings.files.files[path] for path, gaps in findings.gaps.items() if gaps["other"]]
     findings.survivors = [
         hit for hit in findings.survivors if hit.position not in findings.hits.get(hit.path, ())
     ]
@@ -146,15 +167,18 @@ def _find_excerpts(findings: ScanResult, files: list[RunFile], workers: Workers)
 
 
 def _add_hits(
-    findings: ScanResult, matcher: Matcher, results: Iterable[tuple[RunFile, list[DocumentHit] | None]]
+    findings: ScanResult, matcher: Matcher, results: Iterable[tuple[RunFile, _FileResult | None]]
 ) -> list[int]:
     """Note the hits of some files; return the keys that are new."""
     new = []
     grams: dict[tuple[int, bool], Grams] = {}  # most stages of a document have the same text
-    for file, hits in results:
-        if hits is None:
+    for file, result in results:
+        if result is None:
             findings.unreadable.append(file.path)
-        for found in hits or ():
+            continue
+        if result.gaps.total():
+            findings.gaps[file.path] = result.gaps
+        for found in result.hits:
             hit = replace(found, grams=grams.setdefault((found.text_key, not found.url), found.grams))
             if not hit.is_removed:
                 findings.survivors.append(hit)
@@ -163,7 +187,7 @@ def _add_hits(
     return new
 
 
-def _guard(work: Callable[[RunFile], list[DocumentHit]], file: RunFile) -> list[DocumentHit] | None:
+def _guard(work: Callable[[RunFile], _FileResult], file: RunFile) -> _FileResult | None:
     """Return the hits in a file; None for a damaged one that is no job's result."""
     try:
         return work(file)
@@ -180,22 +204,48 @@ def _locate_keys(folder: str, file: RunFile) -> str:
     return os.path.join(folder, f"{hash_key(file.path):016x}")
 
 
-def _match_rules(matcher: Matcher, folder: str, file: RunFile) -> list[DocumentHit]:
-    hits = []
+def _match_rules(matcher: Matcher, folder: str, file: RunFile) -> _FileResult:
+    result = _FileResult()
+    rows = read_any_rows(file.url, takes_all=file.has_tuning_rows, skips_tables=file.content == "numbers")
     with open(_locate_keys(folder, file), "wb") as keys:
-        for document in read_rows(file.url):
-            array("Q", list_answered_keys(document, file.job)).tofile(keys)
-            if hit := matcher.match_rules(document, file.path, file.job):
-                hits.append(hit)
-    return hits
+        for row in rows:
+            if isinstance(row, Document):
+                array("Q", list_answered_keys(row, file.job)).tofile(keys)
+                _match_document(matcher, row, file, result)
+            elif any(list_strings(row)):
+                result.gaps["other"] += 1
+    return result
+
+
+def _match_document(matcher: Matcher, document: Document, file: RunFile, result: _FileResult) -> None:
+    if hit := matcher.match_rules(document, file.path, file.job):
+        result.hits.append(hit)
+    else:
+        result.gaps["URL"] += matcher.rules.reads_url and not find_url(document)
+        result.gaps["id"] += matcher.rules.reads_id and not document.id
+
+
+def _match_examples(
+    matcher: Matcher, read_examples: ReadExamples, load_tokenizer: LoadTokenizer, file: RunFile
+) -> _FileResult:
+    result = _FileResult()
+    place = parse_job_path(file.url)
+    assert place is not None
+    for document in read_examples(file.url, functools.partial(load_tokenizer, place.job_url)):
+        if document.position:
+            _match_document(matcher, document, file, result)
+        elif matcher.rules.match(document):
+            result.gaps["header"] = 1
+    return result
 
 
 def _answers_to(folder: str, file: RunFile, keys: NDArray[np.uint64]) -> bool:
     return bool(np.isin(np.fromfile(_locate_keys(folder, file), np.uint64), keys).any())
 
 
-def _match_keys(matcher: Matcher, file: RunFile) -> list[DocumentHit]:
-    return [hit for each in read_rows(file.url) if (hit := matcher.match_keys(each, file.path, file.job))]
+def _match_keys(matcher: Matcher, file: RunFile) -> _FileResult:
+    rows = read_rows(file.url, takes_all=file.has_tuning_rows)
+    return _FileResult(hits=[hit for each in rows if (hit := matcher.match_keys(each, file.path, file.job))])
 
 
 @dataclass
@@ -205,12 +255,18 @@ class _SearchTokens:
     jobs: Mapping[str, TokenJob]
     matcher: Matcher
     by_text: bool
+    counted: Set[str] = frozenset()
+    """The jobs whose documents the run lacks, so that only the tokens can have their URLs."""
     _last: dict[str, TokenSearch] = field(default_factory=dict)
 
-    def __call__(self, file: RunFile) -> list[DocumentHit]:
+    def __call__(self, file: RunFile) -> _FileResult:
         if file.job not in self._last:
             self._last = {file.job: TokenSearch(self.jobs[file.job], self.matcher)}
-        return self._last[file.job].search(file.url, file.path, by_text=self.by_text)
+        search = self._last[file.job]
+        result = _FileResult(hits=search.search(file.url, file.path, by_text=self.by_text))
+        if file.job in self.counted and self.matcher.rules.reads_url:
+            result.gaps["URL"] = search.count_without_url(file.url)
+        return result
 
 
 def _list_inputs(files: RunFiles, job: str) -> Iterator[tuple[Piece, RunFile | None]]:
@@ -218,7 +274,7 @@ def _list_inputs(files: RunFiles, job: str) -> Iterator[tuple[Piece, RunFile | N
     folder = files.jobs[job]
     tokenizer = folder.job.config.get("tokenizer_input", "tokenizer")
     for key in files.read_planned(job).keys() - {tokenizer}:
-        parent = folder.sources[key].folder.rpartition("/")[2]
+        parent = split_job_url(folder.sources[key].folder).folder_name
         for index, (url, name) in enumerate(folder.planned_files(key).items()):
             # A file that was released and computed again has another path than the plan says.
             own = files.files.get(path_in_run(url), files.outputs.get((parent, name))) if parent else None
@@ -230,7 +286,10 @@ def _list_inputs(files: RunFiles, job: str) -> Iterator[tuple[Piece, RunFile | N
 
 def _has_searched_input(files: RunFiles, job: str) -> bool:
     """Return whether all texts in a job's tokens are also in other files of the run."""
-    if not job or not files.jobs[job].job.entry.startswith(_COPYING_ENTRIES):
+    if not job:
+        return False
+    kind = files.jobs[job].job.kind
+    if not kind.is_built_in or kind.stage not in ("data", "tokens"):
         return False
     inputs = [own for _, own in _list_inputs(files, job)]
     return bool(inputs) and all(inputs)
@@ -256,7 +315,12 @@ def _is_whole_shard(file: RunFile) -> bool:
 
 
 def _has_trace(traces: Traces, file: RunFile) -> bool:
-    if file.kind in ("text", "rows"):
+    if file.kind == "rows":
+        texts = (text for row in read_any_rows(file.url) for text in list_strings(row))
+        return any(
+            traces.is_quoted(text) for text in texts if " " in text or not text.isascii() or "@" in text
+        )
+    if file.kind == "text":
         return traces.is_in_text(file.url)
     if file.kind == "log":
         data = storage.read_bytes(file.url)

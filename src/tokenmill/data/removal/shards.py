@@ -13,6 +13,7 @@ from tokenmill import storage
 from tokenmill.data import text_index
 from tokenmill.data.document import ByteSink, Document
 from tokenmill.data.removal.hits import DocumentHit, Matcher
+from tokenmill.data.removal.rules import find_url
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.tokens import megatron
 from tokenmill.tokens.foreign import MEGATRON_HEADER, MEGATRON_TYPES
@@ -84,6 +85,19 @@ class TokenSearch:
             for each in documents
         )
         return [hit for hit in hits if hit and hit.is_removed]
+
+    def count_without_url(self, url: str) -> int:
+        """Return the number of documents in a file, or in the tables that it hosts, whose URL is unknown."""
+        if url.endswith(text_index.EXTENSION):
+            return sum(not find_url(each) for each in text_index.read_indexed(url, self._job.documents))
+        if not url.endswith(".tokens"):
+            return sum(1 for _ in megatron.read_documents(*map(_whole_file, (url, locate_ids(url)))))
+        shard = TokenShard(url)
+        if not shard.has_provenance:
+            return len(shard)
+        blocks = (block for table in shard.origin_tables for block in table.read_blocks() if "ids" in block)
+        names = (name for block in blocks for name in zip(block["ids"], block["urls"], strict=True))
+        return sum(bool(name) and not page for name, page in names)  # a removal blanks both
 
     def _read_shard(self, shard: TokenShard, by_text: bool) -> Iterator[Document]:
         finder = OriginFinder(self._list_tables())

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from tokenmill import storage
 from tokenmill.data import text_index
 from tokenmill.data.removal import shards
+from tokenmill.data.removal.derived import DEDUP_ROLES
 from tokenmill.data.removal.excerpts import Traces
 from tokenmill.data.removal.files import RunFile, RunFiles
 from tokenmill.data.removal.frames import locate_layout
@@ -20,12 +21,10 @@ from tokenmill.data.removal.record import ShardCut
 from tokenmill.data.removal.rows import cut_rows, read_rows
 from tokenmill.data.removal.scan import LoadTokenizer, ScanResult, check_intact, describe_job
 from tokenmill.data.removal.workers import Workers
-from tokenmill.run_folder.files.paths import has_manifest
+from tokenmill.run_folder.files.paths import JobPath, has_manifest
 from tokenmill.run_folder.jobs.job import Piece
 
 __all__: list[str] = []
-
-_POSITIONAL_ENTRIES = ("tokenmill.data.dedup.", "tokenmill.data.text_index.")
 
 
 @dataclass(kw_only=True)
@@ -96,10 +95,13 @@ class _Rewriter:
         self, file: RunFile, positions: Set[int], sink: storage.OutputFile, staged: Staged
     ) -> NDArray[Any] | None:
         """Write the new file; return the former ends of the documents, if it holds tokens."""
+        if file.kind == "examples":
+            cut_rows(file.url, positions, sink, keeps_positions=False)
+            return None
         if file.kind == "rows":
             layout = cut_rows(file.url, positions, sink, keeps_positions=file.path in self.positional)
             if layout and file.name:
-                staged.write(f"jobs/{file.job}/{locate_layout(file.name)}", layout.dump())
+                staged.write(JobPath("", file.job, locate_layout(file.name)).url, layout.dump())
             return None
         if file.path.endswith(".tokens"):
             return shards.cut_shard(file.url, positions, self.names, sink)
@@ -129,7 +131,8 @@ def _describe_document(ends: NDArray[Any], number: int) -> tuple[int, int, int]:
 def _needs_positions(files: RunFiles, path: str) -> bool:
     folders = [files.jobs[name] for name in files.readers.get(path, ())]
     return any(
-        each.job.entry.startswith(_POSITIONAL_ENTRIES) or not has_manifest(each.url) for each in folders
+        each.job.kind.is_built_in_for("text_index", *DEDUP_ROLES) or not has_manifest(each.url)
+        for each in folders
     )
 
 

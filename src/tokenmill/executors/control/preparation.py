@@ -10,9 +10,10 @@ from tokenmill.run_folder.graph import DIAGNOSTIC_OPTIONS, Node, write_run
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.lineage import register_reader
 from tokenmill.run_folder.pins import pin_inputs
-from tokenmill.run_folder.reading import find_original, list_job_folders
+from tokenmill.run_folder.reading import find_original
 from tokenmill.run_folder.record.stored import record_choices
 from tokenmill.run_folder.removals import inherit_removals, list_earlier_runs, list_input_urls
+from tokenmill.run_folder.republishing import renew_publications
 from tokenmill.run_folder.restore import restore_released
 
 __all__ = ["prepare_run"]
@@ -35,8 +36,9 @@ def prepare_run(
     write_run(recipe, run_url, nodes)
     if not is_successor and not find_original(run_url):  # a repetition leaves its original as it is
         register_reader(run_url, list_input_urls(recipe))
-    if list_earlier_runs(recipe):
-        inherit_removals(recipe, run_url, has_begun=_has_begun(run_url))
+    inherit_removals(run_url, list_earlier_runs(recipe))
+    if not is_successor:
+        renew_publications(run_url, nodes)
     restore_released(nodes)
     if not is_successor:
         forget_refusals(run_url)
@@ -50,11 +52,6 @@ def prepare_run(
         has_changed = name in changed or name in served_anew
         if retry_failed or has_changed or is_outdated(node.folder):  # outdated: inputs were fixed
             node.folder.release()
-
-
-def _has_begun(run_url: str) -> bool:
-    """Return whether any job of a run has been launched, also under an earlier config."""
-    return any(folder.launch_order() for folder in list_job_folders(run_url))
 
 
 def _may_now_succeed(node: Node) -> bool:

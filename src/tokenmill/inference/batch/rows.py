@@ -16,7 +16,7 @@ from tokenmill.data.document import Document
 from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.reading import find_text
 from tokenmill.data.pipeline import pieces_of
-from tokenmill.data.readers import read_documents
+from tokenmill.data.readers import number_documents
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inference.api.reading import read_body
 from tokenmill.inference.api.responses import ResponsesRequest, build_response
@@ -79,7 +79,7 @@ def read_rows(config: BatchConfig, task: Task, account: Account) -> Iterator[Bat
     is_batch = config.format == "openai"
     reader = replace(config.reader, text_key="custom_id") if is_batch else config.reader
     pieces = pieces_of(task, config.reader.input)
-    for number, document in enumerate(read_documents(pieces, reader, account)):
+    for number, document in number_documents(task, pieces, reader, account):
         try:
             request = (
                 _line_request(document, number) if is_batch else _document_request(document, number, config)

@@ -7,7 +7,6 @@ A training therefore continues only once the user has accepted that: ``<job>/rem
 import bisect
 import functools
 import math
-import os
 import shlex
 import time
 from collections import defaultdict
@@ -18,7 +17,8 @@ from datetime import datetime
 from tokenmill import storage
 from tokenmill.data.removal.record import ShardCut, read_removals
 from tokenmill.errors import IdentityError
-from tokenmill.run_folder.files.paths import find_run, is_job
+from tokenmill.run_folder.files.paths import find_run, has_manifest, is_job
+from tokenmill.run_folder.files.places import resolve_links
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import is_pretraining
 from tokenmill.run_folder.removals import JOB_SUBFOLDER
@@ -39,11 +39,6 @@ class DatedCut:
     """At which the removal began, in seconds since 1970."""
 
 
-def resolve_url(url: str) -> str:
-    """Return the URL of a file without links."""
-    return os.path.realpath(storage.local_path(url)) if storage.is_local(url) else url
-
-
 def find_cuts(shard_urls: Sequence[str], after: float) -> list[list[DatedCut]]:
     """Return the cuts of each shard since some time, oldest first."""
 
@@ -57,7 +52,7 @@ def find_cuts(shard_urls: Sequence[str], after: float) -> list[list[DatedCut]]:
         return cuts
 
     # Resolving thousands of paths is slow on a parallel file system, and most runs have no removal.
-    urls = [resolve_url(url) if read_cuts(find_run(url)) else url for url in shard_urls]
+    urls = [resolve_links(url) if read_cuts(find_run(url)) else url for url in shard_urls]
     return [read_cuts(find_run(url)).get(url, []) for url in urls]
 
 
@@ -83,12 +78,39 @@ def find_data_time(folder: JobFolder, start: TrainingStart, step: int) -> float:
     return times[max(0, bisect.bisect_left(times, (step, -math.inf)) - 1)][1]
 
 
+def list_trained_examples(folder: JobFolder) -> list[str]:
+    """Return the URLs of the files of examples that a job learns from, without links."""
+    pieces = read_inputs(folder).get("examples", ())
+    return [resolve_links(each.url) for each in pieces if each.name.rpartition("/")[2].startswith("train")]
+
+
+def find_first_attempt(folder: JobFolder) -> float:
+    """Return the time at which a job's first attempt began; 0 if it is unknown."""
+    attempts = folder.attempt_files.read_new(set(), only_rank0=True)
+    return min((float(each["started"]) for each in attempts), default=0.0)
+
+
+def has_lost_examples(folder: JobFolder, after: float = 0.0) -> bool:
+    """Return whether a removal has cut a fine-tuning's examples since it began, and after some time."""
+    urls = set(list_trained_examples(folder))
+    times = [
+        datetime.fromisoformat(removal.started_at).timestamp()
+        for run_url in set(map(find_run, urls)) - {""}
+        for removal in read_removals(run_url)
+        if any(storage.join(run_url, path) in urls for path in removal.examples)
+    ]
+    return bool(times) and max(times) > max(after, find_first_attempt(folder))
+
+
 def has_changed_data(folder: JobFolder) -> bool:
     """Return whether a removal has cut a training's shards since its start, and that is not accepted."""
     if not is_job(folder.url) or not storage.list_names(folder.at("progress")):
         return False
     if not is_pretraining(folder):
-        return False
+        if not folder.job.kind.is_tuning or has_manifest(folder.url):
+            return False
+        accepted = max((each["time"] for each in _read_accepted(folder)), default=0.0)
+        return has_lost_examples(folder, accepted) and bool(list_checkpoints(folder))
     heldout = folder.job.kind.select_options(folder.job.config).get("heldout_input", "heldout")
     times = [
         *(start.time for start in read_starts(folder.url)),

@@ -11,11 +11,13 @@ from numpy.typing import NDArray
 
 from tokenmill.errors import TokenmillError
 from tokenmill.run_folder.files.paths import has_manifest
+from tokenmill.run_folder.files.places import resolve_links
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.lineage import is_training
 from tokenmill.tokens.mixture import epoch_key, invert_permutation
 from tokenmill.tokens.shards import TokenSource
 from tokenmill.training.samples.corpus import TrainedCorpus, list_pieces
-from tokenmill.training.samples.cuts import list_data_times, resolve_url
+from tokenmill.training.samples.cuts import list_data_times, list_trained_examples
 from tokenmill.training.samples.former import UncutShard, find_in_former
 from tokenmill.training.samples.history import Stretch, read_stretches
 from tokenmill.training.samples.job_files import list_checkpoints, read_inputs
@@ -45,7 +47,9 @@ class AffectedTraining:
 
 
 def find_affected(folder: JobFolder, documents: Documents) -> AffectedTraining | None:
-    """Return what a job has read of some documents; None if it is no pretraining on their shards."""
+    """Return what a job has read of some documents; None if it is no training on their files."""
+    if is_training(folder) and documents.keys() & list_trained_examples(folder):
+        return _describe_tuning(folder)
     stretches = [each for each in read_stretches(folder) if _reads_shards(each, documents)]
     if not stretches:
         return None
@@ -70,10 +74,24 @@ def find_affected(folder: JobFolder, documents: Documents) -> AffectedTraining |
     )
 
 
+def _describe_tuning(folder: JobFolder) -> AffectedTraining:
+    saved = tuple(each.step for each in list_checkpoints(folder))
+    return AffectedTraining(
+        job=folder.job.name,
+        folder=folder.url,
+        is_complete=has_manifest(folder.url),
+        last_step=max(saved, default=0),
+        steps="",
+        checkpoints=saved,
+        clean_checkpoints=(),
+        problem="a fine-tuning does not record the examples of its steps",
+    )
+
+
 def _reads_shards(stretch: Stretch, documents: Documents) -> bool:
     inputs = read_inputs(stretch.folder)
     names = stretch.start.config["mixture"] if inputs else ()
-    return any(resolve_url(piece.url) in documents for name in names for piece in list_pieces(inputs, name))
+    return any(resolve_links(piece.url) in documents for name in names for piece in list_pieces(inputs, name))
 
 
 def _find_steps(stretch: Stretch, documents: Documents) -> Iterator[int]:
@@ -95,7 +113,7 @@ def _find_windows(corpus: TrainedCorpus, name: str, documents: Documents) -> NDA
     stream = corpus.streams[name]
     found = [np.zeros(0, np.int64)]
     for number, shard in enumerate(corpus.sources[name]):
-        if not (numbers := documents.get(resolve_url(shard.url))):
+        if not (numbers := documents.get(resolve_links(shard.url))):
             continue
         firsts, ends = _locate_documents(shard, sorted(numbers))
         own = stream.windows_of(number)

@@ -1,0 +1,63 @@
+"""Publishing again after a removal, which changes documents in place and so changes no identity.
+
+jobs/JOB/removed/published.json    the removals that the job has seen, and the checksums of its former outputs
+"""
+
+import logging
+from collections.abc import Mapping
+
+from tokenmill import storage
+from tokenmill.object_store.names import MANIFEST_JSON
+from tokenmill.run_folder.files.marks import mark_url, released_ports
+from tokenmill.run_folder.files.removal import Remover
+from tokenmill.run_folder.graph import Node
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.lineage import list_parents
+from tokenmill.run_folder.removals import JOB_SUBFOLDER, read_records
+
+__all__: list[str] = []
+
+PUBLISHING_ROLES = ("dataset_survey", "dataset", "publication")
+_STATE = f"{JOB_SUBFOLDER}/published.json"
+_log = logging.getLogger("tokenmill.driver")
+
+
+def renew_publications(run_url: str, nodes: Mapping[str, Node]) -> None:
+    """Have the jobs that publish a data set computed again after a removal; safe to interrupt."""
+    if all(node.job.kind.role != "publication" for node in nodes.values()):
+        return
+    folders = [node.folder for node in nodes.values() if node.job.kind.role in PUBLISHING_ROLES]
+    runs = {run_url, *(parent.run_url for folder in folders for parent in list_parents(folder))}
+    removals = {record["started_at"] for url in runs for record in read_records(url)}
+    for folder in reversed(folders):
+        state = _read_state(folder)
+        if removals <= set(state["removals"]):
+            continue
+        if folder.num_shards() is not None:
+            _log.warning("documents were removed since job %s began: it is computed again", folder.job.name)
+            _discard_work(folder, state)
+        storage.write_atomic(folder.at(_STATE), storage.dump_json(state | {"removals": sorted(removals)}))
+
+
+def list_former_outputs(folder: JobFolder) -> list[str]:
+    """Return the SHA-256 of each card or list of files that a job had published before a removal."""
+    return _read_state(folder)["outputs"]
+
+
+def _read_state(folder: JobFolder) -> dict[str, list[str]]:
+    url = folder.at(_STATE)
+    return dict(storage.read_json(url)) if storage.exists(url) else {"removals": [], "outputs": []}
+
+
+def _discard_work(folder: JobFolder, state: dict[str, list[str]]) -> None:
+    outputs = [output for commit in folder.commits() for output in commit["outputs"]]
+    if folder.job.kind.role == "publication":
+        state["outputs"] += [output["sha256"] for output in outputs]
+        storage.write_atomic(folder.at(_STATE), storage.dump_json(state))
+    folder.withdraw(MANIFEST_JSON)
+    Remover(folder.url).remove_all(output["path"] for output in outputs)
+    folder.drop_commits(folder.done())
+    for port in released_ports(folder.url):
+        storage.remove(mark_url(folder.url, port))
+    folder.release()
+    folder.withdraw("plan.jsonl")
