@@ -664,7 +664,7 @@ def test_the_same_command_publishes_again_after_each_removal(tmp_path):
 
 @pytest.mark.slow
 def test_a_preference_leaves_the_reference_and_its_tuning_is_named_after_a_rename(tmp_path):
-    rows = [{"prompt": make_text(n)[:30], "chosen": "yes", "rejected": "no"} for n in range(9)]
+    rows = [{"prompt": make_text(n)[:30], "chosen": "yes", "rejected": "no"} for n in range(16)]
     rows[4]["rejected"] = SECRET
     jobs = only("tokenizer")
     words = {"tokenizer": "tokenizer.tokenizer"}
