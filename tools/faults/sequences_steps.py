@@ -40,6 +40,7 @@ class Steps:
         self._terminal = judge.terminal
         self._random = generator
         self._numbers = itertools.count(1)
+        self._has_edited = False
         self._originals: dict[Path, dict[Path, int]] = {}
         """The files of each project that was left for its copy."""
 
@@ -110,6 +111,7 @@ class Steps:
             "text": make_text(self._random, 20),
         }
         append_rows(Path("pages.jsonl"), [page])
+        self._has_edited = True
         self._project.has_first_data = False
         for run in [each for each in self._project.runs if each.recipe == "corpus"]:
             before = list_jobs(run.path)["tokens"]
@@ -194,8 +196,10 @@ class Steps:
         run = run or KnownRun(
             recipe="publish",
             path=Path("runs/publish"),
-            options={"publish.folder": public, "publish.overwrite": "true"},
+            options={"publish.folder": public},
         )
+        if self._has_edited:  # only other data needs this option, and a removal does not
+            run.options["publish.overwrite"] = "true"
         self._project.start(run, self._terminal)
         removed = self._project.find("corpus").removed
         for mark in map(name_mark, range(NUM_MARKS)):

@@ -23,9 +23,8 @@ from tokenmill.data.document import Document
 from tokenmill.data.formats.tables import COLUMNS, TableSink
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.publishing.destination import Destination, check_upload, copy_checked
-from tokenmill.data.publishing.layout import build_glob, place_files
+from tokenmill.data.publishing.layout import build_glob, find_splits, place_files
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
-from tokenmill.data.removal.later_jobs import without_removed
 from tokenmill.data.writers import PortWriter, WriterConfig
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import checker
@@ -33,6 +32,8 @@ from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.republishing import list_former_outputs
 from tokenmill.values import added
 
 __all__ = ["DatasetExportConfig", "FolderConfig", "copy_checked", "run", "run_folder"]
@@ -95,7 +96,7 @@ def run(config: DatasetExportConfig, task: Task) -> None:
     pieces = pieces_of(task, config.reader.input)
     writer = WriterConfig(format="parquet", level=config.level, group_bytes=config.group_bytes)
     name = f"data/{config.split}-{task.shard.index:05d}-of-{task.num_shards:05d}"
-    documents = without_removed(task, read_documents(pieces, config.reader, account))
+    documents = read_documents(pieces, config.reader, account)
     if config.schema_input:
         _write_typed(documents, f"dataset/{name}.parquet", config, task)
     else:
@@ -136,7 +137,8 @@ def run_folder(config: FolderConfig, task: Task) -> None:
     """
     files = {piece.name[piece.name.index("data/") :]: piece for piece in pieces_of(task, config.input)}
     destination = Destination(config.folder)
-    files = place_files(files, destination.prepare(private=config.private))
+    present = destination.prepare(private=config.private)
+    files = place_files(files, present)
     counts: dict[str, tuple[int, int]] = {}
     copied = []
     for path, piece in files.items():
@@ -147,7 +149,12 @@ def run_folder(config: FolderConfig, task: Task) -> None:
         counts[split] = before[0] + rows, before[1] + num_bytes
         copied.append({"path": path, "bytes": piece.num_bytes, "rows": rows, "sha256": digest})
         task.counters.add("documents", rows)
-    destination.write(files, card(counts, config.licence, list(files)), task)
+    stale = []
+    if list_former_outputs(JobFolder(task.job_url)):  # after a removal there may be fewer files
+        stale = [
+            path for path, split in find_splits(present).items() if split in counts and path not in files
+        ]
+    destination.write(files, card(counts, config.licence, list(files)), task, stale)
     with task.output("folder/files.json") as file:
         file.write(storage.dump_json({"folder": config.folder, "files": copied}))
 
