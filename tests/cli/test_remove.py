@@ -682,6 +682,7 @@ def test_a_preference_leaves_the_reference_and_its_tuning_is_named_after_a_renam
     config = {"num_steps": 2, "batch_size": 2, "checkpoint_every_steps": 1}
     jobs["dpo"] = job("tokenmill.alignment.preferences.dpo.run", inputs, config, layout="gang")
     run = start(tmp_path, jobs, rows)
+    tokens = json.loads(invoke("training-summary", run, "--job", "dpo", "--json").stdout)["tokens"]
     before = outputs(run, "reference", "examples")[-1].read_bytes().splitlines()
     remove(run, "--text", SECRET, "--yes")
     run = run.rename(run.with_name("moved"))
@@ -690,9 +691,10 @@ def test_a_preference_leaves_the_reference_and_its_tuning_is_named_after_a_renam
     folder = folders_of(str(run))["dpo"]
     assert folder.url in [each["folder"] for each in remove(run)["removals"][0]["trainings"]]
     invoke("verify", run)
-    assert "examples were removed" in invoke("training-summary", run, "--job", "dpo", "--json").stdout
+    assert json.loads(invoke("training-summary", run, "--job", "dpo", "--json").stdout)["tokens"] == tokens
     folder.withdraw("manifest.json")
     folder.withdraw_commit(0)
     assert "--continue-training" in invoke("resume", run, code=1).stderr
     remove(run, "--continue-training")
     invoke("resume", run, "--quiet")
+    assert "examples were removed" in invoke("training-summary", run, "--job", "dpo", "--json").stdout

@@ -141,6 +141,65 @@ def test_gc_keeps_what_a_distant_or_lost_run_reads(project):
 
 
 @pytest.mark.not_quick
+def test_a_run_that_its_reader_cannot_find_keeps_all_that_is_read_and_can_be_named_again(project):
+    mill(FIRST)
+    mill(f"{READER} runs/b")
+    os.renames("runs/a", "archive/a")
+    shutil.copytree("archive/a", "edited/a", symlinks=True)
+    earlier = list_jobs(Path("edited/a")).values()
+    append_rows(Path("pages.jsonl"), [{"text": "one more"}])
+    mill("run copy.yaml --run-dir edited/a")
+    mill("gc edited/a --superseded")
+    assert all((job / "manifest.json").exists() for job in earlier)
+    before = list_jobs(Path("runs/b"))
+    mill("resume runs/b --set inputs.pages=archive/a:clean.documents")
+    assert list_jobs(Path("runs/b")) == before
+    assert all(map(os.path.exists, folders_of("runs/b")["read"].planned_files("source")))
+
+
+@pytest.mark.not_quick
+def test_a_run_in_another_project_does_not_take_its_file_of_the_same_name(project):
+    mill(FIRST)
+    shutil.copytree("runs/a", "../other/runs/a", symlinks=True)
+    os.chdir("../other")
+    Path("pages.jsonl").write_text((project / "pages.jsonl").read_text().replace("mill", "hill"))
+    before = list_jobs(Path("runs/a"))
+    mill("resume runs/a --set clean.max_lost=3")
+    assert list_jobs(Path("runs/a")) == before
+
+
+@pytest.mark.not_quick
+def test_a_copy_notices_an_edit_of_the_original_input_that_it_is_given(project):
+    mill(FIRST)
+    os.chdir(shutil.copytree(project, project.with_name("copy"), symlinks=True))
+    mill("resume runs/a")
+    append_rows(project / "pages.jsonl", [{"text": "one more"}])
+    assert "inputs.pages has changed" in mill(f"{FIRST} --set inputs.pages={project}/pages.jsonl").output
+
+
+@pytest.mark.not_quick
+def test_paths_with_dots_keep_their_jobs(project):
+    Path("work").mkdir()
+    os.chdir("work")
+    line = "run ../copy.yaml --set inputs.pages=../pages.jsonl --run-dir ../runs/a"
+    mill(line)
+    before = list_jobs(Path("../runs/a"))
+    project.rename(project.with_name("moved"))
+    mill(line)
+    assert list_jobs(Path("../runs/a")) == before
+
+
+@pytest.mark.not_quick
+def test_a_publication_keeps_its_files_while_it_cannot_make_them_again(project):
+    mill(FIRST)
+    mill("run publish --run-dir runs/p --set inputs.documents=runs/a --set publish.folder=public")
+    mill("remove runs/p --domain site0.example --yes --processes 1")
+    os.renames("runs/a", "far/a")
+    assert CliRunner().invoke(cli.app, ["resume", "runs/p"]).exit_code == 1
+    assert list(Path("runs/p").glob("jobs/parquet-*/data/**/*.parquet"))
+
+
+@pytest.mark.not_quick
 def test_gc_releases_nothing_that_another_run_reads(project):
     mill(FIRST)
     mill("run copy.yaml --run-dir runs/b --set inputs.pages=runs/a:read.documents")

@@ -20,7 +20,7 @@ from tokenmill.listing.locations import list_input, needs_pin
 from tokenmill.listing.repositories import commit_of
 from tokenmill.run_folder.changes import REWRITTEN, find_input_changes, is_fresh
 from tokenmill.run_folder.files.paths import has_manifest, is_job, is_run
-from tokenmill.run_folder.files.places import split_move
+from tokenmill.run_folder.files.places import replace_paths, split_move
 from tokenmill.run_folder.graph import content_key, lay_out, source_of
 from tokenmill.run_folder.jobs.job import InputContents, Recipe
 from tokenmill.run_folder.jobs.ports import MODEL_INPUTS
@@ -95,7 +95,7 @@ def follow_edits(
     first = dict(record.get("first_contents", {}))
     earlier = dict(record.get("earlier_contents", {}))
     verified: list[str] = []
-    inputs = _find_local_inputs(recipe)
+    inputs = _find_local_inputs(recipe, run_url)
     digests = {key: _digest_content(paths, run_url) for key, (_, paths) in inputs.items()}
     if keeps_old:
         recipe, earlier = _undo_last_edits(recipe, run_url, digests, first, earlier)
@@ -117,7 +117,7 @@ def follow_edits(
             report(f"warning: inputs.{name} has changed, and {_KEEP_OPTION} keeps the work on the old files")
             continue
         if digest != _LARGE:  # all large contents have this placeholder
-            verified.append(key)
+            verified.append(content_key(paths))
         if digest == before:
             continue
         if is_resume:
@@ -147,7 +147,7 @@ def _undo_last_edits(
     for key, digest in digests.items():
         if digest and recipe.edits.get(key, first.get(key)) not in (None, digest):
             return recipe, earlier
-    inputs = {key: each for key, each in _find_local_inputs(recipe).items() if key in earlier}
+    inputs = {key: each for key, each in _find_local_inputs(recipe, run_url).items() if key in earlier}
     for key in inputs:
         recipe = _with_content(recipe, key, earlier[key], first)
     for name, paths in inputs.values():
@@ -176,11 +176,12 @@ def _describe_edit(name: str, paths: Sequence[str], run_dir: str, *, is_large_ag
     )
 
 
-def _find_local_inputs(recipe: Recipe) -> dict[str, tuple[str, tuple[str, ...]]]:
+def _find_local_inputs(recipe: Recipe, run_url: str) -> dict[str, tuple[str, tuple[str, ...]]]:
     """Return the name and the paths of each local input by its key, without models and shipped files."""
     readers = [(key, source) for job in recipe.jobs for key, source in job.inputs.items()]
     # A model's folder often has notes and results too, and a folder of checkpoints grows.
     models = {recipe.inputs.get(source) for key, source in readers if key in (*MODEL_INPUTS, "checkpoints")}
+    first_paths = read_first_paths(run_url)
     found = {}
     for name in dict.fromkeys(source for _, source in readers):
         if name not in recipe.inputs or recipe.inputs[name] in models:
@@ -188,7 +189,7 @@ def _find_local_inputs(recipe: Recipe) -> dict[str, tuple[str, tuple[str, ...]]]
         source = source_of(recipe, name)
         paths = tuple(path for part in (source, *source.parts) for path in part.paths) if source else ()
         if paths and not any(needs_pin(path) or _is_shipped(path) for path in paths):
-            found[content_key(paths)] = (name, paths)
+            found[content_key(replace_paths(paths, first_paths))] = (name, paths)
     return found
 
 
@@ -230,16 +231,25 @@ def _name_first(path: str, moves: Sequence[tuple[str, str]]) -> str:
     return path
 
 
-def _reads(sources: Mapping[str, Source], paths: tuple[str, ...]) -> bool:
-    return any(part.paths == paths for source in sources.values() for part in (source, *source.parts))
+def _match_readers(run_url: str, paths: tuple[str, ...]) -> Callable[[Mapping[str, Source]], bool]:
+    """Return a test of whether a job's sources have an input, at its present paths or at its first ones."""
+    first_paths = read_first_paths(run_url)
+    wanted = replace_paths(paths, first_paths)
+
+    def reads(sources: Mapping[str, Source]) -> bool:
+        parts = (part for source in sources.values() for part in (source, *source.parts))
+        return any(replace_paths(part.paths, first_paths) == wanted for part in parts)
+
+    return reads
 
 
 def _find_readers(run_url: str, paths: tuple[str, ...]) -> list[JobFolder]:
     """Return the jobs that have worked on an input, also with earlier options."""
+    reads = _match_readers(run_url, paths)
     readers = []
     for folder in list_job_folders(run_url):
         with skip_if_damaged(folder.url):
-            if _reads(folder.sources, paths) and not is_fresh(folder):
+            if reads(folder.sources) and not is_fresh(folder):
                 readers.append(folder)
     return readers
 
@@ -253,8 +263,9 @@ def _find_changes(readers: Sequence[JobFolder], paths: tuple[str, ...]) -> set[s
 
 def _refuse_missing_work(recipe: Recipe, name: str, paths: tuple[str, ...], run_url: str) -> None:
     """Refuse to return to jobs that have no work, since they would take the present files for the old."""
+    reads = _match_readers(run_url, paths)
     folders = [node.folder for node in lay_out(recipe, run_url).values()]
-    if not any(is_job(each.url) and _reads(each.sources, paths) and not is_fresh(each) for each in folders):
+    if not any(is_job(each.url) and reads(each.sources) and not is_fresh(each) for each in folders):
         raise InputChangedError(
             f"the run has no work on the earlier files of inputs.{name} with these options",
             where=", ".join(paths),
@@ -269,8 +280,9 @@ def _find_mixing_jobs(recipe: Recipe, paths: tuple[str, ...], run_url: str, befo
     """
     if before in (None, _LARGE, _UNKNOWN):
         return []
+    reads = _match_readers(run_url, paths)
     nodes = lay_out(recipe, run_url)
-    return sorted(job for job in jobs_to_do(nodes) if _reads(nodes[job].sources, paths))
+    return sorted(job for job in jobs_to_do(nodes) if reads(nodes[job].sources))
 
 
 def _refuse_mixed_work(
@@ -291,8 +303,9 @@ def _refuse_lost_work(
     recipe: Recipe, name: str, paths: tuple[str, ...], run_dir: str, before: str | None
 ) -> None:
     """Refuse to replace a job that has done more than some shards of only this small input."""
+    reads = _match_readers(run_dir, paths)
     for job, folder in folders_of(run_dir).items():
-        if not _reads(folder.sources, paths) or is_fresh(folder):
+        if not reads(folder.sources) or is_fresh(folder):
             continue
         has_checkpoints = bool(storage.list_names(folder.at("progress")))
         if has_manifest(folder.url) or has_checkpoints or len(folder.sources) > 1 or before == _LARGE:

@@ -74,7 +74,7 @@ def lay_out(recipe: Recipe, run_url: str) -> dict[str, Node]:
             else:
                 # an optional input that was not given has no source
                 sources |= {name: source} if (source := source_of(recipe, reference)) else {}
-                identities[name] = "\n".join(replace_paths(_identities(recipe, reference), first_paths))
+                identities[name] = "\n".join(_identities(recipe, reference, first_paths))
         identify = functools.partial(_identify, input_identities=identities, first_paths=first_paths)
         begun = _with_earlier_values(job, identify, earlier)
         identity = identify(begun)
@@ -141,14 +141,17 @@ def content_key(paths: Sequence[str]) -> str:
     return "\n".join(paths)
 
 
-def _identities(recipe: Recipe, name: str) -> list[str]:
-    """Parts of an input that enter a job's identity: absolute paths, identities of results, and an edit."""
-    results = recipe.results
-    key = content_key([storage.absolute(path) for path in recipe.inputs[name] if path not in results])
-    parts = [
-        f"{results[path].identity}.{results[path].port}" if path in results else storage.absolute(path)
-        for path in recipe.inputs[name]
-    ]
+def _identities(recipe: Recipe, name: str, first_paths: Mapping[str, str]) -> list[str]:
+    """Parts of an input that enter a job's identity: first paths, identities of results, and an edit."""
+    parts = []
+    paths = []
+    for text in recipe.inputs[name]:
+        if result := recipe.results.get(text):
+            parts.append(f"{result.identity}.{result.port}")
+        else:
+            paths.append(replace_paths(storage.absolute(text), first_paths))
+            parts.append(paths[-1])
+    key = content_key(paths)
     return [*parts, recipe.edits[key]] if key in recipe.edits else parts
 
 

@@ -62,7 +62,14 @@ from tokenmill.run_folder.files.removal import Remover, withdraw_progress
 from tokenmill.run_folder.files.versions import build_version_keys
 from tokenmill.run_folder.jobs.job import Job, Resources, Sharding, Tolerance
 from tokenmill.run_folder.jobs.kinds import read_kind
-from tokenmill.run_folder.jobs.plan import Plan, dump_plan, load_header, load_plan, make_plan
+from tokenmill.run_folder.jobs.plan import (
+    Plan,
+    dump_plan,
+    load_header,
+    load_plan,
+    make_plan,
+    store_relocated_plan,
+)
 from tokenmill.run_folder.jobs.sources import (
     Source,
     digest_of,
@@ -157,7 +164,17 @@ class JobFolder:
             record["revision"] = self.revision
             # A plan of an earlier release has no place of its own.
             record["first_home"] = self.record.get("first_home", self.relocator.home)
+            self._store_moves(sources)
         self._write_record(record)
+
+    def _store_moves(self, sources: Mapping[str, Source]) -> None:
+        """After a move, give the plan the new paths, or each of thousands of tasks would search for them."""
+        recorded = {name: recorded_source(value) for name, value in self.record["sources"].items()}
+        if (self.relocator.has_moved or recorded != sources) and storage.exists(self.at("plan.jsonl")):
+            with contextlib.suppress(StorageError):  # the plan's reader reports a damage
+                named = [result.folder for source in sources.values() for result in source.results]
+                store_relocated_plan(self.at("plan.jsonl"), self._describe_place(sources), named)
+            self.__dict__.pop("_plan_header", None)
 
     def _describe_place(self, sources: Mapping[str, Source]) -> dict[str, Any]:
         urls = (url for source in sources.values() for url in source.urls)

@@ -70,14 +70,12 @@ def _relocate(run: dict[str, Any], relocator: Relocator) -> dict[str, Any]:
     first_paths = run.get("first_paths", {})
     # The folders come first, since only they can show a renamed run that has no recorded id.
     texts = [result["folder"] for result in recipe.get("results", {}).values()]
-    content_keys = [key.split("\n") for key in run.get("first_contents", ())]
-    inputs = [*first_paths, *itertools.chain(*recipe.get("inputs", {}).values(), *content_keys)]
+    inputs = [*first_paths, *itertools.chain(*recipe.get("inputs", {}).values())]
     found = {text: relocator.locate(text) for text in dict.fromkeys([*texts, *inputs])}
-    found |= {"\n".join(key): "\n".join(found[path] for path in key) for key in content_keys}
     moves = {old: new for old, new in found.items() if new != old}
-    for key in run.keys() & {"recipe", "first_contents", "earlier_contents"}:
-        run[key] = replace_paths(run[key], moves)
     if moves:
+        # Edits are recorded by the first paths.
+        run["recipe"] = recipe | replace_paths({key: recipe[key] for key in recipe.keys() - {"edits"}}, moves)
         firsts = {found[path]: first_paths.get(path, path) for path in inputs}
         run["first_paths"] = {path: first for path, first in firsts.items() if path != first}
     if "repeats" in run:

@@ -8,10 +8,10 @@ from collections.abc import Mapping
 
 from tokenmill import storage
 from tokenmill.object_store.names import MANIFEST_JSON
-from tokenmill.run_folder.files.marks import mark_url, released_ports
+from tokenmill.run_folder.files.marks import mark_url, refuse_released, released_ports
 from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.graph import Node
-from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.ledger import JobFolder, input_files
 from tokenmill.run_folder.lineage import list_parents
 from tokenmill.run_folder.removals import JOB_SUBFOLDER, read_records
 
@@ -29,14 +29,25 @@ def renew_publications(run_url: str, nodes: Mapping[str, Node]) -> None:
     folders = [node.folder for node in nodes.values() if node.job.kind.role in PUBLISHING_ROLES]
     runs = {run_url, *(parent.run_url for folder in folders for parent in list_parents(folder))}
     removals = {record["started_at"] for url in runs for record in read_records(url)}
-    for folder in reversed(folders):
+    outdated = [folder for folder in folders if not removals <= set(_read_state(folder)["removals"])]
+    for folder in outdated:
+        _check_inputs(folder)
+    for folder in reversed(outdated):
         state = _read_state(folder)
-        if removals <= set(state["removals"]):
-            continue
         if folder.num_shards() is not None:
             _log.warning("documents were removed since job %s began: it is computed again", folder.job.name)
             _discard_work(folder, state)
         storage.write_atomic(folder.at(_STATE), storage.dump_json(state | {"removals": sorted(removals)}))
+
+
+def _check_inputs(folder: JobFolder) -> None:
+    """Raise ``InputError`` before any file is discarded that could not be made again."""
+    for name, source in folder.sources.items():
+        if source.folder:  # the run itself can compute it again
+            continue
+        input_files(source, name, folder.run_url)
+        for result in source.results:
+            refuse_released(result.folder, result.port, f"{folder.url}, input {name}")
 
 
 def list_former_outputs(folder: JobFolder) -> list[str]:

@@ -10,8 +10,14 @@ from tokenmill.alignment.configs import OfflineConfig
 from tokenmill.alignment.examples import Example, count_draws
 from tokenmill.errors import InputError
 from tokenmill.operations.curves.reading import CurveReader
+from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.training.samples.cuts import has_lost_examples
+from tokenmill.training.samples.cuts import (
+    find_first_attempt,
+    has_accepted_cuts,
+    list_lost_examples,
+    list_trained_examples,
+)
 from tokenmill.training.samples.job_files import read_inputs
 from tokenmill.training_summary.datasets import DatasetFinder, SourceDataset
 from tokenmill.training_summary.lineage import list_writers, name_model, name_served_model
@@ -49,11 +55,11 @@ def count_tuning(
         lengths = np.fromiter(_read_lengths(folder), np.int64)
     except InputError:
         lengths = np.zeros(0, np.int64)
-    is_cut = has_lost_examples(folder)
+    is_cut = has_accepted_cuts(folder)
     if is_cut or not len(lengths) or not folder.job.kind.is_built_in_for(*_METHODS):
         reason = "its method is custom code" if len(lengths) else "its examples were released or deleted"
         if is_cut:
-            reason = "some of its examples were removed after it began"
+            reason = "it has continued after some of its examples were removed"
         tally.note(f"The tokens of the job {job} are in no count, since {reason}.")
         tally.add_unknown(dataset, "examples", 0, None, None)
         return []
@@ -88,11 +94,19 @@ def list_teachers(folder: JobFolder) -> Iterator[dict[str, str]]:
 
 
 def _read_lengths(folder: JobFolder) -> Iterator[int]:
-    for piece in read_inputs(folder)["examples"]:
-        if piece.name.rpartition("/")[2].startswith("train"):
-            with storage.open_input(piece.url) as file:
-                file.readline()
-                yield from (Example.parse(line).num_tokens for line in file)
+    """Yield the tokens of each example as the job has read them, with those that were removed since."""
+    began = find_first_attempt(folder)
+    if has_manifest(folder.url):  # an attempt before a removal may have ended without a checkpoint
+        began = max((each.started for each in folder.read_first_ranks()), default=0.0)
+    lost = list_lost_examples(folder, began)
+    for url in list_trained_examples(folder):
+        with storage.open_input(url) as file:
+            file.readline()
+            lengths = [Example.parse(line).num_tokens for line in file]
+        for examples in reversed(lost.get(url, ())):
+            for number, num_tokens in examples:
+                lengths.insert(number, num_tokens)
+        yield from lengths
 
 
 def _count_drawn(folder: JobFolder, last_step: int, num_examples: int) -> int:

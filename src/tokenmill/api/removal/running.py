@@ -71,10 +71,10 @@ def _list_tokenizer(url: str) -> list[_TokenizerFile]:
     return [_TokenizerFile(info.url, info.url) for info in storage.list_files(storage.absolute(url))]
 
 
-def _decode_examples(url: str, load: Callable[[str], Tokenizer]) -> Iterator[Document]:
-    """Yield the header and each example of a file as a document, whose position is its line."""
+def _decode_examples(url: str, load: Callable[[str], Tokenizer]) -> Iterator[tuple[Document, int]]:
+    """Yield the header and each example as a document, whose position is its line, with its tokens."""
     header, lines = read_file(url)
-    yield Document("", "", metadata=header)
+    yield Document("", "", metadata=header), 0
     if not lines:
         return
     tokenizer = load(header["tokenizer_sha256"])
@@ -82,7 +82,10 @@ def _decode_examples(url: str, load: Callable[[str], Tokenizer]) -> Iterator[Doc
         columns = dict(example.columns)
         sequences = [[*example.prompt, *answer.ids] for answer in example.answers] or [list(example.prompt)]
         text = "\n".join([*map(tokenizer.decode, sequences), *list_strings(columns)])
-        yield Document(str(columns.get("id", "")), text, metadata=columns, position=number)
+        yield (
+            Document(str(columns.get("id", "")), text, metadata=columns, position=number),
+            example.num_tokens,
+        )
 
 
 def _read_input_digest(folder: JobFolder) -> str:

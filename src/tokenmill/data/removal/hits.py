@@ -68,6 +68,8 @@ class DocumentHit:
     """Whether it is from a repository, so that its URL does not tell it from the other files."""
     members: tuple[str, ...] = ()
     """The ids of the files that it holds, if it is a part of a repository."""
+    num_tokens: int = 0
+    """Of an example for fine-tuning."""
 
     @property
     def is_removed(self) -> bool:

@@ -112,7 +112,7 @@ def prepare_removal(
         num_documents=len(findings.group_hits()),
         num_tokens=_count_tokens(findings, staged),
         shards=tuple(staged.cuts),
-        examples=tuple(file.path for file in files.list_files("examples") if file.path in findings.hits),
+        examples=_list_examples(findings),
     )
     write_removal(files.url, results)
     if staged.moves:
@@ -123,6 +123,14 @@ def prepare_removal(
         "released": sorted({job for job, _ in released}),
     }
     storage.write_atomic(storage.join(files.url, _JOURNAL), storage.dump_json(journal))
+
+
+def _list_examples(findings: ScanResult) -> dict[str, list[tuple[int, int]]]:
+    return {
+        file.path: sorted((line - 1, hit.num_tokens) for line, hit in findings.hits[file.path].items())
+        for file in findings.files.list_files("examples")
+        if file.path in findings.hits
+    }
 
 
 def _list_signed(findings: ScanResult) -> tuple[str, ...]:

@@ -1,6 +1,7 @@
 """The record of a run's removals: ``RUN/removals/NNNN.json``, version 1, with the fields of ``Removal``."""
 
 import dataclasses
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -58,8 +59,8 @@ class Removal:
     """In the shards that the run's current jobs tokenized; merged and superseded copies do not count."""
     shards: tuple[ShardCut, ...] = ()
     """Every rewritten token shard."""
-    examples: tuple[str, ...] = ()
-    """The path of every rewritten file of examples, within the run folder."""
+    examples: Mapping[str, Sequence[Sequence[int]]] = dataclasses.field(default_factory=dict)
+    """By the path of each rewritten file of examples: the former number and tokens of each removed one."""
     trainings: tuple[dict[str, Any], ...] = ()
     """The fields of ``training.samples.removed.AffectedTraining`` for each training on these shards."""
     left: tuple[dict[str, str], ...] = ()

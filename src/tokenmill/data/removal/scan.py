@@ -43,8 +43,8 @@ __all__: list[str] = []
 
 LoadTokenizer = Callable[[str, str], Tokenizer]
 """Takes the URL of a job's folder and a tokenizer's digest, which is empty if it is unknown."""
-ReadExamples = Callable[[str, Callable[[str], Tokenizer]], Iterator[Document]]
-"""Decodes the file of examples at a URL, given a loader of tokenizers; its header has the position 0."""
+ReadExamples = Callable[[str, Callable[[str], Tokenizer]], Iterator[tuple[Document, int]]]
+"""Decodes a file of examples and counts their tokens, given a loader of tokenizers; its header is first."""
 
 
 @dataclass(kw_only=True)
@@ -231,11 +231,14 @@ def _match_examples(
     result = _FileResult()
     place = parse_job_path(file.url)
     assert place is not None
-    for document in read_examples(file.url, functools.partial(load_tokenizer, place.job_url)):
+    lengths = []
+    for document, num_tokens in read_examples(file.url, functools.partial(load_tokenizer, place.job_url)):
+        lengths.append(num_tokens)
         if document.position:
             _match_document(matcher, document, file, result)
         elif matcher.rules.match(document):
             result.gaps["header"] = 1
+    result.hits = [replace(hit, num_tokens=lengths[hit.position]) for hit in result.hits]
     return result
 
 

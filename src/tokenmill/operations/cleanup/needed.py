@@ -66,6 +66,14 @@ class _Uses:
             if has_port(folder, "adapter") and not has_port(folder, "checkpoint"):
                 self.read.add(list_parents(folder))
 
+    def add_matches(self, folders: Sequence[JobFolder]) -> None:
+        """Add what those folders need that only their names have matched, as after a move."""
+        pending = list(folders)
+        while read := [each for each in pending if each in self.read]:
+            pending = [each for each in pending if each not in self.read]
+            self.add([], read)
+        self.ancestors.add(list_ancestors(each for each in pending if each in self.ancestors))
+
 
 class NeededResults:
     """Searches some runs, the runs beside them and their noted readers, when it is first asked.
@@ -122,6 +130,10 @@ class NeededResults:
                 runs += sorted(self._find_readers(url, uses).difference(runs))
             except _UNREADABLE:
                 self._problems.append(f"the {RUN_JSON} of {url} cannot be read, or one of its jobs")
+        try:
+            uses.add_matches([folder for url in runs for folder in list_job_folders(url)])
+        except _UNREADABLE as error:
+            self._problems = self._problems or [f"the records of a job cannot be read ({error})"]
         for problem in self._problems:
             self._warn(
                 f"warning: intermediate results, imports and superseded results stay, since an unknown run "

@@ -2,12 +2,13 @@
 
 Records hold absolute paths, which tasks of earlier releases read. Each record also has its *place*: where
 the run lay when it was written, and which other runs it refers to. A reader compares that with the run's
-present folder, so nothing has to be rewritten, and a read-only copy works too.
+present folder, so a read-only copy works too. The next driver stores the new paths, so that its tasks need
+not search.
 
     a file of the run itself    is in the run's present folder
     a file of another run       is in the run that was created at the same moment, under its name or another:
                                 at the same relative path, else at the recorded one, else beside this run
-    any other local input       is at the same relative path if it has moved along, and else as recorded
+    any other local input       is at the same relative path if it was moved or copied along, else as recorded
 """
 
 import contextlib
@@ -27,6 +28,9 @@ from tokenmill.run_folder.files.paths import (
 )
 
 __all__: list[str] = []
+
+_MAX_COMPARED_FILES = 16
+_COMPARED_BYTES = 65_536
 
 
 def read_run_id(run_url: str) -> float | None:
@@ -106,12 +110,13 @@ class Relocator:
             return text
         location = split_options(text)[0]
         moved = self.move_along(location)
-        # The run may have been renamed as well, so its own name does not count.
-        old_root, _ = split_move(*(os.path.normpath(f"{url}/..") for url in (self.home, self._run_url)))
-        is_in_moved_folder = os.path.normpath(location).startswith(f"{old_root}/")
-        if moved != location and (is_in_moved_folder or not _exists(location)) and _exists(moved):
-            return moved + text.removeprefix(location)
-        return text
+        if moved == location or not _exists(moved):
+            return text
+        # Another project may have a file of the same name.
+        is_in_moved_folder = os.path.normpath(location).startswith(f"{self._roots[0]}/")
+        if _exists(location) and not (is_in_moved_folder and _is_copy(location, moved)):
+            return text
+        return moved + text.removeprefix(location)
 
     def locate_files(self, urls: Iterable[str]) -> Iterator[str]:
         """As ``locate`` for the files of one input, of which only the first in each folder is searched."""
@@ -135,7 +140,17 @@ class Relocator:
         if not self.has_moved or not all(each.startswith("/") for each in (path, self.home, self._run_url)):
             return path
         moved = os.path.normpath(os.path.join(self._run_url, os.path.relpath(path, self.home)))
-        return path if moved == os.path.normpath(path) else moved
+        if moved == os.path.normpath(path):
+            return path
+        # A path with .. keeps its spelling, which the same command gives again.
+        old, new = self._roots
+        spelled = new + path.removeprefix(old)
+        return spelled if os.path.normpath(spelled) == moved else moved
+
+    @property
+    def _roots(self) -> tuple[str, str]:
+        """The old and the new name of the folder that has moved with the run, which may be renamed itself."""
+        return split_move(os.path.normpath(f"{self.home}/.."), os.path.normpath(f"{self._run_url}/.."))
 
     @property
     def _may_differ(self) -> bool:
@@ -181,6 +196,23 @@ def _exists(path: str) -> bool:
     with contextlib.suppress(TokenmillError, OSError):
         return storage.exists(path) or bool(storage.list_files(path))
     return False
+
+
+def _is_copy(original: str, copy: str) -> bool:
+    """Return whether two inputs have files of the same sizes, the largest of which begin and end alike."""
+    with contextlib.suppress(TokenmillError, OSError, ValueError):
+        pairs = list(zip(storage.list_files(original), storage.list_files(copy), strict=True))
+        if all(old.num_bytes == new.num_bytes for old, new in pairs):
+            largest = sorted(pairs, key=lambda pair: -pair[0].num_bytes)[:_MAX_COMPARED_FILES]
+            return all(_read_ends(old) == _read_ends(new) for old, new in largest)
+    return False
+
+
+def _read_ends(file: storage.FileInfo) -> bytes:
+    with open(file.url, "rb") as stream:
+        start = stream.read(_COMPARED_BYTES)
+        stream.seek(max(0, file.num_bytes - _COMPARED_BYTES))
+        return start + stream.read(_COMPARED_BYTES)
 
 
 def replace_paths(value: Any, paths: Mapping[str, str]) -> Any:

@@ -12,6 +12,7 @@ parsed on access, since a task needs only a few of perhaps a hundred thousand.
 import bisect
 import itertools
 import json
+import os
 import random
 from collections.abc import Mapping, Sequence, Set
 from typing import Any, overload
@@ -19,7 +20,7 @@ from typing import Any, overload
 from tokenmill import paths, storage
 from tokenmill.errors import InputError, StorageError
 from tokenmill.listing.input_files import InputFile
-from tokenmill.run_folder.files.paths import parse_job_path
+from tokenmill.run_folder.files.paths import parse_job_path, split_job_url
 from tokenmill.run_folder.files.places import Relocator
 from tokenmill.run_folder.jobs.job import Job, Piece, Shard
 from tokenmill.run_folder.jobs.sizes import expected_shards, measured_input, target_bytes
@@ -314,6 +315,25 @@ def load_header(url: str) -> dict[str, Any]:
     """Header of a plan; raises as ``load_plan``."""
     with storage.open_input(url) as file:
         return _relocate(_parse(file.readline(), url), url)
+
+
+def store_relocated_plan(url: str, place: Mapping[str, Any], job_urls: Sequence[str]) -> None:
+    """Rewrite a plan with its files where they are now; raises as ``load_plan``.
+
+    ``job_urls`` are the jobs that it reads, as the user has named them last. No search may have found these.
+    """
+    planned_at = storage.written_at(url)
+    first, _, rows = storage.read_bytes(url).partition(b"\n")
+    header = _relocate(_parse(first, url), url) | {"place": place}
+    runs = {split_job_url(each).run_url for each in job_urls}
+    for row in itertools.chain(*header["files"].values()):
+        path = parse_job_path(row[0])
+        if path and path.run_url not in runs:
+            copies = (path._replace(run_url=run_url).url for run_url in sorted(runs))
+            row[0] = next(filter(storage.exists, copies), row[0])
+    storage.write_atomic(url, storage.dump_json(header) + rows)
+    if planned_at is not None:  # an input that is newer than the plan counts as changed
+        os.utime(storage.local_path(url), (planned_at, planned_at))
 
 
 def _relocate(header: dict[str, Any], url: str) -> dict[str, Any]:

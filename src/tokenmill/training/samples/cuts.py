@@ -86,20 +86,24 @@ def list_trained_examples(folder: JobFolder) -> list[str]:
 
 def find_first_attempt(folder: JobFolder) -> float:
     """Return the time at which a job's first attempt began; 0 if it is unknown."""
-    attempts = folder.attempt_files.read_new(set(), only_rank0=True)
-    return min((float(each["started"]) for each in attempts), default=0.0)
+    return min((each.started for each in folder.read_first_ranks()), default=0.0)
 
 
-def has_lost_examples(folder: JobFolder, after: float = 0.0) -> bool:
-    """Return whether a removal has cut a fine-tuning's examples since it began, and after some time."""
+def list_lost_examples(folder: JobFolder, after: float) -> dict[str, list[Sequence[Sequence[int]]]]:
+    """Return what each removal since some time has cut from a job's examples, by file and oldest first."""
     urls = set(list_trained_examples(folder))
-    times = [
-        datetime.fromisoformat(removal.started_at).timestamp()
-        for run_url in set(map(find_run, urls)) - {""}
-        for removal in read_removals(run_url)
-        if any(storage.join(run_url, path) in urls for path in removal.examples)
-    ]
-    return bool(times) and max(times) > max(after, find_first_attempt(folder))
+    lost = defaultdict(list)
+    for run_url in set(map(find_run, urls)) - {""}:
+        for removal in read_removals(run_url):
+            is_later = datetime.fromisoformat(removal.started_at).timestamp() > after
+            for path, examples in removal.examples.items() if is_later else ():
+                lost[storage.join(run_url, path)].append(examples)
+    return {url: cuts for url, cuts in lost.items() if url in urls}
+
+
+def has_accepted_cuts(folder: JobFolder) -> bool:
+    """Return whether a training was allowed to continue on other data than it began with."""
+    return bool(_read_accepted(folder))
 
 
 def has_changed_data(folder: JobFolder) -> bool:
@@ -110,7 +114,8 @@ def has_changed_data(folder: JobFolder) -> bool:
         if not folder.job.kind.is_tuning or has_manifest(folder.url):
             return False
         accepted = max((each["time"] for each in _read_accepted(folder)), default=0.0)
-        return has_lost_examples(folder, accepted) and bool(list_checkpoints(folder))
+        lost = list_lost_examples(folder, max(accepted, find_first_attempt(folder)))
+        return bool(lost and list_checkpoints(folder))
     heldout = folder.job.kind.select_options(folder.job.config).get("heldout_input", "heldout")
     times = [
         *(start.time for start in read_starts(folder.url)),
