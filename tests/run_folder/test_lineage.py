@@ -6,11 +6,13 @@ import re
 import shutil
 from pathlib import Path
 
+import pyarrow.parquet
 import pytest
 from faults.sequences_files import digest_weights, list_jobs, stat_files
 from faults.sequences_recipes import TOKENS_PER_STEP, append_rows, write_project
 from typer.testing import CliRunner
 
+import tokenmill
 from tokenmill import cli, recipes
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.files.paths import parse_output
@@ -197,6 +199,54 @@ def test_a_publication_keeps_its_files_while_it_cannot_make_them_again(project):
     os.renames("runs/a", "far/a")
     assert CliRunner().invoke(cli.app, ["resume", "runs/p"]).exit_code == 1
     assert list(Path("runs/p").glob("jobs/parquet-*/data/**/*.parquet"))
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_a_data_set_is_published_again_where_its_project_is_now(project, is_copy):
+    publish = "run publish --run-dir runs/p --set inputs.documents=runs/a --set publish.folder=public"
+    mill(FIRST)
+    mill(publish)
+    other = project.with_name("other")
+    os.chdir(shutil.copytree(project, other, symlinks=True) if is_copy else project.rename(other))
+    files = stat_files(project)
+    assert (
+        f"{other}/public may hold" in mill("remove runs/a --domain site0.example --yes --processes 1").output
+    )
+    mill("resume runs/p")
+    mill(publish)
+    assert pyarrow.parquet.read_table("public/data").num_rows == 11
+    assert stat_files(project) == files
+    mill(f"{publish}2")
+    mill("gc runs --superseded")
+    assert f"{other}/public may hold" in mill("remove runs/a --domain site1.example --processes 1").output
+
+
+@pytest.mark.not_quick
+def test_a_split_page_goes_whole_although_only_its_parts_are_stored(project):
+    append_rows(
+        Path("pages.jsonl"), [{"id": "note", "text": "The key is under the pot. " + "More words. " * 30}]
+    )
+    mill(f'{FIRST} --set jobs.clean.config.blocks=[{{"kind":"split","max_characters":100}}] --release')
+    mill("remove runs/a --text QZXJAVK --yes --processes 1")
+    wholes = {each.id.partition("/")[0] for each in tokenmill.read_documents("runs/a:clean.documents")}
+    assert wholes == {"note", *(f"page{number}" for number in range(1, 12))}
+    result = CliRunner().invoke(cli.app, ["remove", "runs/a", "--text", "under the pot", "--yes"])
+    assert result.exit_code == 1
+    assert "--id note" in result.output
+
+
+@pytest.mark.not_quick
+def test_a_stage_without_a_step_has_no_summary(project):
+    shards = "--set inputs.shards=runs/corpus:tokens.train"
+    mill("run corpus.yaml --run-dir runs/corpus")
+    mill(f"run base.yaml --run-dir runs/a {shards}")
+    model = "--set inputs.model=runs/a:train.checkpoint"
+    mill(f"run branch.yaml --run-dir runs/b {shards} {model} --set num_steps=6")
+    mill("remove runs/corpus --domain site0.example --yes --processes 1")
+    assert CliRunner().invoke(cli.app, ["resume", "runs/b", "--set", "num_steps=8"]).exit_code == 1
+    for options in ([], ["--job", "train"]):
+        assert "saved no step" in CliRunner().invoke(cli.app, ["training-summary", "runs/b", *options]).output
 
 
 @pytest.mark.not_quick

@@ -22,7 +22,7 @@ from tokenmill.run_folder.files.paths import (
 from tokenmill.run_folder.jobs.job import Result
 from tokenmill.run_folder.jobs.ports import MODEL_INPUTS
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.reading import driver_of, folders_of
+from tokenmill.run_folder.reading import driver_of, folders_of, list_job_folders
 
 __all__ = ["merge_command", "merge_command_of_run", "results_of"]
 
@@ -64,7 +64,7 @@ def find_result(text: str, where: str, spell: FormatOption, name: str = "") -> R
     run, job, port, _ = named
     base = storage.absolute(run)
     if not is_run(base):
-        near = _run_beside(run)
+        near = _run_beside(run, job)
         raise InputError(
             "no such input: neither a path nor the result of a run",
             where=where,
@@ -235,11 +235,12 @@ def _closest(word: str, known: Sequence[str]) -> str:
     return difflib.get_close_matches(word, known, n=1, cutoff=0.0)[0]
 
 
-def _run_beside(run: str) -> str:
-    """The run in the same folder with the nearest name; empty if there is none."""
+def _run_beside(run: str, job: str) -> str:
+    """The run in the same folder with the nearest name that has a job; empty if there is none."""
     parent, slash, name = run.rpartition("/")
     near = difflib.get_close_matches(name, storage.list_names(parent or "."), n=_MAX_CANDIDATES, cutoff=0.0)
-    return next((url for other in near if is_run(url := f"{parent}{slash}{other}")), "")
+    urls = (f"{parent}{slash}{other}" for other in near)
+    return next((url for url in urls if is_run(url) and list_job_folders(url, job)), "")
 
 
 def _incomplete(text: str, run: str, folder: JobFolder, where: str) -> InputError:

@@ -31,6 +31,7 @@ from tokenmill.run_folder.files.paths import (
     split_job_url,
 )
 from tokenmill.run_folder.files.places import Relocator, replace_paths
+from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.run_folder.jobs.sweep import recorded_sweep
 from tokenmill.run_folder.leases import is_running, machine_id
 from tokenmill.run_folder.ledger import JobFolder
@@ -72,6 +73,9 @@ def _relocate(run: dict[str, Any], relocator: Relocator) -> dict[str, Any]:
     texts = [result["folder"] for result in recipe.get("results", {}).values()]
     inputs = [*first_paths, *itertools.chain(*recipe.get("inputs", {}).values())]
     found = {text: relocator.locate(text) for text in dict.fromkeys([*texts, *inputs])}
+    for path in _list_destinations(run) if relocator.has_moved else ():
+        inputs.append(path)
+        found[path] = relocator.locate_destination(path)
     moves = {old: new for old, new in found.items() if new != old}
     if moves:
         # Edits are recorded by the first paths.
@@ -81,6 +85,12 @@ def _relocate(run: dict[str, Any], relocator: Relocator) -> dict[str, Any]:
     if "repeats" in run:
         run["repeats"] = relocator.locate_run(run["repeats"])
     return run
+
+
+def _list_destinations(run: Mapping[str, Any]) -> list[str]:
+    kinds = read_kinds(run)
+    jobs = [job for job in run["recipe"]["jobs"] if kinds[job["name"]].role == "publication"]
+    return [job["config"]["folder"] for job in jobs]
 
 
 def read_first_paths(run_url: str) -> dict[str, str]:

@@ -4,7 +4,7 @@ jobs/JOB/removed/published.json    the removals that the job has seen, and the c
 """
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from tokenmill import storage
 from tokenmill.object_store.names import MANIFEST_JSON
@@ -48,6 +48,12 @@ def _check_inputs(folder: JobFolder) -> None:
         input_files(source, name, folder.run_url)
         for result in source.results:
             refuse_released(result.folder, result.port, f"{folder.url}, input {name}")
+
+
+def list_publications(folders: Iterable[JobFolder]) -> dict[str, JobFolder]:
+    """Return the last of some jobs that has begun to publish to each destination, where that is now."""
+    begun = [each for each in folders if each.job.kind.role == "publication" and each.launch_order()]
+    return {each.relocator.locate_destination(each.job.config["folder"]): each for each in begun}
 
 
 def list_former_outputs(folder: JobFolder) -> list[str]:

@@ -9,12 +9,12 @@ from typing import Any
 from tokenmill.checkpoint_index import INDEX_NAME, list_steps
 from tokenmill.data.publishing.history import name_paths, public_name
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.run_folder.files.paths import is_job, split_job_url
+from tokenmill.run_folder.files.paths import has_manifest, is_job, split_job_url
 from tokenmill.run_folder.files.places import resolve_links
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.lineage import find_job, list_ancestors
-from tokenmill.run_folder.reading import folders_of
+from tokenmill.run_folder.lineage import find_job, is_training, list_ancestors
+from tokenmill.run_folder.reading import folders_of, list_sibling_folders
 from tokenmill.training.samples.history import Stretch, read_stretches
 from tokenmill.training.samples.job_files import read_inputs
 
@@ -55,6 +55,7 @@ def read_lineage(run_url: str, job: str = "", step: int | None = None) -> Lineag
         InputError: the run has trained no model.
     """
     folder = folders_of(run_url, job)[job] if job else _find_last_training(run_url)
+    _refuse_unbegun(folder)
     if step is not None:
         _check_step(folder, step)
     lineage = Lineage(job=folder)
@@ -130,6 +131,17 @@ def _has_trained(folder: JobFolder) -> bool:
     return _has_tuned(folder) or bool(read_stretches(folder))
 
 
+def _refuse_unbegun(folder: JobFolder) -> None:
+    """Refuse a training without a step, or the model that it would start from would pass for its result."""
+    if is_training(folder) and not _has_trained(folder) and not has_manifest(folder.url):
+        raise InputError(
+            "the training has saved no step with its present options",
+            where=f"job {folder.job.name}",
+            fix=f"tokenmill resume {shlex.quote(folder.run_url)}; for an earlier model of the job, add the "
+            "--set that gives it its earlier options",
+        )
+
+
 def _find_last_training(run_url: str) -> JobFolder:
     folders = [each for each in folders_of(run_url).values() if is_job(each.url) and _has_trained(each)]
     earlier = {each.url for each in list_ancestors(folders)}
@@ -139,6 +151,9 @@ def _find_last_training(run_url: str) -> JobFolder:
         fix = f"name one: --job {shlex.quote(names[-1])}"
         raise ConfigError("the run has several models", where=run_url, got=", ".join(names), fix=fix)
     if not last:
+        for folder in folders_of(run_url).values():
+            if any(map(_has_trained, list_sibling_folders(folder.url))):
+                _refuse_unbegun(folder)
         raise InputError(
             "the run has trained no model",
             where=run_url,

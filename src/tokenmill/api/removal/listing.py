@@ -8,11 +8,11 @@ from typing import Any
 from tokenmill.api.removal.other_runs import describe_readers, describe_sources
 from tokenmill.data.removal import derived
 from tokenmill.data.removal.files import RunFile, RunFiles
-from tokenmill.data.removal.hits import DocumentHit
+from tokenmill.data.removal.hits import DocumentHit, list_wholes
 from tokenmill.data.removal.journal import list_deleted
 from tokenmill.data.removal.record import Removal
 from tokenmill.data.removal.request import Request
-from tokenmill.data.removal.scan import ScanResult
+from tokenmill.data.removal.scan import ScanResult, lacks_wholes
 from tokenmill.html.units import counted
 from tokenmill.operations.tables import print_table
 from tokenmill.run_folder.files.marks import released_ports
@@ -99,6 +99,7 @@ def _list_left(findings: ScanResult) -> Iterator[dict[str, str]]:
     }
     for reason, paths in reasons.items():
         yield from ({"path": path, "reason": reason} for path in paths if path not in deleted)
+    yield from _list_other_parts(findings)
     ports: dict[tuple[str, str, str], int] = Counter()
     for file in files.files.values():
         for reason, count in _list_gaps(findings, file) if file.path not in deleted else ():
@@ -108,6 +109,18 @@ def _list_left(findings: ScanResult) -> Iterator[dict[str, str]]:
             label = f"{_label_job(files, job)}.{port}"
             path = JobPath("", job, f"data/{port}").url
             yield {"path": path, "reason": f"in the port {label}, {reason.format(f'{count:,}')}"}
+
+
+def _list_other_parts(findings: ScanResult) -> Iterator[dict[str, str]]:
+    """Yield the split documents without a URL, whose other parts cannot be found for certain."""
+    hits = (hit for hit in findings.list_hits() if not hit.url and not findings.rules.match_id(hit.id))
+    paths = {whole: hit.path for hit in hits if (whole := next(list_wholes(hit.id), ""))}
+    for whole, path in paths.items() if paths and lacks_wholes(findings.files) else ():
+        option = f"--id {shlex.quote(whole)}"
+        yield {
+            "path": path,
+            "reason": f"only a part of a split document was found; for all parts, give {option}",
+        }
 
 
 def _list_gaps(findings: ScanResult, file: RunFile) -> Iterator[tuple[str, int]]:

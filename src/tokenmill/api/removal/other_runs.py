@@ -3,7 +3,7 @@
 import re
 import shlex
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 from tokenmill import storage
 from tokenmill.data.publishing.destination import Destination
@@ -13,7 +13,7 @@ from tokenmill.run_folder.files.places import resolve_links
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import is_training
 from tokenmill.run_folder.reading import folders_of, list_job_folders
-from tokenmill.run_folder.republishing import PUBLISHING_ROLES
+from tokenmill.run_folder.republishing import PUBLISHING_ROLES, list_publications
 
 __all__: list[str] = []
 
@@ -84,11 +84,8 @@ def describe_readers(findings: ScanResult, readers: Sequence[JobFolder]) -> Iter
 
 
 def _describe_publications(run_url: str) -> Iterator[str]:
-    def list_destinations(folders: Iterable[JobFolder]) -> set[str]:
-        return {each.job.config["folder"] for each in folders if each.job.kind.is_built_in_for("publication")}
-
-    current = list_destinations(folders_of(run_url).values())
-    for url in sorted(list_destinations(each for each in list_job_folders(run_url) if each.launch_order())):
+    current = list_publications(folders_of(run_url).values())
+    for url in sorted(list_publications(list_job_folders(run_url))):
         command = f"tokenmill resume {shlex.quote(run_url)}"
         if url not in current:
             command = f"repeat the command that published it from {run_url}"

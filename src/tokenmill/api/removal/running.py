@@ -104,10 +104,12 @@ class RemovalTask:
 
     def list_hits(self, request: Request) -> dict[str, Any]:
         """Return what a request would change, as ``--json`` prints it."""
-        findings, trainings, readers = self._scan(request)
+        findings, trainings, readers = self._scan(request, print_warning)
         return describe_findings(findings, request, trainings, readers)
 
-    def _scan(self, request: Request) -> tuple[ScanResult, list[dict[str, Any]], list[JobFolder]]:
+    def _scan(
+        self, request: Request, warn: Callable[[str], None] = lambda _: None
+    ) -> tuple[ScanResult, list[dict[str, Any]], list[JobFolder]]:
         findings = scan_run(self.run_url, request, self.tokenizers, _decode_examples, self.workers)
         files = findings.files.files
         documents = {
@@ -115,7 +117,7 @@ class RemovalTask:
             for path, hits in findings.hits.items()
             if files[path].kind in ("tokens", "examples")
         }
-        readers = find_reading_jobs(self.run_url, lambda _: None)
+        readers = find_reading_jobs(self.run_url, warn)
         folders = [*findings.files.jobs.values(), *readers] if documents else []
         affected = (find_affected(folder, documents) for folder in folders)
         return findings, [asdict(each) for each in affected if each], readers

@@ -34,8 +34,9 @@ from tokenmill.data.removal.shards import TokenJob, TokenSearch
 from tokenmill.data.removal.workers import Workers
 from tokenmill.data.selection.copies import original_id
 from tokenmill.errors import FormatError
-from tokenmill.run_folder.files.paths import parse_job_path, split_job_url
+from tokenmill.run_folder.files.paths import is_job, parse_job_path, split_job_url
 from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.lineage import list_ancestors
 from tokenmill.tokens.shards import TokenShard
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -126,7 +127,9 @@ def scan_run(
     rules = request.build_rules()
     findings = ScanResult(files=RunFiles(run_url), rules=rules)
     findings.earlier = find_earlier_duplicates(findings.files, request)
-    matcher = Matcher(rules=rules, duplicates=findings.earlier.signed)
+    matcher = Matcher(
+        rules=rules, duplicates=findings.earlier.signed, lacks_wholes=lacks_wholes(findings.files)
+    )
     rows, tokens = findings.files.list_files("rows"), findings.files.list_files("tokens")
     jobs = {
         name: describe_job(findings.files, name, load_tokenizer) for name in {each.job for each in tokens}
@@ -285,6 +288,18 @@ def _list_inputs(files: RunFiles, job: str) -> Iterator[tuple[Piece, RunFile | N
                 url=own.url if own else url, name=name, file_index=index, start=0, end=0, num_bytes=0
             )
             yield piece, own
+
+
+def lacks_wholes(files: RunFiles) -> bool:
+    """Return whether the run has parts of documents that are released, or were never stored in it."""
+    own = {folder.url: name for name, folder in files.jobs.items()}
+    for folder in (*files.jobs.values(), *list_ancestors(files.jobs.values())):
+        if not is_job(folder.url) or folder.job.kind.role != "pipeline":
+            continue
+        splits = any(block.get("kind") == "split" for block in folder.job.config.get("blocks", ()))
+        if splits and (folder.url not in own or not _has_searched_input(files, own[folder.url])):
+            return True
+    return False
 
 
 def _has_searched_input(files: RunFiles, job: str) -> bool:

@@ -5,12 +5,12 @@ from collections.abc import Mapping
 from tokenmill import storage
 from tokenmill.executors.waiting.episodes import forget_refusals
 from tokenmill.run_folder.changes import is_outdated, warn_of_changes
-from tokenmill.run_folder.files.paths import is_job
+from tokenmill.run_folder.files.paths import is_job, locate_job_folder, split_job_url
 from tokenmill.run_folder.graph import DIAGNOSTIC_OPTIONS, Node, write_run
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.lineage import register_reader
 from tokenmill.run_folder.pins import pin_inputs
-from tokenmill.run_folder.reading import find_original
+from tokenmill.run_folder.reading import find_original, list_job_folders, skip_if_damaged
 from tokenmill.run_folder.record.stored import record_choices
 from tokenmill.run_folder.removals import inherit_removals, list_earlier_runs, list_input_urls
 from tokenmill.run_folder.republishing import renew_publications
@@ -35,7 +35,7 @@ def prepare_run(
     )  # first, or a new run that is interrupted would pass for an old one
     write_run(recipe, run_url, nodes)
     if not is_successor and not find_original(run_url):  # a repetition leaves its original as it is
-        register_reader(run_url, list_input_urls(recipe))
+        register_reader(run_url, [*list_input_urls(recipe), *_list_earlier_inputs(recipe, run_url)])
     inherit_removals(run_url, list_earlier_runs(recipe))
     if not is_successor:
         renew_publications(run_url, nodes)
@@ -52,6 +52,17 @@ def prepare_run(
         has_changed = name in changed or name in served_anew
         if retry_failed or has_changed or is_outdated(node.folder):  # outdated: inputs were fixed
             node.folder.release()
+
+
+def _list_earlier_inputs(recipe: Recipe, run_url: str) -> list[str]:
+    """Return the jobs that the run has read with any options, in the other runs that it reads now."""
+    runs = {split_job_url(result.folder).run_url for result in recipe.results.values()}
+    names: set[str] = set()
+    for folder in list_job_folders(run_url) if runs else ():
+        with skip_if_damaged(folder.url):
+            parts = (part for source in folder.sources.values() for part in source.parts)
+            names.update(split_job_url(part.folder).folder_name for part in parts if part.folder)
+    return [locate_job_folder(url, name) for url in sorted(runs) for name in sorted(names)]
 
 
 def _may_now_succeed(node: Node) -> bool:

@@ -19,6 +19,7 @@ from tokenmill.run_folder.lineage import (
     open_writers,
 )
 from tokenmill.run_folder.reading import folders_of, list_job_folders, read_run
+from tokenmill.run_folder.republishing import list_publications
 
 __all__: list[str] = []
 
@@ -165,6 +166,12 @@ class NeededResults:
             own = {source.folder for source in folder.sources.values()}
             read += [parent for parent in list_parents(folder) if parent.url not in own]
         uses.add(staying, read)
+        # Only the job that has published a data set lets a later removal name that.
+        earlier = [
+            each for each in list_job_folders(run_url) if has_port(each, "card") or has_port(each, "folder")
+        ]
+        publications = list(list_publications([*earlier, *folders_of(run_url).values()]).values())
+        uses.ancestors.add([*publications, *list_ancestors(publications)])
 
 
 def is_complete(run_url: str) -> bool:

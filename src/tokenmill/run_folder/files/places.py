@@ -113,10 +113,19 @@ class Relocator:
         if moved == location or not _exists(moved):
             return text
         # Another project may have a file of the same name.
-        is_in_moved_folder = os.path.normpath(location).startswith(f"{self._roots[0]}/")
-        if _exists(location) and not (is_in_moved_folder and _is_copy(location, moved)):
+        if _exists(location) and not (self._is_in_moved_folder(location) and _is_copy(location, moved)):
             return text
         return moved + text.removeprefix(location)
+
+    def locate_destination(self, path: str) -> str:
+        """Return the present form of a folder that a job writes to, so that a copy spares the original's."""
+        moved = self.move_along(path)
+        if moved == path or not self._is_in_moved_folder(path):
+            return path
+        return moved if _exists(moved) or not _exists(self._roots[0]) else path
+
+    def _is_in_moved_folder(self, path: str) -> bool:
+        return os.path.normpath(path).startswith(f"{self._roots[0]}/")
 
     def locate_files(self, urls: Iterable[str]) -> Iterator[str]:
         """As ``locate`` for the files of one input, of which only the first in each folder is searched."""

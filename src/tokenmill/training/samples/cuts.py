@@ -136,7 +136,8 @@ def refuse_changed_data(folder: JobFolder) -> None:
             expected="the shards that its checkpoints were trained on",
             fix=f"to go on, although some samples repeat and others are left out: tokenmill remove {run} "
             f"--continue-training; for a model that has never read the documents: tokenmill resume {run} "
-            f"--set jobs.{folder.job.name}.{section}.seed=OTHER",
+            f"--set jobs.{folder.job.name}.{section}.seed=OTHER. Of several stages in separate runs, do that "
+            "for the first, and then repeat the `tokenmill run` command of each later one",
         )
 
 
