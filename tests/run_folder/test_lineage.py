@@ -217,23 +217,53 @@ def test_a_data_set_is_published_again_where_its_project_is_now(project, is_copy
     mill(publish)
     assert pyarrow.parquet.read_table("public/data").num_rows == 11
     assert stat_files(project) == files
-    mill(f"{publish}2")
+    mill(f"{publish} --set publish.folder={project}/public --set overwrite=true")
+    assert pyarrow.parquet.read_table(project / "public/data").num_rows == 11
     mill("gc runs --superseded")
     assert f"{other}/public may hold" in mill("remove runs/a --domain site1.example --processes 1").output
 
 
 @pytest.mark.not_quick
-def test_a_split_page_goes_whole_although_only_its_parts_are_stored(project):
+def test_the_other_parts_of_a_page_are_named_and_rows_of_one_file_are_no_parts(project):
     append_rows(
-        Path("pages.jsonl"), [{"id": "note", "text": "The key is under the pot. " + "More words. " * 30}]
+        Path("pages.jsonl"), [{"url": "https://a.example/", "text": text} for text in ("secret", "kept")]
     )
     mill(f'{FIRST} --set jobs.clean.config.blocks=[{{"kind":"split","max_characters":100}}] --release')
-    mill("remove runs/a --text QZXJAVK --yes --processes 1")
-    wholes = {each.id.partition("/")[0] for each in tokenmill.read_documents("runs/a:clean.documents")}
-    assert wholes == {"note", *(f"page{number}" for number in range(1, 12))}
-    result = CliRunner().invoke(cli.app, ["remove", "runs/a", "--text", "under the pot", "--yes"])
+    mill("remove runs/a --text secret --yes --processes 1")
+    result = CliRunner().invoke(cli.app, ["remove", "runs/a", "--text", "QZXJAVK", "--yes"])
     assert result.exit_code == 1
-    assert "--id note" in result.output
+    assert "--id page0" in result.output
+    mill("remove runs/a --id page0 --yes --processes 1")
+    wholes = {each.id.partition("/")[0] for each in tokenmill.read_documents("runs/a:clean.documents")}
+    assert wholes == {"pages.jsonl", *(f"page{number}" for number in range(1, 12))}
+
+
+@pytest.mark.not_quick
+def test_runs_in_another_project_leave_its_data_set_alone(project):
+    mill(FIRST)
+    options = "--set publish.folder=public --set overwrite=true"
+    mill(f"run publish --run-dir runs/p --set inputs.documents=runs/a {options}")
+    os.renames("runs", "../other/runs")
+    os.chdir("../other")
+    Path("public").mkdir()
+    Path("public/README.md").write_text("another data set")
+    mill("remove runs/a --domain site0.example --yes --processes 1")
+    mill("resume runs/p")
+    assert os.listdir("public") == ["README.md"]
+    assert pyarrow.parquet.read_table(project / "public/data").num_rows == 11
+
+
+@pytest.mark.not_quick
+def test_damage_in_a_note_or_in_an_earlier_run_stops_no_removal(project):
+    append_rows(Path("pages.jsonl"), [{"id": "post/7", "text": "secret"}])
+    mill(FIRST)
+    mill(f"{READER} runs/b")
+    next(Path("runs/a").glob("jobs/*/readers/*")).write_text("{}")
+    assert "is damaged" in mill("remove runs/a --text QZXJAVK --yes --processes 1").output
+    mill("resume runs/b")
+    (list_jobs(Path("runs/a"))["read"] / "job.yaml").write_text("")
+    result = CliRunner().invoke(cli.app, ["remove", "runs/b", "--text", "secret", "--yes"])
+    assert "has done what it can" in result.output
 
 
 @pytest.mark.not_quick

@@ -87,6 +87,9 @@ def lay_out(recipe: Recipe, run_url: str) -> dict[str, Node]:
 
 def _identify(job: Job, input_identities: Mapping[str, str], first_paths: Mapping[str, str]) -> str:
     """Return a job's identity, also if its config has the path of an input that has moved with the run."""
+    if first_paths and job.kind.role == "publication":
+        # To publish from a copy into the original's folder is other work than into the copy's own.
+        first_paths = {**{first: path for path, first in first_paths.items()}, **first_paths}
     if first_paths:
         job = replace(job, config=replace_paths(job.config, first_paths))
     return identity_of(job, input_identities)

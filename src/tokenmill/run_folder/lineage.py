@@ -13,7 +13,7 @@ import os
 from collections.abc import Iterable
 
 from tokenmill import storage
-from tokenmill.errors import StorageError
+from tokenmill.errors import StorageError, TokenmillError
 from tokenmill.run_folder.files.paths import (
     JobPath,
     is_job,
@@ -151,9 +151,12 @@ def find_readers(folder: JobFolder) -> tuple[list[str], dict[str, str]]:
 
 def _read_note(folder: JobFolder, url: str) -> dict[str, bool]:
     """Return whether each run of a note is there, by its present folder."""
-    place = storage.read_json(url)
-    relocator = Relocator(folder.run_url, place)
-    present = {relocator.locate_run(run_url): run_id for run_url, run_id in place["runs"].items()}
+    try:
+        place = storage.read_json(url)
+        relocator = Relocator(folder.run_url, place)
+        present = {relocator.locate_run(run_url): run_id for run_url, run_id in place["runs"].items()}
+    except (TokenmillError, LookupError, TypeError, AttributeError):  # its reader counts as not found
+        return {f"(unknown, since {url} is damaged)": False}
     return {run_url: read_run_id(run_url) == run_id for run_url, run_id in present.items()}
 
 

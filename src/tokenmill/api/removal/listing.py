@@ -12,7 +12,7 @@ from tokenmill.data.removal.hits import DocumentHit, list_wholes
 from tokenmill.data.removal.journal import list_deleted
 from tokenmill.data.removal.record import Removal
 from tokenmill.data.removal.request import Request
-from tokenmill.data.removal.scan import ScanResult, lacks_wholes
+from tokenmill.data.removal.scan import ScanResult, select_unseen_wholes
 from tokenmill.html.units import counted
 from tokenmill.operations.tables import print_table
 from tokenmill.run_folder.files.marks import released_ports
@@ -112,14 +112,17 @@ def _list_left(findings: ScanResult) -> Iterator[dict[str, str]]:
 
 
 def _list_other_parts(findings: ScanResult) -> Iterator[dict[str, str]]:
-    """Yield the split documents without a URL, whose other parts cannot be found for certain."""
-    hits = (hit for hit in findings.list_hits() if not hit.url and not findings.rules.match_id(hit.id))
-    paths = {whole: hit.path for hit in hits if (whole := next(list_wholes(hit.id), ""))}
-    for whole, path in paths.items() if paths and lacks_wholes(findings.files) else ():
-        option = f"--id {shlex.quote(whole)}"
+    """Yield the hits whose other parts may be left. These stay, since an id such as post/7 may be whole."""
+    rules = findings.rules
+    hits = (
+        hit for hit in findings.list_hits() if not rules.match_url(hit.url) and not rules.match_id(hit.id)
+    )
+    parts = {whole: hit for hit in hits if (whole := next(list_wholes(hit.id), ""))}
+    for whole in sorted(select_unseen_wholes(findings.files, parts.keys())) if parts else ():
         yield {
-            "path": path,
-            "reason": f"only a part of a split document was found; for all parts, give {option}",
+            "path": parts[whole].path,
+            "reason": f"{parts[whole].id} may be a part of a split document; --id {shlex.quote(whole)} "
+            "without --yes lists what may be its other parts",
         }
 
 

@@ -17,7 +17,7 @@ import hashlib
 import re
 import zlib
 from collections.abc import Iterator, Set
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 import numpy as np
 from numpy.typing import NDArray
@@ -152,8 +152,6 @@ class Matcher:
     rules: Rules
     duplicates: Set[int] = frozenset()
     """The ``hash_signed`` of the duplicates of what earlier runs have removed."""
-    lacks_wholes: bool = False
-    """Whether documents were split whose whole text is not at hand to lead from one part to the others."""
     keys: dict[int, list[Grams]] = field(default_factory=dict)
     """With the n-grams of each hit without a URL that has announced it."""
 
@@ -177,13 +175,7 @@ class Matcher:
         causes = self.rules.match(document)
         if self.duplicates and hash_signed(document) in self.duplicates:
             causes.append((_OF_EARLIER, ""))
-        if not causes:
-            return None
-        hit = _build_hit(document, path, job, causes)
-        if self.lacks_wholes and hit.url and not hit.is_code:
-            names = [hash_key("name", whole, hit.url) for whole in list_wholes(hit.id)]
-            hit = replace(hit, keys=(*hit.keys, *names[:1]))
-        return hit
+        return _build_hit(document, path, job, causes) if causes else None
 
     def match_keys(self, document: Document, path: str, job: str) -> DocumentHit | None:
         """Return the hit if a document answers to a key."""

@@ -33,7 +33,7 @@ from tokenmill.data.removal.rules import Rules, find_url, list_strings
 from tokenmill.data.removal.shards import TokenJob, TokenSearch
 from tokenmill.data.removal.workers import Workers
 from tokenmill.data.selection.copies import original_id
-from tokenmill.errors import FormatError
+from tokenmill.errors import FormatError, TokenmillError
 from tokenmill.run_folder.files.paths import is_job, parse_job_path, split_job_url
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.lineage import list_ancestors
@@ -127,9 +127,7 @@ def scan_run(
     rules = request.build_rules()
     findings = ScanResult(files=RunFiles(run_url), rules=rules)
     findings.earlier = find_earlier_duplicates(findings.files, request)
-    matcher = Matcher(
-        rules=rules, duplicates=findings.earlier.signed, lacks_wholes=lacks_wholes(findings.files)
-    )
+    matcher = Matcher(rules=rules, duplicates=findings.earlier.signed)
     rows, tokens = findings.files.list_files("rows"), findings.files.list_files("tokens")
     jobs = {
         name: describe_job(findings.files, name, load_tokenizer) for name in {each.job for each in tokens}
@@ -290,16 +288,23 @@ def _list_inputs(files: RunFiles, job: str) -> Iterator[tuple[Piece, RunFile | N
             yield piece, own
 
 
-def lacks_wholes(files: RunFiles) -> bool:
-    """Return whether the run has parts of documents that are released, or were never stored in it."""
+def select_unseen_wholes(files: RunFiles, ids: Set[str]) -> set[str]:
+    """Return those ids that may be of split documents which are released, or were never stored in the run."""
     own = {folder.url: name for name, folder in files.jobs.items()}
-    for folder in (*files.jobs.values(), *list_ancestors(files.jobs.values())):
-        if not is_job(folder.url) or folder.job.kind.role != "pipeline":
-            continue
-        splits = any(block.get("kind") == "split" for block in folder.job.config.get("blocks", ()))
-        if splits and (folder.url not in own or not _has_searched_input(files, own[folder.url])):
-            return True
-    return False
+    unseen = set(ids)
+    has_parts = False
+    try:
+        for folder in (*files.jobs.values(), *list_ancestors(files.jobs.values())):
+            if not is_job(folder.url) or folder.num_shards() is None:
+                continue
+            for name in folder.sources:  # a row without an id is called FILE/OFFSET, and is no part
+                unseen.difference_update(folder.planned_files(name).values())
+            blocks = folder.job.config.get("blocks", ()) if folder.job.kind.role == "pipeline" else ()
+            if any(block.get("kind") == "split" for block in blocks):
+                has_parts |= folder.url not in own or not _has_searched_input(files, own[folder.url])
+    except TokenmillError:  # an earlier run that cannot be read may have split them
+        return unseen
+    return unseen if has_parts else set()
 
 
 def _has_searched_input(files: RunFiles, job: str) -> bool:

@@ -122,6 +122,8 @@ class Relocator:
         moved = self.move_along(path)
         if moved == path or not self._is_in_moved_folder(path):
             return path
+        if _exists(path):  # another project may have a data set of the same name
+            return moved if _exists(moved) and _is_copy(path, moved) else path
         return moved if _exists(moved) or not _exists(self._roots[0]) else path
 
     def _is_in_moved_folder(self, path: str) -> bool:
