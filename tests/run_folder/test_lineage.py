@@ -209,6 +209,7 @@ def test_a_data_set_is_published_again_where_its_project_is_now(project, is_copy
     mill(publish)
     other = project.with_name("other")
     os.chdir(shutil.copytree(project, other, symlinks=True) if is_copy else project.rename(other))
+    Path("public/LICENSE").write_text("the two folders differ")
     files = stat_files(project)
     assert (
         f"{other}/public may hold" in mill("remove runs/a --domain site0.example --yes --processes 1").output
@@ -239,10 +240,13 @@ def test_the_other_parts_of_a_page_are_named_and_rows_of_one_file_are_no_parts(p
 
 
 @pytest.mark.not_quick
-def test_runs_in_another_project_leave_its_data_set_alone(project):
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_runs_in_another_project_leave_its_data_set_alone(project, is_deleted):
     mill(FIRST)
     options = "--set publish.folder=public --set overwrite=true"
     mill(f"run publish --run-dir runs/p --set inputs.documents=runs/a {options}")
+    if is_deleted:
+        shutil.rmtree("public")
     os.renames("runs", "../other/runs")
     os.chdir("../other")
     Path("public").mkdir()

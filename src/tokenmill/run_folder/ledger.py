@@ -27,7 +27,7 @@
       released/            ports whose files were removed to save space
       withdrawn/           records that no longer count, as they were
 
-Large jobs have a subfolder for every thousand shards; see ``quota.layout``.
+Large jobs have a subfolder for every thousand shards; see ``files.layout``.
 
 Scheduler ids, states and exit codes are hints. A shard is done when its commit record exists, whatever a
 scheduler reports.

@@ -8,12 +8,13 @@ Every folder is returned where it is now; see ``files.places``. No entry is impo
 """
 
 import glob
+import json
 import logging
 import os
 from collections.abc import Iterable
 
 from tokenmill import storage
-from tokenmill.errors import StorageError, TokenmillError
+from tokenmill.errors import TokenmillError
 from tokenmill.run_folder.files.paths import (
     JobPath,
     is_job,
@@ -131,7 +132,7 @@ def register_reader(run_url: str, input_urls: Iterable[str]) -> None:
             copies = [each for each, is_found in known.items() if is_found]
             place = describe_place(writer.run_url, [*copies, run_url])
             storage.write_atomic(url, storage.dump_json(place))
-        except (StorageError, OSError) as error:  # a colleague's run may be read-only
+        except (TokenmillError, OSError) as error:  # a colleague's run may be read-only
             _log.info("%s has no note of this run, so its `gc` may not see it: %s", writer.url, error)
 
 
@@ -141,7 +142,11 @@ def find_readers(folder: JobFolder) -> tuple[list[str], dict[str, str]]:
     lost = {}
     for name in storage.list_names(folder.at(READERS)):
         url = folder.at(READERS, name)
-        for run_url, is_found in _read_note(folder, url).items():
+        try:
+            readers = _read_note(folder, url)
+        except TokenmillError:
+            readers = {f"(unknown, since {url} cannot be read)": False}
+        for run_url, is_found in readers.items():
             if is_found:
                 found.append(run_url)
             else:
@@ -151,11 +156,12 @@ def find_readers(folder: JobFolder) -> tuple[list[str], dict[str, str]]:
 
 def _read_note(folder: JobFolder, url: str) -> dict[str, bool]:
     """Return whether each run of a note is there, by its present folder."""
+    content = storage.read_bytes(url)
     try:
-        place = storage.read_json(url)
+        place = json.loads(content)
         relocator = Relocator(folder.run_url, place)
         present = {relocator.locate_run(run_url): run_id for run_url, run_id in place["runs"].items()}
-    except (TokenmillError, LookupError, TypeError, AttributeError):  # its reader counts as not found
+    except (ValueError, LookupError, TypeError, AttributeError):  # its reader counts as not found
         return {f"(unknown, since {url} is damaged)": False}
     return {run_url: read_run_id(run_url) == run_id for run_url, run_id in present.items()}
 

@@ -12,7 +12,7 @@ import contextlib
 import itertools
 import shlex
 import socket
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
@@ -36,6 +36,7 @@ from tokenmill.run_folder.jobs.sweep import recorded_sweep
 from tokenmill.run_folder.leases import is_running, machine_id
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.record.stored import read_record
+from tokenmill.run_folder.removals import PUBLISHED
 from tokenmill.values import unknown
 
 __all__ = [
@@ -63,19 +64,20 @@ def read_run(run_url: str) -> dict[str, Any]:
         InputError: the folder is not a run.
     """
     run = _read_run_file(run_url)
-    return _relocate(run, Relocator(run_url, run.get("place"))) if "recipe" in run else run
+    return _relocate(run, run_url) if "recipe" in run else run
 
 
-def _relocate(run: dict[str, Any], relocator: Relocator) -> dict[str, Any]:
+def _relocate(run: dict[str, Any], run_url: str) -> dict[str, Any]:
+    relocator = Relocator(run_url, run.get("place"))
     recipe = run["recipe"]
     first_paths = run.get("first_paths", {})
     # The folders come first, since only they can show a renamed run that has no recorded id.
     texts = [result["folder"] for result in recipe.get("results", {}).values()]
     inputs = [*first_paths, *itertools.chain(*recipe.get("inputs", {}).values())]
     found = {text: relocator.locate(text) for text in dict.fromkeys([*texts, *inputs])}
-    for path in _list_destinations(run) if relocator.has_moved else ():
+    for job, path in _list_destinations(run) if relocator.has_moved else ():
         inputs.append(path)
-        found[path] = relocator.locate_destination(path)
+        found[path] = relocator.locate_destination(path, read_card_digests(list_job_folders(run_url, job)))
     moves = {old: new for old, new in found.items() if new != old}
     if moves:
         # Edits are recorded by the first paths.
@@ -87,10 +89,20 @@ def _relocate(run: dict[str, Any], relocator: Relocator) -> dict[str, Any]:
     return run
 
 
-def _list_destinations(run: Mapping[str, Any]) -> list[str]:
+def _list_destinations(run: Mapping[str, Any]) -> list[tuple[str, str]]:
     kinds = read_kinds(run)
     jobs = [job for job in run["recipe"]["jobs"] if kinds[job["name"]].role == "publication"]
-    return [job["config"]["folder"] for job in jobs]
+    return [(job["name"], job["config"]["folder"]) for job in jobs]
+
+
+def read_card_digests(publications: Iterable[JobFolder]) -> set[str]:
+    """Return the SHA-256 of each card that some jobs have published, also before a removal."""
+    digests: set[str] = set()
+    for folder in publications:
+        digests.update(output["sha256"] for commit in folder.commits() for output in commit["outputs"])
+        if storage.exists(folder.at(PUBLISHED)):
+            digests.update(storage.read_json(folder.at(PUBLISHED))["outputs"])
+    return digests
 
 
 def read_first_paths(run_url: str) -> dict[str, str]:

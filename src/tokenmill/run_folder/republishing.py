@@ -13,12 +13,12 @@ from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.graph import Node
 from tokenmill.run_folder.ledger import JobFolder, input_files
 from tokenmill.run_folder.lineage import list_parents
-from tokenmill.run_folder.removals import JOB_SUBFOLDER, read_records
+from tokenmill.run_folder.reading import read_card_digests
+from tokenmill.run_folder.removals import PUBLISHED, read_records
 
 __all__: list[str] = []
 
 PUBLISHING_ROLES = ("dataset_survey", "dataset", "publication")
-_STATE = f"{JOB_SUBFOLDER}/published.json"
 _log = logging.getLogger("tokenmill.driver")
 
 
@@ -37,7 +37,7 @@ def renew_publications(run_url: str, nodes: Mapping[str, Node]) -> None:
         if folder.num_shards() is not None:
             _log.warning("documents were removed since job %s began: it is computed again", folder.job.name)
             _discard_work(folder, state)
-        storage.write_atomic(folder.at(_STATE), storage.dump_json(state | {"removals": sorted(removals)}))
+        storage.write_atomic(folder.at(PUBLISHED), storage.dump_json(state | {"removals": sorted(removals)}))
 
 
 def _check_inputs(folder: JobFolder) -> None:
@@ -53,7 +53,8 @@ def _check_inputs(folder: JobFolder) -> None:
 def list_publications(folders: Iterable[JobFolder]) -> dict[str, JobFolder]:
     """Return the last of some jobs that has begun to publish to each destination, where that is now."""
     begun = [each for each in folders if each.job.kind.role == "publication" and each.launch_order()]
-    return {each.relocator.locate_destination(each.job.config["folder"]): each for each in begun}
+    cards = read_card_digests(begun)
+    return {each.relocator.locate_destination(each.job.config["folder"], cards): each for each in begun}
 
 
 def list_former_outputs(folder: JobFolder) -> list[str]:
@@ -62,7 +63,7 @@ def list_former_outputs(folder: JobFolder) -> list[str]:
 
 
 def _read_state(folder: JobFolder) -> dict[str, list[str]]:
-    url = folder.at(_STATE)
+    url = folder.at(PUBLISHED)
     return dict(storage.read_json(url)) if storage.exists(url) else {"removals": [], "outputs": []}
 
 
@@ -70,7 +71,7 @@ def _discard_work(folder: JobFolder, state: dict[str, list[str]]) -> None:
     outputs = [output for commit in folder.commits() for output in commit["outputs"]]
     if folder.job.kind.role == "publication":
         state["outputs"] += [output["sha256"] for output in outputs]
-        storage.write_atomic(folder.at(_STATE), storage.dump_json(state))
+        storage.write_atomic(folder.at(PUBLISHED), storage.dump_json(state))
     folder.withdraw(MANIFEST_JSON)
     Remover(folder.url).remove_all(output["path"] for output in outputs)
     folder.drop_commits(folder.done())

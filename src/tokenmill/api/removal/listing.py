@@ -122,7 +122,7 @@ def _list_other_parts(findings: ScanResult) -> Iterator[dict[str, str]]:
         yield {
             "path": parts[whole].path,
             "reason": f"{parts[whole].id} may be a part of a split document; --id {shlex.quote(whole)} "
-            "without --yes lists what may be its other parts",
+            "without --yes lists what may be its other parts. Once this part is removed, no warning follows",
         }
 
 

@@ -1,4 +1,4 @@
-"""Controllers as SLURM jobs: their scripts, submission and standbys; ``control.controller`` has the kinds."""
+"""Controllers as SLURM jobs: scripts, submission and standbys; ``backends.controllers`` has the kinds."""
 
 import contextlib
 import contextvars

@@ -302,7 +302,8 @@ def select_unseen_wholes(files: RunFiles, ids: Set[str]) -> set[str]:
             blocks = folder.job.config.get("blocks", ()) if folder.job.kind.role == "pipeline" else ()
             if any(block.get("kind") == "split" for block in blocks):
                 has_parts |= folder.url not in own or not _has_searched_input(files, own[folder.url])
-    except TokenmillError:  # an earlier run that cannot be read may have split them
+    except (TokenmillError, OSError, LookupError, TypeError, ValueError):
+        # An earlier run that cannot be read may have split them.
         return unseen
     return unseen if has_parts else set()
 

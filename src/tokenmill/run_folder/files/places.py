@@ -13,7 +13,7 @@ not search.
 
 import contextlib
 import os
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
@@ -117,14 +117,17 @@ class Relocator:
             return text
         return moved + text.removeprefix(location)
 
-    def locate_destination(self, path: str) -> str:
-        """Return the present form of a folder that a job writes to, so that a copy spares the original's."""
+    def locate_destination(self, path: str, cards: Collection[str]) -> str:
+        """Return the present form of a data set's folder, given the digests of the run's ``cards``."""
         moved = self.move_along(path)
         if moved == path or not self._is_in_moved_folder(path):
             return path
-        if _exists(path):  # another project may have a data set of the same name
-            return moved if _exists(moved) and _is_copy(path, moved) else path
-        return moved if _exists(moved) or not _exists(self._roots[0]) else path
+        if not _exists(self._roots[0]):  # the whole project has moved
+            return moved
+        # A copy must spare the original's data set, and another project may have one of the same name.
+        card = storage.join(moved, "README.md")
+        is_own = _exists(card) and (storage.sha256_of(card) in cards or _is_copy(path, moved))
+        return moved if is_own else path
 
     def _is_in_moved_folder(self, path: str) -> bool:
         return os.path.normpath(path).startswith(f"{self._roots[0]}/")
