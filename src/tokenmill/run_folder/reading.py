@@ -21,6 +21,7 @@ from tokenmill.object_store.names import RUN_JSON
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.files.layout import locate_job
 from tokenmill.run_folder.files.paths import (
+    PUBLISHED,
     has_manifest,
     is_job,
     is_run,
@@ -36,7 +37,6 @@ from tokenmill.run_folder.jobs.sweep import recorded_sweep
 from tokenmill.run_folder.leases import is_running, machine_id
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.record.stored import read_record
-from tokenmill.run_folder.removals import PUBLISHED
 from tokenmill.values import unknown
 
 __all__ = [

@@ -28,7 +28,6 @@ UNFINISHED = f"{FOLDER}/unfinished"
 RECORD_NAME = re.compile(r"\d+\.json")
 JOB_SUBFOLDER = "removed"
 STALE = f"{JOB_SUBFOLDER}/stale.json"
-PUBLISHED = f"{JOB_SUBFOLDER}/published.json"
 ENTRY_LISTS = ("domains", "urls", "patterns", "texts", "ids")
 """The fields of a record that hold what the user has named."""
 RELEASED_MARK = storage.dump_json({"is_whole": True})

@@ -9,12 +9,13 @@ from collections.abc import Iterable, Mapping
 from tokenmill import storage
 from tokenmill.object_store.names import MANIFEST_JSON
 from tokenmill.run_folder.files.marks import mark_url, refuse_released, released_ports
+from tokenmill.run_folder.files.paths import PUBLISHED
 from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.graph import Node
 from tokenmill.run_folder.ledger import JobFolder, input_files
 from tokenmill.run_folder.lineage import list_parents
 from tokenmill.run_folder.reading import read_card_digests
-from tokenmill.run_folder.removals import PUBLISHED, read_records
+from tokenmill.run_folder.removals import read_records
 
 __all__: list[str] = []
 
