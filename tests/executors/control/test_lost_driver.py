@@ -136,15 +136,15 @@ def test_several_gangs_submit_no_more_controllers_than_one(run, submitted, is_co
 
 
 def test_a_gang_yields_to_one_that_submits_while_it_reads_the_queue(run, submitted, monkeypatch):
-    queue_of = driver_watch.queue_of
+    view_queue = driver_watch.SlurmQueue.view_queue
 
-    def read_slowly(url):
-        monkeypatch.setattr(driver_watch, "queue_of", queue_of)
+    def read_slowly(*arguments):
+        monkeypatch.setattr(driver_watch.SlurmQueue, "view_queue", view_queue)
         watch_for(0, run).finish()
-        return queue_of(url)
+        return view_queue(*arguments)
 
     leave_heartbeat(run, is_controller=True)
-    monkeypatch.setattr(driver_watch, "queue_of", read_slowly)
+    monkeypatch.setattr(driver_watch.SlurmQueue, "view_queue", read_slowly)
     watch_for(0, run).finish()
     assert len(submitted) == 1
 

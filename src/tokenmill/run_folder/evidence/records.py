@@ -93,7 +93,7 @@ class AttemptRecord:
     @property
     def attempt(self) -> str:
         """Name of the attempt, which all ranks share."""
-        return self.stored.get("attempt") or ""
+        return str(self.stored.get("attempt", ""))
 
     @property
     def launch(self) -> str:
