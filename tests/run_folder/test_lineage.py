@@ -4,6 +4,7 @@ import json
 import os
 import re
 import shutil
+import subprocess
 from pathlib import Path
 
 import pyarrow.parquet
@@ -28,6 +29,17 @@ inputs: {pages: pages.jsonl}
 jobs:
   read: {entry: tokenmill.data.pipeline.run, inputs: {source: pages}}
   clean: {entry: tokenmill.data.pipeline.run, inputs: {source: read.documents}}
+"""
+FOLDER = """
+name: folder
+inputs: {documents: null}
+jobs:
+  parquet: {entry: tokenmill.data.dataset_folder.run, inputs: {source: documents}}
+  publish:
+    entry: tokenmill.data.dataset_folder.run_folder
+    inputs: {dataset: parquet.dataset}
+    sharding: {mode: whole}
+    config: {folder: %s/public}
 """
 FIRST = "run copy.yaml --run-dir runs/a"
 READER = "run copy.yaml --set inputs.pages=runs/a:clean.documents --run-dir"
@@ -255,6 +267,63 @@ def test_runs_in_another_project_leave_its_data_set_alone(project, is_deleted):
     mill("resume runs/p")
     assert os.listdir("public") == ["README.md"]
     assert pyarrow.parquet.read_table(project / "public/data").num_rows == 11
+
+
+@pytest.fixture(params=["publish", "folder.yaml"])
+def published(request, project):
+    Path("folder.yaml").write_text(FOLDER % project)
+    mill(FIRST)
+    options = "--set publish.folder=public --set overwrite=true" if request.param == "publish" else ""
+    mill(f"run {request.param} --run-dir runs/p --set inputs.documents=runs/a:clean.documents {options}")
+    return project
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize(
+    "command",
+    [
+        "cp -a project other; echo citation >> other/public/README.md",
+        "cp -a project other; rm -r other/public",
+        "mkdir other; mv project/runs project/public other; echo citation >> other/public/README.md",
+    ],
+)
+def test_an_edited_or_missing_data_set_does_not_lead_back_to_the_old_project(published, command):
+    subprocess.run(["sh", "-ec", command], cwd=published.parent, check=True)
+    files = stat_files(published)
+    os.chdir("../other")
+    output = mill("remove runs/a --domain site0.example --yes --processes 1").output
+    assert (f"{published}/public, from before" in output) == command.startswith("cp")
+    mill("resume runs/p")
+    assert pyarrow.parquet.read_table("public/data").num_rows == 11
+    assert stat_files(published) == files
+
+
+@pytest.mark.not_quick
+def test_a_moved_run_does_not_overwrite_the_data_set_of_its_new_project(published):
+    os.renames("runs", "../other/runs")
+    os.chdir("../other")
+    published.rename("../archived")
+    Path("public").mkdir()
+    Path("public/README.md").write_text("another data set")
+    files = stat_files(Path("public"))
+    mill("remove runs/a --domain site0.example --yes --processes 1")
+    result = CliRunner().invoke(cli.app, ["resume", "runs/p", "--executor", "local"])
+    assert result.exit_code == 1
+    assert "holds another data set" in result.output
+    assert stat_files(Path("public")) == files
+    os.rename("public", "away")
+    mill("resume runs/p --retry-failed")
+    assert pyarrow.parquet.read_table("public/data").num_rows == 11
+
+
+@pytest.mark.not_quick
+def test_a_damaged_record_of_a_publication_stops_no_removal(published):
+    next(Path("runs/p").glob("jobs/publish-*/done/**/*.json")).write_text("")
+    os.renames("runs", "../other/runs")
+    os.renames("public", "../other/public")
+    os.chdir("../other")
+    mill("status runs/p")
+    assert "other/public may hold" in mill("remove runs/a --domain site0.example --yes --processes 1").output
 
 
 @pytest.mark.not_quick

@@ -33,7 +33,8 @@ from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.republishing import list_former_outputs
+from tokenmill.run_folder.published import FILE_LIST
+from tokenmill.run_folder.republishing import check_moved_destination, list_former_outputs
 from tokenmill.values import added
 
 __all__ = ["DatasetExportConfig", "FolderConfig", "copy_checked", "run", "run_folder"]
@@ -136,6 +137,7 @@ def run_folder(config: FolderConfig, task: Task) -> None:
         StorageError: a file could not be written, or differs from what was written.
     """
     files = {piece.name[piece.name.index("data/") :]: piece for piece in pieces_of(task, config.input)}
+    check_moved_destination(task.job_url, config.folder)
     destination = Destination(config.folder)
     present = destination.prepare(private=config.private)
     files = place_files(files, present)
@@ -155,7 +157,7 @@ def run_folder(config: FolderConfig, task: Task) -> None:
             path for path, split in find_splits(present).items() if split in counts and path not in files
         ]
     destination.write(files, card(counts, config.licence, list(files)), task, stale)
-    with task.output("folder/files.json") as file:
+    with task.output(FILE_LIST) as file:
         file.write(storage.dump_json({"folder": config.folder, "files": copied}))
 
 

@@ -9,10 +9,11 @@ report.json, report.html
 """
 
 import contextlib
+import functools
 import itertools
 import shlex
 import socket
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
@@ -21,7 +22,6 @@ from tokenmill.object_store.names import RUN_JSON
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.files.layout import locate_job
 from tokenmill.run_folder.files.paths import (
-    PUBLISHED,
     has_manifest,
     is_job,
     is_run,
@@ -36,6 +36,7 @@ from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.run_folder.jobs.sweep import recorded_sweep
 from tokenmill.run_folder.leases import is_running, machine_id
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.published import is_published_by
 from tokenmill.run_folder.record.stored import read_record
 from tokenmill.values import unknown
 
@@ -75,9 +76,9 @@ def _relocate(run: dict[str, Any], run_url: str) -> dict[str, Any]:
     texts = [result["folder"] for result in recipe.get("results", {}).values()]
     inputs = [*first_paths, *itertools.chain(*recipe.get("inputs", {}).values())]
     found = {text: relocator.locate(text) for text in dict.fromkeys([*texts, *inputs])}
-    for job, path in _list_destinations(run) if relocator.has_moved else ():
+    for path in _list_destinations(run) if relocator.has_moved else ():
         inputs.append(path)
-        found[path] = relocator.locate_destination(path, read_card_digests(list_job_folders(run_url, job)))
+        found[path] = relocator.locate_destination(path, functools.partial(has_published, run_url))
     moves = {old: new for old, new in found.items() if new != old}
     if moves:
         # Edits are recorded by the first paths.
@@ -89,20 +90,15 @@ def _relocate(run: dict[str, Any], run_url: str) -> dict[str, Any]:
     return run
 
 
-def _list_destinations(run: Mapping[str, Any]) -> list[tuple[str, str]]:
+def _list_destinations(run: Mapping[str, Any]) -> list[str]:
     kinds = read_kinds(run)
     jobs = [job for job in run["recipe"]["jobs"] if kinds[job["name"]].role == "publication"]
-    return [(job["name"], job["config"]["folder"]) for job in jobs]
+    return [job["config"]["folder"] for job in jobs]
 
 
-def read_card_digests(publications: Iterable[JobFolder]) -> set[str]:
-    """Return the SHA-256 of each card that some jobs have published, also before a removal."""
-    digests: set[str] = set()
-    for folder in publications:
-        digests.update(output["sha256"] for commit in folder.commits() for output in commit["outputs"])
-        if storage.exists(folder.at(PUBLISHED)):
-            digests.update(storage.read_json(folder.at(PUBLISHED))["outputs"])
-    return digests
+def has_published(run_url: str, destination: str) -> bool:
+    """Return whether a local folder holds a data set of a run."""
+    return is_published_by(list_job_folders(run_url), destination)
 
 
 def read_first_paths(run_url: str) -> dict[str, str]:

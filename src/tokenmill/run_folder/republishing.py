@@ -1,20 +1,19 @@
-"""Publishing again after a removal, which changes documents in place and so changes no identity.
+"""Publishing again after a removal, which changes documents in place and so changes no identity."""
 
-jobs/JOB/removed/published.json    the removals that the job has seen, and the checksums of its former outputs
-"""
-
+import functools
 import logging
 from collections.abc import Iterable, Mapping
 
 from tokenmill import storage
+from tokenmill.errors import InputError
 from tokenmill.object_store.names import MANIFEST_JSON
 from tokenmill.run_folder.files.marks import mark_url, refuse_released, released_ports
-from tokenmill.run_folder.files.paths import PUBLISHED
 from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.graph import Node
 from tokenmill.run_folder.ledger import JobFolder, input_files
 from tokenmill.run_folder.lineage import list_parents
-from tokenmill.run_folder.reading import read_card_digests
+from tokenmill.run_folder.published import STATE, list_samples, read_digests, read_state
+from tokenmill.run_folder.reading import has_published, read_first_paths
 from tokenmill.run_folder.removals import read_records
 
 __all__: list[str] = []
@@ -30,15 +29,15 @@ def renew_publications(run_url: str, nodes: Mapping[str, Node]) -> None:
     folders = [node.folder for node in nodes.values() if node.job.kind.role in PUBLISHING_ROLES]
     runs = {run_url, *(parent.run_url for folder in folders for parent in list_parents(folder))}
     removals = {record["started_at"] for url in runs for record in read_records(url)}
-    outdated = [folder for folder in folders if not removals <= set(_read_state(folder)["removals"])]
+    outdated = [folder for folder in folders if not removals <= set(read_state(folder)["removals"])]
     for folder in outdated:
         _check_inputs(folder)
     for folder in reversed(outdated):
-        state = _read_state(folder)
+        state = read_state(folder)
         if folder.num_shards() is not None:
             _log.warning("documents were removed since job %s began: it is computed again", folder.job.name)
             _discard_work(folder, state)
-        storage.write_atomic(folder.at(PUBLISHED), storage.dump_json(state | {"removals": sorted(removals)}))
+        storage.write_atomic(folder.at(STATE), storage.dump_json(state | {"removals": sorted(removals)}))
 
 
 def _check_inputs(folder: JobFolder) -> None:
@@ -54,25 +53,38 @@ def _check_inputs(folder: JobFolder) -> None:
 def list_publications(folders: Iterable[JobFolder]) -> dict[str, JobFolder]:
     """Return the last of some jobs that has begun to publish to each destination, where that is now."""
     begun = [each for each in folders if each.job.kind.role == "publication" and each.launch_order()]
-    cards = read_card_digests(begun)
-    return {each.relocator.locate_destination(each.job.config["folder"], cards): each for each in begun}
+    publications = {}
+    for folder in begun:
+        is_own = functools.partial(has_published, folder.run_url)
+        publications[folder.relocator.locate_destination(folder.job.config["folder"], is_own)] = folder
+    return publications
+
+
+def check_moved_destination(job_url: str, destination: str) -> None:
+    """Raise ``InputError`` if a move of the run has led a job to another's data set.
+
+    The option ``overwrite`` does not cover this, since it was given for the former folder.
+    """
+    run_url = JobFolder(job_url).run_url
+    former = read_first_paths(run_url).get(destination, destination)
+    if former != destination and list_samples(destination) and not has_published(run_url, destination):
+        raise InputError(
+            "the run was moved or copied, and the folder that it would now publish to holds another data set",
+            where=destination,
+            expected=f"an empty folder, or what the run has published to {former}",
+            fix="move that data set away, or name another folder: --set jobs.JOB.config.folder=FOLDER",
+        )
 
 
 def list_former_outputs(folder: JobFolder) -> list[str]:
-    """Return the SHA-256 of each card or list of files that a job had published before a removal."""
-    return _read_state(folder)["outputs"]
-
-
-def _read_state(folder: JobFolder) -> dict[str, list[str]]:
-    url = folder.at(PUBLISHED)
-    return dict(storage.read_json(url)) if storage.exists(url) else {"removals": [], "outputs": []}
+    """Return the SHA-256 of each file that a job had published before a removal."""
+    return read_state(folder)["outputs"]
 
 
 def _discard_work(folder: JobFolder, state: dict[str, list[str]]) -> None:
     outputs = [output for commit in folder.commits() for output in commit["outputs"]]
-    if folder.job.kind.role == "publication":
-        state["outputs"] += [output["sha256"] for output in outputs]
-        storage.write_atomic(folder.at(PUBLISHED), storage.dump_json(state))
+    state["outputs"] = sorted(read_digests(folder))
+    storage.write_atomic(folder.at(STATE), storage.dump_json(state))
     folder.withdraw(MANIFEST_JSON)
     Remover(folder.url).remove_all(output["path"] for output in outputs)
     folder.drop_commits(folder.done())

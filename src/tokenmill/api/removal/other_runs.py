@@ -12,7 +12,7 @@ from tokenmill.run_folder.files.paths import find_run
 from tokenmill.run_folder.files.places import resolve_links
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import is_training
-from tokenmill.run_folder.reading import folders_of, list_job_folders
+from tokenmill.run_folder.reading import folders_of, list_job_folders, read_first_paths
 from tokenmill.run_folder.republishing import PUBLISHING_ROLES, list_publications
 
 __all__: list[str] = []
@@ -85,7 +85,12 @@ def describe_readers(findings: ScanResult, readers: Sequence[JobFolder]) -> Iter
 
 def _describe_publications(run_url: str) -> Iterator[str]:
     current = list_publications(folders_of(run_url).values())
-    for url in sorted(list_publications(list_job_folders(run_url))):
+    publications = list_publications(list_job_folders(run_url))
+    first_paths = read_first_paths(run_url)
+    for url in sorted(publications):
+        former = first_paths.get(url, url)
+        if former not in publications and storage.exists(former):
+            yield f"The data set at {former}, from before {run_url} was moved or copied, may hold them too."
         command = f"tokenmill resume {shlex.quote(run_url)}"
         if url not in current:
             command = f"repeat the command that published it from {run_url}"

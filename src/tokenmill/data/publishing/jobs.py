@@ -21,7 +21,7 @@ from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.run_folder.ledger import JobFolder, input_files
 from tokenmill.run_folder.reading import folders_of
-from tokenmill.run_folder.republishing import list_former_outputs
+from tokenmill.run_folder.republishing import check_moved_destination, list_former_outputs
 from tokenmill.values import Place
 
 __all__ = ["DatasetPublishConfig", "SchemaConfig", "SurveyConfig", "run_publish", "run_schema", "run_survey"]
@@ -145,6 +145,7 @@ def run_publish(config: DatasetPublishConfig, task: Task) -> None:
     if is_pilot:
         task.report.note("Warnings of the data set", "A sample is not published.", kind="warning")
         return
+    check_moved_destination(task.job_url, config.folder)
     own = [path for path, name in splits.items() if name == split]
     if not config.overwrite and not (CARD in present and _has_former_card(config.folder, task)):
         _refuse_other_data(config.folder, files, own, card if CARD in present else None)

@@ -16,8 +16,6 @@ __all__: list[str] = []
 JOBS = "jobs"
 JOB_FOLDER = rf"{JOBS}/[^/]+-[0-9a-f]{{10}}"
 """Pattern of the path of a job's folder in its run."""
-PUBLISHED = "removed/published.json"
-"""The file in a publishing job's folder that lists what it published before a removal."""
 _IN_JOB = re.compile(rf"(?:(.*)/)?({JOB_FOLDER})(?:/(.*))?", re.DOTALL)
 _IN_LATEST = re.compile(r"(.+)/latest/([\w-]+)(?:/([^/*?\[]+)(?=/|$))?(?:/(.*))?", re.DOTALL)
 _RESULT = re.compile(r"(.+):([\w-]+)(?:\.([^/.*?]*))?")

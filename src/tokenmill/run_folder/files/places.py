@@ -13,7 +13,7 @@ not search.
 
 import contextlib
 import os
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
@@ -117,17 +117,14 @@ class Relocator:
             return text
         return moved + text.removeprefix(location)
 
-    def locate_destination(self, path: str, cards: Collection[str]) -> str:
-        """Return the present form of a data set's folder, given the digests of the run's ``cards``."""
+    def locate_destination(self, path: str, is_own: Callable[[str], bool]) -> str:
+        """Return the present form of a data set's folder; ``is_own`` says whether one has the run's files."""
         moved = self.move_along(path)
         if moved == path or not self._is_in_moved_folder(path):
             return path
-        if not _exists(self._roots[0]):  # the whole project has moved
-            return moved
-        # A copy must spare the original's data set, and another project may have one of the same name.
-        card = storage.join(moved, "README.md")
-        is_own = _exists(card) and (storage.sha256_of(card) in cards or _is_copy(path, moved))
-        return moved if is_own else path
+        is_copy = read_run_id(self.home) == read_run_id(self._run_url)  # the old folder is the original's
+        has_project_moved = not _exists(self._roots[0])
+        return moved if is_copy or has_project_moved or is_own(moved) else path
 
     def _is_in_moved_folder(self, path: str) -> bool:
         return os.path.normpath(path).startswith(f"{self._roots[0]}/")
