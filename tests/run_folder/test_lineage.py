@@ -312,7 +312,7 @@ def test_a_moved_run_does_not_overwrite_the_data_set_of_its_new_project(publishe
     assert "holds another data set" in result.output
     assert stat_files(Path("public")) == files
     os.rename("public", "away")
-    mill("resume runs/p --retry-failed")
+    mill("resume runs/p")
     assert pyarrow.parquet.read_table("public/data").num_rows == 11
 
 

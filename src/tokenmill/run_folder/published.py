@@ -31,9 +31,10 @@ def read_digests(folder: JobFolder) -> set[str]:
     for commit in folder.commits():
         for output in commit["outputs"]:
             digests.add(output["sha256"])
-            url = folder.at(output["path"])
-            if output["name"] == FILE_LIST and storage.exists(url):
-                digests.update(file["sha256"] for file in storage.read_json(url)["files"])
+            if output["name"] == FILE_LIST:
+                with contextlib.suppress(*_DAMAGE):  # the job can publish again without its list
+                    files = storage.read_json(folder.at(output["path"]))["files"]
+                    digests.update(file["sha256"] for file in files)
     return digests
 
 
