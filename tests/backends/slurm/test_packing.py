@@ -33,6 +33,7 @@ from tokenmill.executors.launch import Launch, launches_of
 from tokenmill.executors.sites.container import Container
 from tokenmill.executors.sites.site import Site
 from tokenmill.recipes import load_site
+from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding
 from tokenmill.run_folder.jobs.sizes import leave_open
@@ -303,3 +304,17 @@ def test_gpus_are_not_planned_where_there_are_none(answers, partition):
 def test_one_task_is_singular(answers):
     lines = SlurmExecutor(Site(name="s", max_tasks=1, max_array_size=1)).limits()
     assert [line.split(" in ")[0] for line in lines] == ["at most 1 task"] * 2
+
+
+@pytest.mark.parametrize("plugin", ["(null)", "lua"])
+def test_the_default_partition_decides_unless_a_plugin_may_choose_another(answers, plugin, caplog):
+    warn_once.cache_clear()
+    answers["config"] += f"JobSubmitPlugins = {plugin}\n"
+    answers["partition"] += "MaxTime=00:10:00\nPartitionName=gpu"
+    answers["sinfo"] = "cpu|16|64000|(null)|40|(null)\ngpu|16|64000|gpu:a100:no_consume:4|4|(null)"
+    policy = SlurmExecutor(Site(name="s")).limit_policy
+    job = leave_open(make_recipe(1, gpus=1).jobs[0], None, set())
+    is_default = plugin == "(null)"
+    assert ("SLURM shows none" in "".join(policy.describe_problems([job]))) == is_default
+    assert policy.fit_default_time(job).resources.time_seconds == (600 if is_default else 3600)
+    assert ("ask for 10 min, not 60" in caplog.text) == is_default

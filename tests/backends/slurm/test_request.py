@@ -233,6 +233,26 @@ def test_a_job_is_found_after_any_error_of_the_connection(answers, monkeypatch):
 
 
 @pytest.mark.usefixtures("whole_nodes")
+def test_the_tasks_of_a_site_do_not_overfill_the_node_of_a_single_rank():
+    [flags] = headers(gang(tasks=1, cpus=128), replace(SITE, flags={"ntasks": "4"}))
+    assert (flags["nodes"], flags["ntasks"]) == ("1", "1")
+
+
+@pytest.mark.parametrize("partition", ["", "cpu"])
+def test_a_plugin_excuses_a_wide_gang_only_if_it_chooses_the_partition(whole_nodes, partition):
+    whole_nodes["config"] += "JobSubmitPlugins = lua\n"
+    site = replace(SITE, partition=partition, flags={"nodes": "101"})
+    problems = SlurmExecutor(site).limit_policy.describe_problems([gang(tasks=101, cpus=128)])
+    assert ("lower the flag nodes" in "".join(problems)) == bool(partition)
+
+
+@pytest.mark.usefixtures("whole_nodes")
+def test_a_controller_in_a_queue_of_one_job_is_not_sent_to_another_partition():
+    with pytest.raises(SubmissionError, match="raise max_queued_jobs"):
+        SlurmExecutor(replace(SITE, max_queued_jobs=1)).limit_policy.check_controller("job")
+
+
+@pytest.mark.usefixtures("whole_nodes")
 def test_a_gang_of_more_nodes_than_the_partition_has_is_named():
     describe = SlurmExecutor(SITE).limit_policy.describe_problems
     assert not describe([gang(tasks=100, cpus=128)])

@@ -170,6 +170,12 @@ class ClusterFacts:
         """Its name; empty if there is none."""
         return next((name for name, each in self.partitions.items() if each.get("Default") == "YES"), "")
 
+    @property
+    def has_submit_plugin(self) -> bool:
+        """Whether a plugin may change a job at its submission, such as to choose its partition."""
+        settings = ("JobSubmitPlugins", "CliFilterPlugins")
+        return any(self.config.get(name, "") not in ("", "(null)") for name in settings)
+
     def array_size(self) -> tuple[int, str] | None:
         """Tasks of the largest array, 0 if there are no arrays, and the setting that limits it."""
         if not self.config.get("MaxArraySize", "").isdigit():

@@ -182,7 +182,7 @@ def _describe_fix(cluster: ClusterFacts, partition: str, wrong: Charge, origin: 
 def _queues_in_vain(cluster: ClusterFacts, account: str) -> bool:
     """Whether sbatch accepts what a partition bans, and neither a plugin nor a hidden account helps."""
     config = cluster.config
-    if any(config.get(name, "") not in ("", "(null)") for name in ("JobSubmitPlugins", "CliFilterPlugins")):
+    if cluster.has_submit_plugin:
         return False
     lineage = _list_lineage(cluster, account.lower() or find_default_account(cluster))
     is_known = config.get("SLURM_VERSION", "") < "23" or lineage[-1] == "root"

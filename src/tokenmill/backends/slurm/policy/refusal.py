@@ -1,10 +1,13 @@
 """Finds workers that no node holds, and gangs that no partition holds, before any job is queued."""
 
-from tokenmill.backends.slurm.cluster.limits import ClusterFacts, count_gpus
+import re
+
+from tokenmill.backends.slurm.cluster.limits import ClusterFacts
 from tokenmill.backends.slurm.cluster.nodes import count_nodes, node_size
 from tokenmill.backends.slurm.commands.headers import read_place
 from tokenmill.backends.slurm.policy.checks import LimitProblem
 from tokenmill.backends.slurm.policy.requests import find_smallest_request
+from tokenmill.backends.slurm.policy.time_limits import has_reservation, may_be_routed
 from tokenmill.backends.slurm.scripts.request import flags_of, part_flags
 from tokenmill.backends.slurm.scripts.script import part_sites, parts_of
 from tokenmill.executors.sites.flags import GPUS, MEMORY
@@ -56,11 +59,13 @@ def find_gpu_problem(job: Job, site: Site, cluster: ClusterFacts) -> LimitProble
         is_requested = any(map(flags.get, GPUS)) or "gpu" in str(flags.get("gres", ""))
         if not (part.gpus and is_requested):
             continue
-        # If none is named, a plugin of the cluster may choose any partition.
         named = read_place(flags)[0]
+        # A plugin or a reservation may choose any partition.
+        if not named and cluster.partitions and not (cluster.has_submit_plugin or has_reservation(job, site)):
+            named = cluster.default_partition
         partitions = named.split(",") if named else list(cluster.partitions)
         nodes = [each for each in cluster.node_types if each["partition"] in partitions]
-        if not nodes or any(count_gpus(each["gres"]) for each in nodes):
+        if not nodes or any(re.search(r"(^|,)gpu\b", each["gres"]) for each in nodes):
             continue
         where = f"partition {named}" if named else "the cluster"
         fix = f"name a partition or a cluster with GPUs in site {site.name}"
@@ -82,11 +87,20 @@ def find_width_problem(job: Job, site: Site, cluster: ClusterFacts) -> LimitProb
         return None
     num_nodes = count_nodes(own, cluster, resources).total()
     [request] = find_smallest_request(job, site, cluster)
-    if not num_nodes or not request.is_certain or request.tres["node"] <= num_nodes:
+    if (
+        not 0 < num_nodes < request.tres["node"]
+        or may_be_routed(job, site, cluster)
+        or has_reservation(job, site)
+    ):
         return None
+    setting = f"jobs.{job.name}.resources.tasks"
+    if "nodes" in flags_of(own, has_gpus=resources.gpus > 0):
+        setting = "the flag nodes"
+    elif resources.spare_nodes:
+        setting += " or spare_nodes"
     return LimitProblem(
         text=f"{job.name}: it asks for {request.tres['node']:g} nodes, but partition "
         f"{','.join(request.places)} has {num_nodes} of that kind",
-        fix=f"lower jobs.{job.name}.resources.tasks, or name another partition in site {site.name}",
+        fix=f"lower {setting}, or name another partition in site {site.name}",
         is_final=False,  # sinfo may hide nodes, as those of a cloud that are powered down
     )

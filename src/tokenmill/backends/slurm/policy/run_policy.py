@@ -207,9 +207,12 @@ class RunPolicy:
                 faults = controllers.find_faults(self._controller(facts), self._site)
         if not faults:
             return
+        change = "write controllers: {partition: NAME, qos: NAME}"
+        if self._site.max_queued_jobs == 1:  # it counts the jobs of every partition
+            change = "raise max_queued_jobs"
         fix = (
-            f"write controllers: {{partition: NAME, qos: NAME}} in site {self._site.name}, or leave out "
-            "--controller and --detach and keep the command running"
+            f"{change} in site {self._site.name}, or leave out --controller and --detach and keep the "
+            "command running"
         )
         if kind != "process":
             raise SubmissionError(

@@ -6,13 +6,15 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from tokenmill.backends.slurm.cluster.limits import ClusterFacts, fitted
-from tokenmill.backends.slurm.cluster.user_limits import JOBS, PolicyLimit
+from tokenmill.backends.slurm.cluster.user_limits import JOBS, STATED_TIME, PolicyLimit
 from tokenmill.backends.slurm.commands.clusters import on_cluster
-from tokenmill.backends.slurm.commands.headers import shell_default
+from tokenmill.backends.slurm.commands.headers import read_place, shell_default
 from tokenmill.backends.slurm.commands.routing import (
     group_by_route,
 )
 from tokenmill.backends.slurm.policy.requests import find_smallest_request
+from tokenmill.backends.slurm.scripts.request import part_flags
+from tokenmill.backends.slurm.scripts.script import part_sites, parts_of
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.files.events import warn_once
@@ -64,7 +66,13 @@ def fit_default_time(job: Job, site: Site, cluster: ClusterFacts) -> Job:
     limit = find_time_limit(job, site, cluster)
     if limit is None or not 0 < 60 * limit.value < own.time_seconds:
         return job
+    if limit.setting != STATED_TIME and may_be_routed(job, site, cluster):
+        return job  # a shorter time could keep it out of the partition that it needs
     seconds = int(60 * limit.value)
+    warn_once(
+        f"jobs without a time of their own ask for {seconds // 60} min, not {own.time_seconds // 60}, "
+        f"since {limit.source} allows no more"
+    )
     return replace(job, resources=replace(own, time_seconds=seconds))
 
 
@@ -88,6 +96,14 @@ def within_time_limit(job: Job, asked: Resources, site: Site, cluster: ClusterFa
 def has_reservation(job: Job, site: Site) -> bool:
     """Return whether a job runs in a reservation, which may allow more time than the partition does."""
     return bool(site.for_job(job.resources).flags.get("reservation") or shell_default("reservation"))
+
+
+def may_be_routed(job: Job, site: Site, cluster: ClusterFacts) -> bool:
+    """Return whether the site leaves a job's partition to a plugin of the cluster."""
+    parts = parts_of(job.resources)
+    places = zip(parts, part_sites(parts, site, job.resources.section), strict=True)
+    is_named = all(read_place(part_flags({}, part, place))[0] for part, place in places)
+    return not is_named and bool(cluster.partitions) and cluster.has_submit_plugin
 
 
 def _can_split(job: Job, site: Site) -> bool:

@@ -94,6 +94,8 @@ def _shape_flags(need: Need, node: NodeSize, site: Site, flags: Flags) -> Flags:
         return {"nodes": f"{lowest}-{span[2]}"}
     if flags.get("nodes") or not num_nodes:
         return {}
+    if part.ranks == 1 and _read_count(flags, "ntasks") > 1:  # the site's tasks may not fit on that one node
+        return {"nodes": "1", "ntasks": "1"}
     return {"nodes": str(num_nodes)}
 
 
