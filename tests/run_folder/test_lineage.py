@@ -284,13 +284,14 @@ def published(request, project):
     [
         "cp -a project other; echo citation >> other/public/README.md",
         "cp -a project other; rm -r other/public",
+        "mkdir disk; mv project disk; rm -r disk/project/public; ln -s disk/project other",
         "mkdir other; mv project/runs project/public other; echo citation >> other/public/README.md",
     ],
 )
 def test_an_edited_or_missing_data_set_does_not_lead_back_to_the_old_project(published, command):
     subprocess.run(["sh", "-ec", command], cwd=published.parent, check=True)
     files = stat_files(published)
-    os.chdir("../other")
+    os.chdir(published.with_name("other"))
     output = mill("remove runs/a --domain site0.example --yes --processes 1").output
     assert (f"{published}/public, from before" in output) == command.startswith("cp")
     mill("resume runs/p")
@@ -337,6 +338,16 @@ def test_damage_in_a_note_or_in_an_earlier_run_stops_no_removal(project):
     (list_jobs(Path("runs/a"))["read"] / "job.yaml").write_text("")
     result = CliRunner().invoke(cli.app, ["remove", "runs/b", "--text", "secret", "--yes"])
     assert "has done what it can" in result.output
+
+
+@pytest.mark.not_quick
+def test_a_summary_does_not_deny_the_removals_of_a_corpus_that_is_gone(project):
+    mill("run corpus.yaml --run-dir runs/corpus")
+    mill("run base.yaml --run-dir runs/a --set inputs.shards=runs/corpus:tokens.train")
+    shutil.rmtree("runs/corpus")
+    page = mill("training-summary runs/a").output
+    assert "removals from it may be missing" in page
+    assert "No removal of a document" not in page
 
 
 @pytest.mark.not_quick

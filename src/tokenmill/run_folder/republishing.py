@@ -72,8 +72,8 @@ def check_moved_destination(job_url: str, destination: str) -> None:
             "the run was moved or copied, and the folder that it would now publish to holds another data set",
             where=destination,
             expected=f"an empty folder, or what the run has published to {former}",
-            fix="to add to that data set or replace it, publish from a new --run-dir. Otherwise move it "
-            "away, or name another folder: --set jobs.JOB.config.folder=FOLDER",
+            fix="move that data set away, or name another folder: --set jobs.JOB.config.folder=FOLDER. "
+            "To write into it, publish from a new --run-dir",
         )
 
 

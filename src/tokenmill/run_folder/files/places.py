@@ -123,7 +123,7 @@ class Relocator:
         if moved == path or not self._is_in_moved_folder(path):
             return path
         is_copy = read_run_id(self.home) == read_run_id(self._run_url)  # the old folder is the original's
-        has_project_moved = not _exists(self._roots[0])
+        has_project_moved = not _exists(os.path.commonpath([self.home, os.path.normpath(path)]))
         return moved if is_copy or has_project_moved or is_own(moved) else path
 
     def _is_in_moved_folder(self, path: str) -> bool:
