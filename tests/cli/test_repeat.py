@@ -338,8 +338,11 @@ def test_a_lengthened_training_is_named_and_its_repetition_finds_the_tokenizer(c
         path.write_text("{")
     assert "changed training" not in mill("record copy").stdout
     Path("copy").rename("moved")
+    mill("export copy-repeat renamed")
+    assert Path("renamed/tokenizer.json").read_bytes() == Path("exported/tokenizer.json").read_bytes()
+    os.renames("moved", "far/moved")
     assert "--tokenizer FOLDER" in mill("export copy-repeat other", 1).output
-    mill("export copy-repeat other --tokenizer moved")
+    mill("export copy-repeat other --tokenizer far/moved")
     assert read_files("other")[Path("other/tokenizer.json")] == Path("exported/tokenizer.json").read_bytes()
 
 
