@@ -6,7 +6,9 @@ import subprocess
 import sys
 import threading
 import time
+from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import yaml
@@ -19,7 +21,7 @@ from tokenmill.backends.torchrun import TorchrunExecutor, serve
 from tokenmill.errors import GangError, WorldError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.stop import Stop
-from tokenmill.executors.worker import TorchrunRank, torchrun_rank
+from tokenmill.executors.worker import EXIT_STOPPED, TorchrunRank, torchrun_rank
 from tokenmill.run_folder.jobs.job import Recipe
 
 VARIABLES = ("RANK", "WORLD_SIZE", "LOCAL_RANK")
@@ -130,3 +132,17 @@ def test_another_number_of_ranks(
         pytest.raises(WorldError, match=r"expected: 2 ranks(.|\n)*got: 1 rank\b(.|\n)*with 2 processes"),
     ):
         run_recipe(recipe, str(tmp_path / "run"), executor)
+
+
+def test_a_gang_that_stops_before_rank_0_has_its_notice_is_not_launched_again(recipe, tmp_path, environment):
+    environment.setenv("WORLD_SIZE", "1")
+    job = recipe.jobs[0]
+    alone = replace(recipe, jobs=(replace(job, resources=replace(job.resources, tasks=1)),))
+    stop = Stop()
+    work = mock.Mock(return_value=EXIT_STOPPED)
+    environment.setattr(torchrun, "work", work)
+    environment.setattr(torchrun, "_stop_on_signals", lambda: stop)
+    environment.setattr(torchrun, "time", mock.Mock(sleep=lambda _: stop.request()))
+    with pytest.raises(KeyboardInterrupt), TorchrunExecutor(str(tmp_path)) as executor:
+        run_recipe(alone, str(tmp_path), executor)
+    assert work.call_count == 1

@@ -28,6 +28,7 @@ from tokenmill.executors.stop import Stop
 from tokenmill.executors.worker import (
     EXIT_DONE,
     EXIT_FAILED,
+    EXIT_STOPPED,
     TorchrunRank,
     install_secrets,
     torchrun_rank,
@@ -42,6 +43,7 @@ __all__ = ["TorchrunExecutor", "serve_if_rank"]
 
 _POLL_SECONDS = 0.1
 _HELLO_SECONDS = 1.0
+_NOTICE_SECONDS = 3.0
 _OWN_LIMIT = "torchrun itself kills it after its --shutdown-timeout, by default 30 s"
 _FOLDER = "torchrun"
 
@@ -58,6 +60,14 @@ def _save_and_end() -> None:
     os.kill(os.getpid(), signal.SIGTERM)
     time.sleep(SAVE_SECONDS)
     os._exit(EXIT_FAILED)
+
+
+def _await_notice(stop: Stop) -> None:
+    """Wait for a stop request that has reached another rank first, or the driver would launch without it."""
+    for _ in range(round(_NOTICE_SECONDS / _POLL_SECONDS)):
+        if stop.requested():
+            return
+        time.sleep(_POLL_SECONDS)
 
 
 def _position(launch: str, rank: TorchrunRank) -> TaskPosition:
@@ -125,7 +135,8 @@ class TorchrunExecutor(BlockingExecutor):
                 self._order({"job": launch.folder.url, "launch": launch.token})
                 position = _position(launch.token, self._rank)
             with saving_on_signals(launch.folder, launch.token, stop, (signal.SIGINT,), _OWN_LIMIT):
-                work(launch.folder, position, stop)
+                if work(launch.folder, position, stop) == EXIT_STOPPED:
+                    _await_notice(stop)
         finally:
             signal.signal(signal.SIGTERM, before)
         if stop.requested():
