@@ -4,15 +4,18 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
 
-from tokenmill.data.dedup.buckets import ranges
+from tokenmill import storage
+from tokenmill.data.dedup.buckets import BucketsConfig, ranges
 from tokenmill.data.dedup.index import DedupIndexConfig, run_index
 from tokenmill.data.dedup.minhash import SignaturesConfig
 from tokenmill.data.dedup.order import PriorityConfig
-from tokenmill.data.dedup.signatures import SignatureFile
+from tokenmill.data.dedup.signatures import Band, SignatureFile, Signatures, write_signatures
+from tokenmill.data.dedup.tables import TableFile
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.run_folder.jobs.job import Piece, Task
 
@@ -174,3 +177,37 @@ def test_a_step_of_a_small_dump_holds_no_more_of_a_large_index_than_fits():
     assert len(list(ranges(files, 0, 1, memory_bytes))) == 14
     steps = list(ranges(files, 0, 1, memory_bytes, num_earlier=14 * 50_000))
     assert max(last - first for _, first, last in steps) / 2**64 * 50_010 <= 1000
+
+
+def write_hashes(path, rows):
+    """Write one band, with a document for each pair of a hash and a check."""
+    order = np.lexsort((rows[:, 1], rows[:, 0]))
+    band = Band(hashes=rows[order, 0], checks=rows[order, 1], numbers=order)
+    runs = np.array([[0, len(rows) - 1, len(rows)]], np.uint64)
+    documents = np.zeros((len(rows), 4), np.uint64)
+    with path.open("wb") as file:
+        write_signatures(file, Signatures(settings=1, bands=[band], documents=documents, runs=runs))
+    return path
+
+
+def test_each_further_crawl_adds_as_many_opens_and_all_its_copies_are_found(chain, tmp_path, monkeypatch):
+    chance = np.random.default_rng(0)
+    halves = chance.integers(0, 2**64, 10_000, np.uint64)  # so few that many rows differ only in their checks
+    new, *crawls = np.stack(
+        [chance.choice(halves, (11, 5000)), chance.choice(halves[:5], (11, 5000))], axis=2
+    )
+    paths = [write_hashes(tmp_path / f"{n}.table", rows) for n, rows in enumerate([new, *crawls])]
+    open_input = mock.Mock(wraps=storage.open_input)
+    monkeypatch.setattr(storage, "open_input", open_input)
+    config = BucketsConfig(index="index", memory_bytes=64 * 2000)
+    opens = {}
+    for count in (1, 2, 10):
+        open_input.reset_mock()
+        [table], _ = chain.pairs(paths[:1], 1, config, index=chain.whole(*paths[1 : count + 1]))
+        opens[count] = open_input.call_count
+        with table.open("rb") as file:
+            [pairs] = TableFile(file, "pairs", str(table)).blocks(10**6)
+        earlier = set(map(tuple, np.concatenate(crawls[:count]).tolist()))
+        copies = [number for number, row in enumerate(new.tolist()) if tuple(row) in earlier]
+        assert pairs[pairs[:, 0] == pairs[:, 1], 0].tolist() == copies
+    assert opens[10] - opens[1] == 9 * (opens[2] - opens[1])

@@ -3,9 +3,12 @@
 Bands and hashes form one integer range, split into as many parts as the job has shards. Per band, a task
 reads one run of rows from every signature file, in steps that fit its memory. The pairs that represent a
 group of equal documents depend only on their numbers, so the split changes no cluster.
+
+The index of earlier documents is streamed past the rows of a step. If it were held in memory, each further
+crawl would add both steps and files, and the files opened would grow with the square of the crawls.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -28,6 +31,9 @@ __all__ = ["BucketsConfig", "run_buckets"]
 
 _ROW_BYTES = 64
 """Working memory per row: hashes, checks, numbers, the hash table and the pairs."""
+_MIN_BLOCK_ROWS = 1024
+_BLOCKS_IN_MEMORY = 8
+"""A block of the index has this many times fewer rows than a step."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,12 +64,12 @@ def run_buckets(config: BucketsConfig, task: Task) -> None:
     check_index(files.settings, index)
     parts = [np.empty((0, 2), files.numbering.dtype)]
     matches = 0
-    num_earlier = count_rows(index)
-    for band, first, last in ranges(
-        files, task.shard.index, task.num_shards, config.memory_bytes, num_earlier
-    ):
+    for band, first, last in ranges(files, task.shard.index, task.num_shards, config.memory_bytes):
         rows = rows_of(files, band, first, last)
-        pairs = pairs_of(rows, index_rows(index, band, first, last))
+        common = concatenate_bands([], has_checks=True)
+        if index and len(rows.hashes):
+            common = _select_common(rows, _stream_index(index, band, first, last, config.memory_bytes))
+        pairs = pairs_of(rows, common)
         matches += len(pairs)
         parts.append(pairs)
     pairs = forest(np.concatenate(parts), files.numbering.total)
@@ -156,6 +162,39 @@ def members(hashes: Rows, checks: Rows, index: Rows, index_checks: Rows) -> npt.
             is_member[row] = index_checks[position] == checks[row]
             position += 1
     return is_member
+
+
+def _stream_index(
+    index: Sequence[Piece], band: int, first: int, last: int, memory_bytes: int
+) -> Iterator[Band]:
+    max_rows = max(_MIN_BLOCK_ROWS, memory_bytes // (_ROW_BYTES * _BLOCKS_IN_MEMORY))
+    for piece in index:
+        with storage.open_input(piece.url) as file:
+            yield from SignatureFile(file, piece.url).read_blocks(band, first, last, max_rows)
+
+
+def _select_common(rows: Band, blocks: Iterable[Band]) -> Band:
+    """Return the hashes of some rows that also occur in any of the blocks, each once, ascending."""
+    own = sort_distinct(rows)
+    is_common = np.zeros(len(own.hashes), np.bool_)
+    for block in blocks:
+        places = np.searchsorted(own.hashes, block.hashes)
+        ends = np.searchsorted(own.hashes, block.hashes, side="right")
+        # There is a second round only if two hashes of 128 bits agree in their first half.
+        while (has_candidate := places < ends).any():
+            candidates = places[has_candidate]
+            is_common[candidates[own.checks[candidates] == block.checks[has_candidate]]] = True
+            places += 1
+    return Band(hashes=own.hashes[is_common], checks=own.checks[is_common], numbers=own.numbers)
+
+
+def sort_distinct(rows: Band) -> Band:
+    """Return the hashes of some rows, each once, ascending, and without documents."""
+    order = np.lexsort((rows.checks, rows.hashes))
+    hashes, checks = rows.hashes[order], rows.checks[order]
+    is_new = np.ones(len(hashes), np.bool_)
+    is_new[1:] = (hashes[1:] != hashes[:-1]) | (checks[1:] != checks[:-1])
+    return Band(hashes=hashes[is_new], checks=checks[is_new], numbers=np.empty(0, rows.numbers.dtype))
 
 
 def index_rows(index: tuple[Piece, ...], band: int, first: int, last: int) -> Band:

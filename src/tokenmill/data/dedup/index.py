@@ -25,6 +25,7 @@ from tokenmill.data.dedup.buckets import (
     index_rows,
     ranges,
     rows_of,
+    sort_distinct,
 )
 from tokenmill.data.dedup.signatures import Band, SignatureFiles, Signatures, write_signatures
 from tokenmill.data.dedup.tables import TableFile
@@ -88,7 +89,7 @@ def run_index(config: DedupIndexConfig, task: Task) -> None:
         parts = [index_rows(index, band, first, last)]
         if signatures:
             parts.append(_kept_rows(rows_of(source, band, first, last), dropped))
-        per_band[band].append(_distinct(parts))
+        per_band[band].append(sort_distinct(concatenate_bands(parts, has_checks=True)))
     bands = [concatenate_bands(parts, has_checks=source.has_checks) for parts in per_band]
     none = np.empty((0, 4), np.uint64)
     signed = Signatures(settings=source.settings, bands=bands, documents=none, runs=none[:, :3])
@@ -111,13 +112,3 @@ def _kept_rows(rows: Band, dropped: Bits) -> Band:
     """Rows of kept documents, without their numbers."""
     kept = (dropped[rows.numbers >> 3] >> (rows.numbers & 7)) & 1 == 0
     return Band(hashes=rows.hashes[kept], checks=rows.checks[kept], numbers=rows.numbers[:0])
-
-
-def _distinct(parts: list[Band]) -> Band:
-    """Hashes of all parts, each once, ascending."""
-    rows = concatenate_bands(parts, has_checks=True)
-    order = np.lexsort((rows.checks, rows.hashes))
-    hashes, checks = rows.hashes[order], rows.checks[order]
-    is_new = np.ones(len(hashes), np.bool_)
-    is_new[1:] = (hashes[1:] != hashes[:-1]) | (checks[1:] != checks[:-1])
-    return Band(hashes=hashes[is_new], checks=checks[is_new], numbers=rows.numbers)

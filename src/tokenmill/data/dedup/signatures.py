@@ -147,12 +147,26 @@ class SignatureFile:
 
     def band(self, band: int, first: int, last: int) -> Band:
         """Rows of a band with hashes in [first, last)."""
-        count, fence_count = self.counts[band], -(-self.counts[band] // _STEP)
-        fences = self._read(self._starts[band], fence_count, "<u8")
+        return self._read_rows(band, first, last, *self._find_rows(band, first, last))
+
+    def read_blocks(self, band: int, first: int, last: int, max_rows: int) -> Iterator[Band]:
+        """Yield what ``band`` returns, in blocks of at most ``max_rows``."""
+        low, high = self._find_rows(band, first, last)
+        for start in range(low, high, max_rows):
+            yield self._read_rows(band, first, last, start, min(start + max_rows, high))
+
+    def _find_rows(self, band: int, first: int, last: int) -> tuple[int, int]:
+        """Return the bounds of some rows among which are all with hashes in [first, last)."""
+        count = self.counts[band]
+        fences = self._read(self._starts[band], -(-count // _STEP), "<u8")
         # rows that equal the first hash may precede the fence that equals it
         low = max(0, _STEP * (_lower_bound(fences, first) - 1))
-        high = min(count, _STEP * _lower_bound(fences, last))
-        hashes_at = self._starts[band] + 8 * fence_count
+        return low, min(count, _STEP * _lower_bound(fences, last))
+
+    def _read_rows(self, band: int, first: int, last: int, low: int, high: int) -> Band:
+        """Return those of the rows [low, high) that have hashes in [first, last)."""
+        count = self.counts[band]
+        hashes_at = self._starts[band] + 8 * -(-count // _STEP)
         hashes = self._read(hashes_at + 8 * low, high - low, "<u8")
         begin, end = _lower_bound(hashes, first), _lower_bound(hashes, last)
         hashes = checks = hashes[begin:end]
