@@ -28,13 +28,13 @@ def read_state(folder: JobFolder) -> dict[str, list[str]]:
 def read_digests(folder: JobFolder) -> set[str]:
     """Return the SHA-256 of each file that a job has made or published, also before a removal."""
     digests = set(read_state(folder)["outputs"])
-    for commit in folder.commits():
-        for output in commit["outputs"]:
-            digests.add(output["sha256"])
-            if output["name"] == FILE_LIST:
-                with contextlib.suppress(*_DAMAGE):  # the job can publish again without its list
-                    files = storage.read_json(folder.at(output["path"]))["files"]
-                    digests.update(file["sha256"] for file in files)
+    outputs = [output for commit in folder.commits() for output in commit["outputs"]]
+    for output in outputs:
+        digests.add(output["sha256"])
+        if output["name"] == FILE_LIST:
+            with contextlib.suppress(*_DAMAGE):  # the job can publish again without its list
+                files = storage.read_json(folder.at(output["path"]))["files"]
+                digests.update(file["sha256"] for file in files)
     return digests
 
 

@@ -382,8 +382,8 @@ def _describe_other(facts: _Facts) -> Iterator[str]:
     if inherited:
         yield "These runs kept out from their start what had been removed from an earlier one:"
         yield write_table(("run", "removed from", "date"), "lll", inherited)
-    if "shards_gone" in facts["gaps"] or any(RUN_IS_GONE in each["name"] for each in facts["datasets"]):
-        yield "**Some of the data is gone, so removals from it may be missing here.**"
+    if any(RUN_IS_GONE in each["name"] for each in facts["datasets"]):
+        yield "**A run that made some of the data is gone, so removals from it may be missing here.**"
     elif not rows and not inherited:
         yield "No removal of a document is on record."
     yield "#### Personal data"

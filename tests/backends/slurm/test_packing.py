@@ -318,3 +318,12 @@ def test_the_default_partition_decides_unless_a_plugin_may_choose_another(answer
     assert ("SLURM shows none" in "".join(policy.describe_problems([job]))) == is_default
     assert policy.fit_default_time(job).resources.time_seconds == (600 if is_default else 3600)
     assert ("ask for 10 min, not 60" in caplog.text) == is_default
+
+
+@pytest.mark.parametrize(("other", "stated"), [("MaxTime=00:30:00", 0), ("", 1800)])
+def test_the_default_time_fits_a_ceiling_that_no_plugin_can_avoid(answers, other, stated):
+    answers["config"] += "JobSubmitPlugins = lua\n"
+    answers["partition"] += f"MaxTime=00:10:00\nPartitionName=long {other}"
+    policy = SlurmExecutor(Site(name="s", max_time_seconds=stated)).limit_policy
+    job = leave_open(make_recipe(1).jobs[0], None, set())
+    assert policy.fit_default_time(job).resources.time_seconds == 1800

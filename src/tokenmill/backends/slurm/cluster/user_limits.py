@@ -19,7 +19,6 @@ __all__: list[str] = []
 
 JOBS = "jobs"
 """Counted like a TRES of which every job takes one, so that its minutes are wall time."""
-STATED_TIME = "max_time_seconds"
 STATED_QUEUE = "max_queued_jobs"
 """The setting of a site's own limit, which counts all jobs of the user."""
 _SETTINGS = {
@@ -219,7 +218,7 @@ def with_stated_limits(shown: UserLimits, site: Site, num_nodes: float = 1) -> U
     """Add the ceilings of a flat site, for a job of so many nodes, to the limits that SLURM shows."""
     source = f"site {site.name}"
     stated = [
-        ("job_minutes", STATED_TIME, site.find_max_seconds(num_nodes) / 60),
+        ("job_minutes", "max_time_seconds", site.find_max_seconds(num_nodes) / 60),
         ("submitted", STATED_QUEUE, site.max_queued_jobs or math.inf),
     ]
     limits = [

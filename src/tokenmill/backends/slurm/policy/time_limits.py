@@ -2,11 +2,11 @@
 
 import contextlib
 import shlex
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from tokenmill.backends.slurm.cluster.limits import ClusterFacts, fitted
-from tokenmill.backends.slurm.cluster.user_limits import JOBS, STATED_TIME, PolicyLimit
+from tokenmill.backends.slurm.cluster.user_limits import JOBS, PolicyLimit, UserLimits, with_stated_limits
 from tokenmill.backends.slurm.commands.clusters import on_cluster
 from tokenmill.backends.slurm.commands.headers import read_place, shell_default
 from tokenmill.backends.slurm.commands.routing import (
@@ -63,11 +63,12 @@ def fit_default_time(job: Job, site: Site, cluster: ClusterFacts) -> Job:
     is_default = "time_seconds" in job.sized and own.time_seconds == Resources.time_seconds
     if not is_default or "time" in site.for_job(own).flags or has_reservation(job, site):
         return job
-    limit = find_time_limit(job, site, cluster)
+    if may_be_routed(job, site, cluster):  # a shorter time could keep it out of the partition that it needs
+        limit = _find_limit_of_any_partition(job, site, cluster)
+    else:
+        limit = find_time_limit(job, site, cluster)
     if limit is None or not 0 < 60 * limit.value < own.time_seconds:
         return job
-    if limit.setting != STATED_TIME and may_be_routed(job, site, cluster):
-        return job  # a shorter time could keep it out of the partition that it needs
     seconds = int(60 * limit.value)
     warn_once(
         f"jobs without a time of their own ask for {seconds // 60} min, not {own.time_seconds // 60}, "
@@ -116,7 +117,22 @@ def _can_split(job: Job, site: Site) -> bool:
 def find_time_limit(job: Job, site: Site, cluster: ClusterFacts) -> PolicyLimit | None:
     """Return the lowest limit on the time of a job's parts, each in its most generous partition."""
     parts = find_smallest_request(job, site, cluster)
-    places = [max(part.places.values(), key=lambda place: place.max_seconds) for part in parts]
+    return _select_time_limit([part.places.values() for part in parts])
+
+
+def _find_limit_of_any_partition(job: Job, site: Site, cluster: ClusterFacts) -> PolicyLimit | None:
+    """As ``find_time_limit``, but a part that names no partition may run in any."""
+    parts = parts_of(job.resources)
+    choices = []
+    for part, place in zip(parts, part_sites(parts, site, job.resources.section), strict=True):
+        named, account, qos = read_place(part_flags({}, part, place))
+        names = named.split(",") if named else list(cluster.partitions)
+        choices.append([with_stated_limits(cluster.user_limits(name, account, qos), place) for name in names])
+    return _select_time_limit(choices)
+
+
+def _select_time_limit(choices: Sequence[Iterable[UserLimits]]) -> PolicyLimit | None:
+    places = [max(each, key=lambda place: place.max_seconds) for each in choices]
     limits = [limit for place in places for limit in place.select("job_minutes") if limit.tres == JOBS]
     return min(limits, key=lambda limit: limit.value, default=None)
 
