@@ -148,7 +148,7 @@ def _list_ports(folder: JobFolder, name: str, writer: JobFolder, urls: Sequence[
 def _list_other_routes(folder: JobFolder, name: str) -> list[InputRoute]:
     """Return the routes of those files of an input that no known job wrote."""
     given = list_given_routes(folder, name)
-    routes = [*given, *(InputRoute(name=each) for each in name_lost_results(folder, name))]
+    routes = [*given, *(InputRoute(name=each, is_lost=True) for each in name_lost_results(folder, name))]
     return routes or [InputRoute(name=f"the input {name}")]
 
 

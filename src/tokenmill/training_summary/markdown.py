@@ -10,7 +10,6 @@ from tokenmill.html.markdown import escape_markdown, write_table
 from tokenmill.html.units import counted
 from tokenmill.operations.report_sections.consent import SIGNALS
 from tokenmill.training_summary.facts import find_size_band
-from tokenmill.training_summary.routes import RUN_IS_GONE
 from tokenmill.training_summary.tally import GAPS
 
 __all__: list[str] = []
@@ -382,7 +381,7 @@ def _describe_other(facts: _Facts) -> Iterator[str]:
     if inherited:
         yield "These runs kept out from their start what had been removed from an earlier one:"
         yield write_table(("run", "removed from", "date"), "lll", inherited)
-    if any(RUN_IS_GONE in each["name"] for each in facts["datasets"]):
+    if facts["has_lost_runs"]:
         yield "**A run that made some of the data is gone, so removals from it may be missing here.**"
     elif not rows and not inherited:
         yield "No removal of a document is on record."

@@ -19,7 +19,6 @@ from tokenmill.run_folder.reading import read_run
 
 __all__: list[str] = []
 
-RUN_IS_GONE = "whose run is gone"
 _UNIT = "#unit=repository"
 """The option that the recipe ``code`` adds to the user's path."""
 _PUBLIC_NAME = re.compile(r"commoncrawl://|hf://|.*\bCC-(MAIN|NEWS)\b|.*wik[a-z]*-(\d{8}|latest)-pages")
@@ -37,6 +36,8 @@ class InputRoute:
     """Those of them of which no rejected documents were taken."""
     is_generated: bool = False
     """Whether a model wrote the text from the input."""
+    is_lost: bool = False
+    """Whether the input is the result of a run that is gone, with all its records."""
 
     @property
     def label(self) -> str:
@@ -53,7 +54,7 @@ def list_routes(folder: JobFolder, port: str) -> list[InputRoute]:
     """Return the routes of the documents of a job's port; an empty one stands for all ports."""
     if folder.manifest() is None:
         name = split_job_url(folder.url).job
-        return [InputRoute(name=f"the result of the job {name}, {RUN_IS_GONE}")]
+        return [InputRoute(name=f"the result of the job {name}, whose run is gone", is_lost=True)]
     job = folder.job
     name = find_documents_input(job)
     routes = []
