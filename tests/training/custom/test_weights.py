@@ -242,3 +242,18 @@ def test_without_an_ema_a_job_is_as_before():
     assert set(ports_of_training(config_of(ema_decay=0.9)).gives) - set(
         ports_of_training(config_of()).gives
     ) == {"ema"}
+
+
+class SeldomRandom(torch.optim.SGD):
+    def step(self, closure=None):
+        if torch.rand(()) < 0.995:
+            super().step(closure)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_seldom_effect_of_random_numbers_is_found_whatever_the_seed(seed):
+    torch.manual_seed(seed)
+    before = torch.get_rng_state()
+    with pytest.raises(ConfigError, match="gives another result each time"):
+        entry_of(OptimizerConfig(kind=f"{__name__}.SeldomRandom"))
+    assert torch.equal(before, torch.get_rng_state())

@@ -37,6 +37,8 @@ _RATES = (0.01, 0.03, 0.02, 0.01, 0.02)
 """They repeat."""
 _NUM_STEPS = 16
 """More than the periods that classes have without an option, such as the first steps of RAdam."""
+_NUM_DRAWS = 20
+"""Trials of a class that draws random numbers, whose effect rounding may often hide."""
 _MAX_PERIOD = 1000
 """A larger whole number among the options is taken for a size."""
 _BATCH_ROUNDING = 0.01
@@ -67,6 +69,7 @@ def _probe(config: OptimizerConfig) -> OptimizerEntry:
     hidden_only = config.applies_to == "hidden_matrices"
     is_elementwise = name_of(cls) in _ELEMENTWISE or bool(getattr(cls, "is_elementwise", False))
     with torch.random.fork_rng([]), torch.no_grad():
+        torch.default_generator.manual_seed(0)  # so that the driver and all ranks reach the same verdict
         dtype = _choose_dtype(config, cls)
         cases = _draw_cases([PROBE_SHAPES[1]] * 3 if hidden_only else PROBE_SHAPES, _NUM_STEPS, dtype)
         _check_dims(config, cls, cases)
@@ -195,7 +198,9 @@ def _check_dims(config: OptimizerConfig, cls: type[torch.optim.Optimizer], cases
 def _check_departures(
     config: OptimizerConfig, cls: type[torch.optim.Optimizer], cases: Sequence[_Case], *, is_elementwise: bool
 ) -> None:
+    random_state = torch.get_rng_state()
     apart = [_plain(config, [case]) for case in cases]
+    has_drawn = not torch.equal(random_state, torch.get_rng_state())
     expected = [result for [result], _ in apart]
 
     def check(run: Callable[[_Case], Tensor], what: str, fix: str) -> None:
@@ -203,11 +208,12 @@ def _check_departures(
             if not _is_close(run(case), wanted):
                 raise ConfigError(f"{config.kind} {what}", where=source_of(cls.step), fix=fix)
 
-    check(
-        lambda case: _plain(config, [case])[0][0],
-        "gives another result each time, so a training could not be resumed to the same weights",
-        "keep state in self.state[parameter], not in the class or module, and draw no random numbers",
-    )
+    for _ in range(_NUM_DRAWS if has_drawn else 1):
+        check(
+            lambda case: _plain(config, [case])[0][0],
+            "gives another result each time, so a training could not be resumed to the same weights",
+            "keep state in self.state[parameter], not in the class or module, and draw no random numbers",
+        )
     if len(cases) > 1 and _combines(config, cases, apart):
         raise ConfigError(
             f"{config.kind} updates a parameter by what it sees in others, which may be on other ranks",
