@@ -341,9 +341,12 @@ def test_damage_in_a_note_or_in_an_earlier_run_stops_no_removal(project):
 
 
 @pytest.mark.not_quick
-def test_a_summary_does_not_deny_the_removals_of_a_corpus_that_is_gone(project):
+@pytest.mark.parametrize(
+    "shards", ["runs/corpus:tokens.train", "runs/corpus/jobs/tokens-*/data/train/*.tokens"]
+)
+def test_a_summary_does_not_deny_the_removals_of_a_corpus_that_is_gone(project, shards):
     mill("run corpus.yaml --run-dir runs/corpus")
-    mill("run base.yaml --run-dir runs/a --set inputs.shards=runs/corpus:tokens.train")
+    mill(f"run base.yaml --run-dir runs/a --set inputs.shards={shards}")
     shutil.rmtree("runs/corpus")
     page = mill("training-summary runs/a").output
     assert "removals from it may be missing" in page

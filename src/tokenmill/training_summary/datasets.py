@@ -48,10 +48,12 @@ class DatasetFinder:
 
     Attributes:
         unknown: stands for all data that cannot be traced to one data set.
+        has_lost_runs: whether any data came from a run that is gone, with its record of removals.
     """
 
     def __init__(self) -> None:
         self.unknown = SourceDataset(name="unknown", routes=[InputRoute(name="unknown")])
+        self.has_lost_runs = False
         self._datasets: dict[tuple[str, tuple[str, ...]], SourceDataset] = {}
         self._files: dict[str, dict[str, DocumentFile]] = {}
 
@@ -117,6 +119,7 @@ class DatasetFinder:
             _add_steps(steps, read_result_history(writer, port).steps)
             routes += list_routes(writer, port)
         routes = routes or list(self.unknown.routes)
+        self.has_lost_runs |= any(route.is_lost for route in routes)
         models = tuple(dict.fromkeys([*_list_generators(reader, steps), *generators]))
         for place, route in enumerate(routes):
             if generators or any(_list_generators(reader, {url: steps[url] for url in route.jobs})):

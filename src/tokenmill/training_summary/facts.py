@@ -101,7 +101,7 @@ def collect_facts(request: SummaryRequest, on_progress: Callable[[str], None]) -
         "domains": _describe_domains(tally.domains[False], request),
         "domains_of_public_datasets": _describe_domains(tally.domains[True], request),
         "removals": removals.describe(),
-        "has_lost_runs": any(route.is_lost for route in routes),
+        "has_lost_runs": finder.has_lost_runs,
         "notes": tally.notes,
     }
 

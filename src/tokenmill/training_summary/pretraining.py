@@ -131,6 +131,8 @@ class PretrainingCount:
         parent = url.rpartition("/")[0]
         if parent not in self._writers:
             self._writers[parent] = find_job(url, folder)
+            if self._writers[parent] is None and find_run(url):  # the input may name it by a plain path
+                self._finder.has_lost_runs = True
         writer = self._writers[parent]
         key = writer.url if writer else f"{folder.url}:{name}"
         if key not in self._families:

@@ -257,3 +257,11 @@ def test_a_gang_of_more_nodes_than_the_partition_has_is_named():
     describe = SlurmExecutor(SITE).limit_policy.describe_problems
     assert not describe([gang(tasks=100, cpus=128)])
     assert "101 nodes, but partition cpu has 100" in describe([gang(tasks=101, cpus=128)])[0]
+
+
+def test_under_a_plugin_the_default_time_fits_the_ceiling_of_the_number_of_nodes(whole_nodes):
+    whole_nodes["config"] += "JobSubmitPlugins = lua\n"
+    tiers = (TimeTier(min_nodes=4, seconds=2 * HOUR),)
+    policy = SlurmExecutor(Site(name="s", max_time_seconds=1800, max_time_by_nodes=tiers)).limit_policy
+    jobs = [replace(gang(tasks=tasks, cpus=128), sized=("time_seconds",)) for tasks in (3, 4)]
+    assert [policy.fit_default_time(job).resources.time_seconds for job in jobs] == [1800, HOUR]

@@ -124,10 +124,12 @@ def _find_limit_of_any_partition(job: Job, site: Site, cluster: ClusterFacts) ->
     """As ``find_time_limit``, but a part that names no partition may run in any."""
     parts = parts_of(job.resources)
     choices = []
-    for part, place in zip(parts, part_sites(parts, site, job.resources.section), strict=True):
+    places = part_sites(parts, site, job.resources.section)
+    for part, place, request in zip(parts, places, find_smallest_request(job, site, cluster), strict=False):
         named, account, qos = read_place(part_flags({}, part, place))
         names = named.split(",") if named else list(cluster.partitions)
-        choices.append([with_stated_limits(cluster.user_limits(name, account, qos), place) for name in names])
+        shown = [cluster.user_limits(name, account, qos) for name in names]
+        choices.append([with_stated_limits(each, place, request.tres["node"]) for each in shown])
     return _select_time_limit(choices)
 
 
