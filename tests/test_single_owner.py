@@ -121,7 +121,6 @@ def test_no_module_takes_the_kind_of_a_job_from_the_name_of_its_entry() -> None:
     by_name = rf"""{entry}\)?(\.(starts|ends)with\(| [!=]= [_A-Zf"])|entry\.startswith\("tokenmill"""
     other_questions = {
         "executors/attempt.py": "whether a notebook may have defined it anew",
-        "run_folder/graph.py": "the identity, of which the name is a part",
         "run_folder/jobs/ports.py": "whether the code is tokenmill's",
         "values.py": "whose import has failed",
     }

@@ -4,11 +4,14 @@ import contextlib
 import os
 import re
 import shlex
+import shutil
 import signal
 import sys
+import tempfile
 import threading
 from collections import Counter
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 from typer.testing import CliRunner, Result
@@ -19,6 +22,8 @@ MAX_FIXES = 4
 """Several refusals may stand before one command, such as an unfinished parent and a removal."""
 _FIX = re.compile(r"^\s*fix: (.*)", re.MULTILINE)
 _TYPED = re.compile(r"\b(?:tokenmill|rm) [^;`(]+")
+_NEXT_ALTERNATIVE = re.compile(r"; (?=or |for |to )")
+_OTHER_SEED = 99
 
 
 class SequenceError(Exception):
@@ -45,6 +50,23 @@ class Terminal:
         self._interrupts = False
         sys.addaudithook(self._on_event)
 
+    @contextlib.contextmanager
+    def on_a_copy(self) -> Iterator[None]:
+        """Undo all that the block does to the projects, unless it fails. The copy has the same paths."""
+        project = Path.cwd()
+        home = project.parent
+        num_commands = len(self.history)
+        self.history.append("# on a copy")
+        with tempfile.TemporaryDirectory(dir=home.parent) as folder, self.interrupting(False):
+            kept = home.rename(Path(folder, "kept"))
+            shutil.copytree(kept, home, symlinks=True)
+            os.chdir(project)
+            yield
+            shutil.rmtree(home)
+            kept.rename(home)
+            os.chdir(project)
+        del self.history[num_commands:]
+
     def attempt(self, line: str) -> Result:
         """Give a command once."""
         self.history.append(f"tokenmill {line}")
@@ -66,14 +88,30 @@ class Terminal:
             require(fixes and followed.isdisjoint(fixes), f"the command fails:\n{result.output[-1500:]}")
             followed.update(fixes)
             for fix in fixes:
-                for part in fix.split("; then "):
+                # The sequence goes on with the first alternative that is a command.
+                chosen, *others = sorted(
+                    _NEXT_ALTERNATIVE.split(fix), key=lambda each: not _TYPED.search(each)
+                )
+                for alternative in others:
+                    self._try_alternative(line, fix, alternative)
+                for part in chosen.split("; then "):
                     self._follow(part, result.output)
         raise SequenceError(f"the fixes have no end: {followed}")
+
+    def _try_alternative(self, line: str, fix: str, alternative: str) -> None:
+        with self.on_a_copy():
+            if alternative == "resume without --set":
+                self._follow(f"tokenmill {line.partition(' --set ')[0]}", fix)
+            else:
+                self._follow(alternative.partition(". ")[0].replace("=OTHER", f"={_OTHER_SEED}"), fix)
+                require(fix not in self.attempt(line).output, f"the refusal stays after: {alternative}")
+        self.fixes["of these, further alternatives"] += 1
 
     def _follow(self, fix: str, output: str) -> None:
         typed = _TYPED.search(fix)
         if typed is None:
             raise SequenceError(f"the fix cannot be typed:\n{output[-1500:]}")
+        require(len(_TYPED.findall(fix)) == 1, f"a command of this fix would not be run: {fix}")
         program, _, rest = typed[0].partition(" ")
         if program == "rm":
             self.history.append(typed[0])

@@ -1,5 +1,6 @@
 """The steps from which ``faults/sequences`` draws. Each returns the run that it changed, or None for all."""
 
+import copy
 import itertools
 import os
 import random
@@ -45,12 +46,18 @@ class Steps:
         """The files of each project that was left for its copy."""
 
     def take(self, name: str) -> None:
-        """Take a step, and check all files and the summaries that it can affect."""
+        """Take a step, check all files and the summaries that it can affect, and resume every run."""
         self._terminal.history.append(f"# {name}")
         run = getattr(self, name)()
         self._judge.check_files(self._project)
         for each in [run, *self._project.list_readers(run)] if run else self._project.runs:
             self._judge.check_summary(each)
+        # A resume ends a stop and repairs references, which the next step must still find as they are.
+        with self._terminal.on_a_copy():
+            project = copy.deepcopy(self._project)
+            for each in project.runs:
+                self._judge.check_resume(each)
+            self._judge.check_files(project)
 
     def finish(self) -> None:
         """Resume and verify every run."""

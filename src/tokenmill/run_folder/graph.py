@@ -180,8 +180,9 @@ def identity_of(job: Job, input_identities: Mapping[str, str]) -> str:
 
 
 def _identifying_options(entry: str, config: Mapping[str, object]) -> dict[str, object]:
-    # The name is a part of the digest. A role would need an import, on which no identity may depend.
-    ignored = DIAGNOSTIC_OPTIONS if entry.startswith("tokenmill.alignment.") else ()
+    from tokenmill.compat.identities import ignores_diagnostic_options
+
+    ignored = DIAGNOSTIC_OPTIONS if ignores_diagnostic_options(entry) else ()
     return {key: value for key, value in config.items() if key not in ignored}
 
 
