@@ -213,6 +213,21 @@ def list_processes() -> list[int]:
     return [int(name) for name in names if name.isdigit()]
 
 
+def list_other_threads() -> list[str]:
+    """Return the names of this process's threads on Linux, native ones too, without the main thread."""
+    others = (name for name in os.listdir("/proc/self/task") if int(name) != os.getpid())
+    return [text for name in others if (text := _read_text(f"/proc/self/task/{name}/comm").strip())]
+
+
+def list_open_paths() -> list[str]:
+    """Return the files and devices that this process of Linux has open."""
+    paths = []
+    for name in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(OSError):  # the listing's own descriptor is closed by now
+            paths.append(os.readlink(f"/proc/self/fd/{name}"))
+    return paths
+
+
 def read_parent(pid: int) -> int:
     """Return the id of the parent of a process of Linux; 0 if it is unknown."""
     fields = _read_text(f"/proc/{pid}/stat").rpartition(")")[2].split()

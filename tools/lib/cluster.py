@@ -68,6 +68,8 @@ class Cluster:
     """A further user of the profile's accounts."""
     real_size: bool = False
     """With a centre's real nodes, for which jobs are queued but never run."""
+    options: tuple[str, ...] = ()
+    """Further options of its start, which prevail."""
 
     @property
     def environment(self) -> dict[str, str]:
@@ -83,7 +85,7 @@ class Cluster:
         command += ["--message-timeout", str(MESSAGE_TIMEOUT), "--profile", self.profile]
         command += ["--accounting"] if self.accounting else []
         command += ["--real-size"] if self.real_size else ["--max-array-size", "11"]
-        command += ["--member", self.member]
+        command += ["--member", self.member, *self.options]
         done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=900)
         return "" if done.returncode == 0 else done.stderr.strip()
 
@@ -211,6 +213,7 @@ def running_cluster(
     nodes: int = 4,
     member: str = "",
     real_size: bool = False,
+    options: tuple[str, ...] = (),
 ) -> Iterator[Cluster]:
     """A new cluster that is removed on exit, or the one that is running in the folder ``existing``."""
     if existing:
@@ -226,6 +229,7 @@ def running_cluster(
         nodes=nodes,
         member=member,
         real_size=real_size,
+        options=options,
     )
     try:
         if problem := cluster.start():

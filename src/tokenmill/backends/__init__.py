@@ -6,6 +6,7 @@
     mpi/        as the ranks of an MPI world
     slurm/      as SLURM jobs
 
+``pool/`` runs the workers of one node, for ``processes`` and ``slurm`` alike.
 ``queues`` leads commands to a scheduler's queue, and ``controllers`` submits a driver as a job. ``stopping``
 gives a training on this machine the time to save.
 

@@ -1,4 +1,7 @@
-"""Tasks as processes of this machine (multiprocessing, spawn).
+"""Tasks as processes of this machine.
+
+They are forks of a ``fork_server``, which imports their code once, and the tasks of an array are a pool as on
+a node of a cluster. Where a fork is not safe, as on macOS, multiprocessing spawns each task.
 
 The processes end with the driver: a driver that is killed leaves no worker behind. Two drivers would still be
 safe, since only the first commit of a shard counts.
@@ -11,11 +14,13 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from multiprocessing.process import BaseProcess
 
 from tokenmill import storage
+from tokenmill.backends.pool.fork_server import ForkedProcess, ForkServers
+from tokenmill.backends.pool.workers import WorkerPool, locate_output
 from tokenmill.backends.stopping import record_killed, wait_for_stop
 from tokenmill.environment import set_defaults, variable
 from tokenmill.errors import TokenmillError
@@ -28,19 +33,24 @@ from tokenmill.executors.worker import (
     EXIT_DONE,
     EXIT_FAILED,
     EXIT_STOPPED,
+    check_version,
     collect_less_often,
     install_secrets,
     log_to_stdout,
     redirect_output,
+    report_error,
     show_gpus,
     watch_parent,
     work,
 )
+from tokenmill.run_folder.files.heartbeats import Sender
 from tokenmill.run_folder.jobs.job import Job
+from tokenmill.run_folder.leases import is_running
 from tokenmill.run_folder.ledger import JobFolder
 
 __all__ = ["ProcessesExecutor", "end_processes", "has_failed", "process_main", "start_tasks"]
 
+TaskProcess = BaseProcess | ForkedProcess
 _SPIN_COUNT = 10_000
 """GNU OpenMP's default is 300,000."""
 _GRACE_SECONDS = 10.0
@@ -62,8 +72,11 @@ class ProcessesExecutor:
 
     def __init__(self, workers: int) -> None:
         self.workers = workers
-        self._started: dict[str, list[BaseProcess]] = {}
+        self._started: dict[str, list[TaskProcess]] = {}
         self._gangs: dict[str, Launch] = {}
+        self._pools: dict[str, Launch] = {}
+        """The launches whose only process is a pool."""
+        self._servers = ForkServers()
         self._gpus = GpuPool()
         self._ends: dict[str, dict[str, str]] = {}
 
@@ -73,8 +86,7 @@ class ProcessesExecutor:
 
     def free_slots(self) -> int:
         """Workers without a process."""
-        alive = sum(process.is_alive() for processes in self._started.values() for process in processes)
-        return self.workers - alive
+        return self.workers - sum(len(self._list_running(token)) for token in self._started)
 
     def room(self, job: Job, num_tasks: int) -> int:
         """As ``SharesGpus.room``."""
@@ -85,7 +97,44 @@ class ProcessesExecutor:
         record_intent(launch, self.name)
         if launch.folder.job.layout == "gang":
             self._gangs[launch.token] = launch
-        self._started[launch.token] = start_tasks(launch, self._gpus)
+        job = launch.folder.job
+        gpus = self._gpus.of_tasks(launch)
+        server = self._servers.prepare(launch.folder, _choose_defaults(job), has_gpus=any(gpus))
+        if server is None:
+            self._started[launch.token] = list(start_tasks(launch, self._gpus))
+            return
+        started = self._started[launch.token] = []
+        if job.layout == "array" and launch.num_tasks > 1 and storage.is_local(launch.url):
+            self._pools[launch.token] = launch
+            started.append(server.start(_pool_main, launch.folder.url, _place_task(launch, 0), gpus))
+        else:
+            for index, ids in enumerate(gpus):
+                started.append(server.start(process_main, *_list_arguments(launch, index, server.pid, ids)))
+        for index, ids in enumerate(gpus):
+            self._gpus.reserve(ids, launch, functools.partial(self._is_running, launch.token, index))
+
+    def _list_running(self, token: str) -> set[int]:
+        """Return the tasks of a launch that hold their cores and GPUs; a replacement counts as its first."""
+        alive = {index for index, process in enumerate(self._started.get(token, [])) if process.is_alive()}
+        launch = self._pools.get(token)
+        if launch is None or not alive:
+            return alive
+        heartbeats = launch.folder.heartbeat_files.read(token, [Sender(0, is_pool=True)])
+        if not heartbeats:
+            return set(range(launch.num_tasks))
+        return {
+            task % launch.num_tasks
+            for task, last in heartbeats.items()
+            if last["state"] != "ended" or is_running(last["pid"], last["process_started"])
+        }
+
+    def _is_running(self, token: str, task: int) -> bool:
+        return task in self._list_running(token)
+
+    def end_helpers(self) -> None:
+        """As ``KeepsProcesses.end_helpers``."""
+        if not self._started:
+            self._servers.close()
 
     def live(self, launches: Sequence[Launch]) -> set[str]:
         """Launches with a process that runs; a gang that lost a rank is ended first."""
@@ -97,6 +146,7 @@ class ProcessesExecutor:
                 alive.add(token)
             else:
                 ended = self._started.pop(token)
+                self._pools.pop(token, None)
                 for process in ended:
                     process.join()
                 killed = [process for process in ended if (process.exitcode or 0) < 0]
@@ -107,9 +157,7 @@ class ProcessesExecutor:
         """Tasks whose processes run; unknown for a gang."""
         if launch.token in self._gangs:
             return None
-        return {
-            index for index, process in enumerate(self._started.get(launch.token, [])) if process.is_alive()
-        }
+        return self._list_running(launch.token)
 
     def ends(self, launch: Launch) -> dict[str, str]:
         """Processes that a signal ended."""
@@ -134,22 +182,14 @@ class ProcessesExecutor:
 
 
 def start_tasks(launch: Launch, gpus: GpuPool | None = None) -> list[BaseProcess]:
-    """Start the processes of a launch: one per task or rank, with its share of the ``gpus``."""
+    """Spawn the processes of a launch: one per task or rank, with its share of the ``gpus``."""
     context = multiprocessing.get_context("spawn")
-    gang = launch.folder.job.layout == "gang"
     started: list[BaseProcess] = []
     gpus = gpus or GpuPool()
     for index, ids in enumerate(gpus.of_tasks(launch)):
-        if gang:
-            place = TaskPosition(
-                launch=launch.token, rank=index, world_size=launch.num_tasks, local_rank=index
-            )
-        else:
-            place = TaskPosition(launch=launch.token, index=index, num_tasks=launch.num_tasks)
-        output = storage.join(launch.url, f"task-{index}.out") if storage.is_local(launch.url) else ""
         process = context.Process(
             target=process_main,
-            args=(launch.folder.url, place, output, os.getpid(), ids),
+            args=_list_arguments(launch, index, os.getpid(), ids),
             name=f"{launch.folder.job.name}-{index}",
         )
         start_process(process)
@@ -158,50 +198,77 @@ def start_tasks(launch: Launch, gpus: GpuPool | None = None) -> list[BaseProcess
     return started
 
 
+def _place_task(launch: Launch, index: int) -> TaskPosition:
+    if launch.folder.job.layout == "gang":
+        return TaskPosition(launch=launch.token, rank=index, world_size=launch.num_tasks, local_rank=index)
+    return TaskPosition(launch=launch.token, index=index, num_tasks=launch.num_tasks)
+
+
+def _list_arguments(launch: Launch, index: int, parent: int, gpus: GpuIds) -> tuple[object, ...]:
+    """Return the arguments of ``process_main`` for a task."""
+    output = storage.join(launch.url, f"task-{index}.out") if storage.is_local(launch.url) else ""
+    return launch.folder.url, _place_task(launch, index), output, parent, gpus
+
+
 def process_main(job_url: str, place: TaskPosition, output: str, parent: int, gpus: GpuIds = ()) -> None:
     """Body of a worker process; its printed lines go to ``output``."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the whole group; the driver decides
     show_gpus(gpus)
+    watch_parent(parent, lambda: os._exit(EXIT_FAILED))
+    _run_process(job_url, place, output, work)
+
+
+def _pool_main(job_url: str, first: TaskPosition, gpus: Sequence[GpuIds]) -> None:
+    def run(folder: JobFolder, place: TaskPosition, stop: Stop) -> int:
+        check_version(folder)
+        return WorkerPool(folder, place, stop, gpus).run()
+
+    _run_process(job_url, first, locate_output(JobFolder(job_url), first), run)
+
+
+def _run_process(
+    job_url: str, place: TaskPosition, output: str, run: Callable[[JobFolder, TaskPosition, Stop], int]
+) -> None:
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the whole group; the driver decides
+    signal.signal(signal.SIGUSR2, signal.SIG_IGN)  # a nudge must not cut the exit handlers short
     if output:
         redirect_output(output)
-    watch_parent(parent, lambda: os._exit(EXIT_FAILED))
     stop = Stop()
     stop.install_handlers()
     try:
         folder = JobFolder(job_url)
-        _limit_spinning(folder.job)
+        set_defaults(_choose_defaults(folder.job))
         install_secrets(folder)
         log_to_stdout()
         collect_less_often()
-        sys.exit(work(folder, replace(place, scheduler_id=str(os.getpid())), stop))
+        sys.exit(run(folder, replace(place, scheduler_id=str(os.getpid())), stop))
     except TokenmillError as error:
-        print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)
-        sys.exit(EXIT_FAILED)
+        sys.exit(report_error(error))
 
 
-def _limit_spinning(job: Job) -> None:
-    """Let the threads of a job sleep soon while they wait; OpenMP reads this when torch is loaded.
+def _choose_defaults(job: Job) -> dict[str, str]:
+    """Return variables that let a job's threads sleep soon while they wait; OpenMP reads them at its import.
 
     A thread that spins takes the core from the one that it waits for, once any other program is busy.
     """
     has_threads = job.resources.threads or job.config.get("num_threads", 1) != 1
     if has_threads and not variable("OMP_WAIT_POLICY"):
-        set_defaults({"GOMP_SPINCOUNT": str(_SPIN_COUNT)})
+        return {"GOMP_SPINCOUNT": str(_SPIN_COUNT)}
+    return {}
 
 
-def _interrupt(processes: Sequence[BaseProcess]) -> None:
+def _interrupt(processes: Sequence[TaskProcess]) -> None:
     for process in processes:
         if process.is_alive() and process.pid:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(process.pid, signal.SIGUSR2)  # see leases.Heartbeat
 
 
-def has_failed(processes: Sequence[BaseProcess]) -> bool:
+def has_failed(processes: Sequence[TaskProcess]) -> bool:
     """True if a process ended with an error; a rank that stopped on request did not."""
     return any(process.exitcode not in (None, EXIT_DONE, EXIT_STOPPED) for process in processes)
 
 
-def end_failed_gang(launch: Launch, processes: Sequence[BaseProcess]) -> None:
+def end_failed_gang(launch: Launch, processes: Sequence[TaskProcess]) -> None:
     """End the peers of the ranks that have failed, and record how those ended if they could not.
 
     Under NCCL the peers record nothing either, so the records alone would not show who was first.
@@ -215,7 +282,7 @@ def end_failed_gang(launch: Launch, processes: Sequence[BaseProcess]) -> None:
             launch.folder.write_attempt({**record.stored, "exit": words})
 
 
-def stop_tasks(started: Sequence[tuple[Launch, Sequence[BaseProcess]]]) -> None:
+def stop_tasks(started: Sequence[tuple[Launch, Sequence[TaskProcess]]]) -> None:
     """Ask the processes of launches to stop, and kill those that do not, at once after a second Ctrl-C."""
     everyone = [process for _, processes in started for process in processes]
     deadline = time.monotonic() + _GRACE_SECONDS
@@ -234,13 +301,13 @@ def stop_tasks(started: Sequence[tuple[Launch, Sequence[BaseProcess]]]) -> None:
                 record_killed(launch)
 
 
-def _is_working(launch: Launch, processes: Sequence[BaseProcess]) -> bool:
+def _is_working(launch: Launch, processes: Sequence[TaskProcess]) -> bool:
     if launch.folder.job.layout == "gang" and has_failed(processes):  # the other ranks cannot save
         end_processes(processes, grace_seconds=_LOST_SECONDS)
     return any(process.is_alive() for process in processes)
 
 
-def end_processes(processes: Sequence[BaseProcess], grace_seconds: float = _GRACE_SECONDS) -> None:
+def end_processes(processes: Sequence[TaskProcess], grace_seconds: float = _GRACE_SECONDS) -> None:
     """Terminate processes, and kill them after a grace period."""
     deadline = time.monotonic() + grace_seconds
     for process in processes:

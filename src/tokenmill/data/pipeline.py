@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from tokenmill.data import preloading
 from tokenmill.data.block_costs import pipeline_workload
 from tokenmill.data.block_inputs import names_of_inputs, with_inputs
 from tokenmill.data.decontaminate import Decontaminate, DecontaminateConfig
@@ -61,6 +62,7 @@ from tokenmill.data.writers import PortWriter, WriterConfig
 from tokenmill.errors import ConfigError, FixScope, FormatError, InputError, TokenmillError
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import workload
 from tokenmill.run_folder.task.document_watch import shorten
 from tokenmill.telemetry import Counters
@@ -193,6 +195,7 @@ class PipelineConfig:
 @workload(
     lambda config: pipeline_workload(config.blocks, config.reader.input, config.writer, config.reader.format)
 )
+@Preloads(list_modules=preloading.list_modules, load_tables=preloading.load_tables)
 def run(config: PipelineConfig, task: Task) -> None:
     """Entry: read the shard's documents, pass them through the blocks, write what is kept and dropped.
 

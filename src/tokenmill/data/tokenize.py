@@ -32,6 +32,7 @@ from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, checker
 from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.tokens import files
@@ -173,6 +174,7 @@ def _training_workload(config: TrainTokenizerConfig) -> Workload:
     )
 )
 @workload(_training_workload)
+@Preloads(("tokenizers", "gigatoken"))
 def run_train(config: TrainTokenizerConfig, task: Task) -> None:
     """Entry: train a tokenizer on a sample of the documents (sharding mode whole).
 
@@ -283,6 +285,7 @@ def _tokenizing_workload(config: TokenizeConfig) -> Workload:
     lambda config: Ports(needs=(config.documents_input, config.tokenizer_input), gives=("train", "heldout"))
 )
 @workload(_tokenizing_workload)
+@Preloads(("tokenizers", "gigatoken", "pyarrow.parquet"))
 def run(config: TokenizeConfig, task: Task) -> None:
     """Entry: tokenize the documents of a shard.
 

@@ -27,6 +27,7 @@ from tokenmill.executors.planning.estimate import checker
 from tokenmill.models.origins import check_model_inputs
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.values import nearest
 
@@ -59,6 +60,7 @@ def ports_of_evaluation(config: EvaluateConfig) -> Ports:
 @checker(check_model_inputs)
 @ports(ports_of_evaluation)
 @workload(lambda _: Workload(max_shard_bytes=2_000_000))
+@Preloads(("tokenmill.evaluation.evaluator",))
 def run(config: EvaluateConfig, task: Task) -> None:
     """Evaluate a model on items, problems and held-out text.
 

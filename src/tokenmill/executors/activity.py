@@ -14,12 +14,13 @@ from tokenmill.executors.waiting.reasons import find_wait_cause
 from tokenmill.executors.waiting.submissions import QueueAnswer, QueuedJob, is_open
 from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.files.events import warn_once
+from tokenmill.run_folder.files.heartbeats import Sender
 from tokenmill.run_folder.ledger import JobFolder
 
 __all__ = ["Activity", "activity_of", "resume_hint", "running_seconds", "unseen_launches"]
 
 _MAX_CHECKED_TASKS = 64
-"""Tasks up to which heartbeats are checked against the queue; more do not all go silent unnoticed."""
+"""Senders up to which heartbeats are checked against the queue; more do not all go silent unnoticed."""
 _MAX_SHOWN_IDS = 3
 
 
@@ -45,9 +46,9 @@ def activity_of(folder: JobFolder, launch: str, queue: QueueAnswer | None) -> Ac
     if jobs is None:
         return _by_heartbeats(folder, launch, supervisor["state"], news)
     if any(job.is_running for job in jobs):
-        tasks = folder.started_tasks(launch)
-        is_checked = not news and len(tasks) <= _MAX_CHECKED_TASKS and not _is_recent(folder, url)
-        if is_checked and _heartbeats(folder, launch, tasks) == "expired":
+        senders = folder.heartbeat_files.list_senders(launch)
+        is_checked = not news and len(senders) <= _MAX_CHECKED_TASKS and not _is_recent(folder, url)
+        if is_checked and _heartbeats(folder, launch, senders) == "expired":
             return Activity("silent", f"SLURM lists {_ids(jobs)} as running, but its heartbeats have stopped")
         return Activity("running", news)
     # a supervisor that was killed has left a message that no longer holds
@@ -72,7 +73,7 @@ def _ids(jobs: Sequence[QueuedJob]) -> str:
 
 
 def _by_heartbeats(folder: JobFolder, launch: str, supervisor_state: str, news: str) -> Activity:
-    found = _heartbeats(folder, launch, folder.started_tasks(launch))
+    found = _heartbeats(folder, launch, folder.heartbeat_files.list_senders(launch))
     is_supervised = supervisor_state != "ended" and _is_recent(
         folder, folder.at("submissions", launch, "supervisor.json")
     )
@@ -94,19 +95,19 @@ def _is_recent(folder: JobFolder, url: str) -> bool:
 
 
 def _heartbeats(
-    folder: JobFolder, launch: str, tasks: Sequence[int]
+    folder: JobFolder, launch: str, senders: Sequence[Sender]
 ) -> Literal["none", "fresh", "ended", "expired"]:
     """fresh: a task lives; ended: all have exited by themselves; expired: some have just stopped."""
     num_ended = 0
-    for task in reversed(tasks):  # the last to start are the likeliest to run
-        heartbeat = folder.heartbeat(launch, task)
-        if heartbeat is None or heartbeat["state"] == "ended":
+    files = folder.heartbeat_files
+    for sender in reversed(senders):  # the last to start are the likeliest to run
+        if all(each["state"] == "ended" for each in files.read(launch, [sender]).values()):
             num_ended += 1
-        elif _is_recent(folder, folder.heartbeat_url(launch, task)):
+        elif _is_recent(folder, files.locate(launch, sender)):
             return "fresh"
-    if not tasks:
+    if not senders:
         return "none"
-    return "ended" if num_ended == len(tasks) else "expired"
+    return "ended" if num_ended == len(senders) else "expired"
 
 
 def unseen_launches(launches: Sequence[Launch], queue: QueueAnswer) -> set[str]:

@@ -107,6 +107,11 @@ class ExecutorAdapter:
         if isinstance(self.executor, capabilities.ChecksMachine):
             self.executor.check()
 
+    def end_helpers(self) -> None:
+        """As ``KeepsProcesses.end_helpers``; by default there are none."""
+        if isinstance(self.executor, capabilities.KeepsProcesses):
+            self.executor.end_helpers()
+
     def limits(self) -> list[str]:
         """As ``DescribesQueue.limits``; by default there are none."""
         return self.executor.limits() if isinstance(self.executor, capabilities.DescribesQueue) else []

@@ -212,6 +212,14 @@ class FitsLaunches(Protocol):
 
 
 @runtime_checkable
+class KeepsProcesses(Protocol):
+    """An executor with processes of its own beside the tasks."""
+
+    def end_helpers(self) -> None:
+        """End those processes, since the run is over; a later launch starts them again."""
+
+
+@runtime_checkable
 class RunsInAllocation(Protocol):
     """An executor whose driver runs in the allocation of its tasks, and is suspended together with them."""
 

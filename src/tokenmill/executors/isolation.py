@@ -104,6 +104,7 @@ def run_isolated(
     )
     with without_main_module() if place.in_driver else contextlib.nullcontext():
         start_process(child)
+    folder.attempt_files.add_to_journal(record)  # the child has no journal
     try:
         stall = _wait(folder, shard.index, child, marker, watch.search, stop)
     finally:
@@ -113,6 +114,7 @@ def run_isolated(
     own = [each for each in folder.read_attempts(f"{shard.index:05d}.") if each.attempt == last.attempt]
     last = own[0] if own else last
     if last.outcome != "running":
+        folder.attempt_files.add_to_journal(last.stored)
         return "search" if last.kind == "document" else last.outcome
     record = {**last.stored, "ended": time.time(), "seconds": time.time() - last.started}
     if folder.is_settled(shard.index):

@@ -112,7 +112,7 @@ def prepare_process(options: argparse.Namespace) -> tuple[JobFolder, Stop]:
     return folder, stop
 
 
-def report_error(error: TokenmillError) -> int:
+def report_error(error: TokenmillError | OSError) -> int:
     """Print the error that ends a task, and return the task's exit code."""
     print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)
     return EXIT_FAILED
@@ -158,6 +158,13 @@ def _enter_container(code: str) -> None:
     os.environ.setdefault("NUMBA_CACHE_DIR", os.path.join(cache, "tokenmill", "kernels", code))
 
 
+def load_secrets(job_url: str) -> dict[str, str]:
+    """Put the secrets of a job's run into the environment, and return them; raises as ``install_secrets``."""
+    values = secrets.load(secrets.files_of_job(job_url))
+    os.environ.update(values)
+    return values
+
+
 def install_secrets(folder: JobFolder, *, streams: bool = True) -> None:
     """Put the run's secrets into the environment, and keep secrets out of what this process writes.
 
@@ -168,8 +175,7 @@ def install_secrets(folder: JobFolder, *, streams: bool = True) -> None:
     Raises:
         ConfigError: the file of a secret is missing, empty, or readable by others.
     """
-    values = secrets.load(secrets.files_of_job(folder.url))
-    os.environ.update(values)
+    values = load_secrets(folder.url)
     declared = run_redactor(folder.run_url)
     folder.redactor = redactor(values.values()) | declared
     if streams:
@@ -187,6 +193,12 @@ def log_to_stdout() -> None:
     _log.propagate = False  # an attempt's log holds the lines of the attempt alone
     # unused fields that cost a third of the time per log line
     logging.logThreads = logging.logProcesses = logging.logMultiprocessing = False
+
+
+def name_task_in_log(task: int) -> None:
+    """Begin the worker's lines with its task, since the workers of a pool share their output."""
+    for handler in _log.handlers:
+        handler.setFormatter(logging.Formatter(f"%(asctime)s task {task}: %(message)s"))
 
 
 def collect_less_often() -> None:
@@ -249,14 +261,17 @@ def work(
     Raises:
         TokenmillError: the job cannot be worked on at all.
     """
+    if link is not None:  # the pool does all else, once for its workers
+        work_array(folder, place, stop, take, link)
+        return EXIT_DONE if stop.leaves(0.0) else EXIT_STOPPED
     check_version(folder)
     use_node_caches()
     if place.world_size > 1:
         return _work_with_peers(folder, place, stop)
     if folder.job.layout == "gang":
         return _GANG_CODES[work_gang(folder, place, stop)]
-    work_array(folder, place, stop, take, link)
-    return _exit_code(folder, place.launch, stop)
+    work_array(folder, place, stop, take)
+    return finish_array(folder, place.launch, stop)
 
 
 def _work_with_peers(folder: JobFolder, place: TaskPosition, stop: Stop) -> int:
@@ -292,7 +307,8 @@ def check_version(folder: JobFolder) -> None:
     check_code(folder.record, folder.url)
 
 
-def _exit_code(folder: JobFolder, launch: str, stop: Stop) -> int:
+def finish_array(folder: JobFolder, launch: str, stop: Stop) -> int:
+    """Publish the manifest if every shard is done, and return the exit code of a task or a pool."""
     if folder.finish(launch):
         _release_children(folder, launch)
         return EXIT_DONE

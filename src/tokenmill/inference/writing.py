@@ -8,6 +8,7 @@ from tokenmill.inference.configs import GenerateConfig
 from tokenmill.models.origins import check_model_inputs
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.run_folder.jobs.preloads import Preloads
 
 __all__ = ["run"]
 
@@ -15,6 +16,7 @@ __all__ = ["run"]
 @role("generation")
 @checker(check_model_inputs)
 @ports(lambda _: Ports(needs=("checkpoint", "tokenizer"), gives=("text",), packages=("torch",)))
+@Preloads(("tokenmill.inference.continuations",))
 def run(config: GenerateConfig, task: Task) -> None:
     """Write generated texts: ``text/<shard>.jsonl``, one JSON object per continuation.
 

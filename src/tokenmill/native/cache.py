@@ -11,6 +11,7 @@ enters a name, and a file appears whole, so any number of nodes can share a fold
 import contextlib
 import functools
 import hashlib
+import importlib
 import inspect
 import os
 import pickle
@@ -19,6 +20,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
+from tokenmill.native import pending
 from tokenmill.native.folders import PACKAGE, KernelFolders, is_copy, kernel_folders
 
 __all__ = ["KernelFiles", "digest_of", "is_stored", "own_folders", "remove_stale"]
@@ -26,6 +28,8 @@ __all__ = ["KernelFiles", "digest_of", "is_stored", "own_folders", "remove_stale
 _DIGEST_FILE = "kernels"
 _DECORATORS = (b"@compiled", b"@intrinsic", b"@_instructions")
 _NAME_CHARS = 16
+_preloaded: dict[str, bytes] = {}
+"""The files that ``preload_kernels`` has read, by their names."""
 
 
 class KernelFiles:
@@ -66,7 +70,7 @@ class KernelFiles:
         name = self._name(sig, target_context.codegen())
         for folder in self._place[1].searched:
             with contextlib.suppress(OSError):
-                data = (folder / name).read_bytes()
+                data = _preloaded.pop(name, b"") or (folder / name).read_bytes()
                 checksum, payload = data[:32], data[32:]
                 if hashlib.sha256(payload).digest() == checksum:  # a node that crashes leaves empty files
                     parts = pickle.loads(payload)  # noqa: S301 - from the installation or the user's folders
@@ -90,6 +94,21 @@ class KernelFiles:
 def own_folders() -> KernelFolders:
     """Folders of tokenmill's kernels."""
     return kernel_folders(_own_digest(), PACKAGE)
+
+
+def preload_kernels() -> None:
+    """Start Numba and read the stored kernels of the imported modules, for the forks of this process."""
+    if not pending.has_kernels():
+        return
+    pending.make_all()
+    importlib.import_module("numba.core.entrypoints").init_all()
+    importlib.import_module("numba.core.registry").cpu_target.target_context.refresh()
+    for folder in own_folders().searched:
+        for path in folder.glob(f"*-{_own_digest()}-*.nbc"):
+            module = sys.modules.get(path.name.partition("-")[0].rpartition(".")[0])
+            if module is not None and path.name not in _preloaded:
+                _digest_of_file(Path(inspect.getfile(module)).absolute())
+                _preloaded[path.name] = path.read_bytes()
 
 
 def is_stored(kernels: Iterable[str]) -> bool:

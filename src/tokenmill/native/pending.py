@@ -58,6 +58,11 @@ def kernel_of(function: Callable[..., Any], make: Callable[[], Any]) -> Any:
         return _PENDING[-1]
 
 
+def has_kernels() -> bool:
+    """Whether a module with kernels has been imported."""
+    return bool(_PENDING) or _is_first_call_over.is_set()
+
+
 def make_all() -> None:
     """Import Numba and make the dispatchers of all kernels."""
     with _LOCK:  # other threads wait here until all are made

@@ -27,13 +27,17 @@ _MAX_SKEW_SECONDS = 600.0
 """Allowance for the clock of a server that cannot be measured."""
 _USUAL_SKEW_SECONDS = 60.0
 """The same for a process that only shows runs, and so does no harm if it takes a live one for dead."""
+_MAX_PLAIN_FOLDERS = 10_000
+_plain_folders: set[str] = set()
+"""Folders that are not on FUSE, in which a check takes two calls in place of four."""
 _clocks: dict[str, tuple[float, float]] = {}
 """Folder -> its server's time and this process's monotonic time, at the last measurement."""
 
 
 def exists(path: str) -> bool:
     """Whether a file or folder exists; raises ``OSError`` if that cannot be known."""
-    refresh(path, is_missing=not _is_known(path))
+    is_plain = os.path.dirname(path) in _plain_folders
+    refresh(path, is_missing=not is_plain and not _is_known(path))
     return _is_known(path)
 
 
@@ -62,7 +66,7 @@ def _open_folder(folder: str, is_missing: bool) -> bool:
     try:
         with os.scandir(folder) as entries:
             # a FUSE daemon need not learn of an open, but it gets a request for entries
-            if is_missing and _is_fuse(os.stat(folder).st_dev):
+            if is_missing and _is_on_fuse(folder):
                 next(entries, None)
     except (PermissionError, ValueError):  # its names may be usable although it cannot be listed
         return True
@@ -71,6 +75,16 @@ def _open_folder(folder: str, is_missing: bool) -> bool:
             raise
         return False
     return True
+
+
+def _is_on_fuse(folder: str) -> bool:
+    if folder in _plain_folders:
+        return False
+    if _is_fuse(os.stat(folder).st_dev):
+        return True
+    if os.path.isabs(folder) and len(_plain_folders) < _MAX_PLAIN_FOLDERS:
+        _plain_folders.add(folder)
+    return False
 
 
 @functools.cache

@@ -23,10 +23,13 @@ from typing import Any, TypeVar
 
 from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
+from tokenmill.operations.new_attempts import read_new_attempts
 from tokenmill.run_folder.evidence.records import AttemptRecord
+from tokenmill.run_folder.files.heartbeats import Sender
 from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.quota.folding import folded_heartbeats
+from tokenmill.run_folder.quota.journals import JournalReader
 from tokenmill.run_folder.reading import skip_if_damaged
 
 __all__ = ["Prices", "Usage", "record_prices", "total"]
@@ -35,7 +38,7 @@ WASTED = ("error", "forgiven", "late", "lost")
 """Outcomes of attempts whose work is discarded."""
 _PRICES = "prices.json"
 _MAX_HEARTBEATS = 500
-"""Heartbeats read per launch and poll; the first poll reads all."""
+"""Files of heartbeats read per launch and poll; the first poll reads all."""
 MAX_GANG_RECORDS = 4096
 """Records of a gang, ranks times attempts, up to which those of all ranks are read."""
 _SPENT = (
@@ -171,7 +174,8 @@ class UsageTracker:
         """Result of the last poll."""
         self._prices = prices or Prices()
         self._counted: set[str] = set()
-        self._ended_tasks: set[tuple[str, int]] = set()
+        self._ended_senders: set[tuple[str, Sender]] = set()
+        self._journals = JournalReader(folder.url)
         self._tally = _Tally()
         self._num_polls = 0
         self._alive = True
@@ -182,6 +186,8 @@ class UsageTracker:
 
     def poll(self, *, alive: bool = True) -> Usage:
         """Usage up to now; unless tasks may be ``alive``, attempts that never ended count as lost."""
+        if self.folder.job.layout == "array" and storage.is_local(self.folder.url):
+            return self.update(read_new_attempts(self.folder, self._journals, self._counted), alive=alive)
         if self._only_rank0 is None:  # decided once: later polls read only what is new
             self._only_rank0 = is_large_gang(self.folder)
         records = self.folder.attempt_files.read_new(self._counted, only_rank0=self._only_rank0)
@@ -222,16 +228,16 @@ class UsageTracker:
         return self._tally.list_spans(list(map(AttemptRecord, self.running)), alive=self._alive)
 
     def _read_heartbeats(self, launch: str) -> None:
-        tasks = [
-            task for task in self.folder.started_tasks(launch) if (launch, task) not in self._ended_tasks
-        ]
-        first = self._num_polls * _MAX_HEARTBEATS % max(1, len(tasks))  # round robin
-        limit = _MAX_HEARTBEATS if self._num_polls else len(tasks)
-        for task in [*tasks[first:], *tasks[:first]][:limit]:
-            if heartbeat := self.folder.heartbeat(launch, task):
+        files = self.folder.heartbeat_files
+        senders = [each for each in files.list_senders(launch) if (launch, each) not in self._ended_senders]
+        first = self._num_polls * _MAX_HEARTBEATS % max(1, len(senders))  # round robin
+        limit = _MAX_HEARTBEATS if self._num_polls else len(senders)
+        for sender in [*senders[first:], *senders[:first]][:limit]:
+            heartbeats = files.read(launch, [sender]).values()
+            for heartbeat in heartbeats:
                 self._tally.add_heartbeat(launch, heartbeat)
-                if heartbeat.get("state") == "ended":
-                    self._ended_tasks.add((launch, task))
+            if heartbeats and all(each.get("state") == "ended" for each in heartbeats):
+                self._ended_senders.add((launch, sender))
 
 
 def usage_of(

@@ -34,8 +34,9 @@ _WINDOW_SECONDS = 60.0
 _SAMPLE_SECONDS = 0.1
 """Time that one poll spends on reading new commit records of a job."""
 _MAX_SAMPLES = 1000
+_MAX_SAMPLES_PER_POLL = 64
 _MAX_HEARTBEATS = 500
-"""Heartbeats read per launch; with more tasks, an evenly spaced sample is extrapolated."""
+"""Files of heartbeats read per launch; of more, an evenly spaced sample is extrapolated."""
 _MIN_SECONDS = 1.0
 _MAIN_COUNTERS = ("tokens", "documents_out", "documents", "lines", "words", "requests")
 """Name suffixes of the counters to show, by priority."""
@@ -232,23 +233,25 @@ class _JobWatch:
         launch = order[-1]
         seconds = self._folder.job.resources.lease_seconds
         observer = self._observers.setdefault(launch, Observer(self._folder, launch, seconds, self._clock))
-        tasks = self._folder.started_tasks(launch)
+        senders = self._folder.heartbeat_files.list_senders(launch)
         is_gang = self._folder.job.layout == "gang"
-        if (is_gang or not tasks) and status.running:  # of a gang only rank 0 has heartbeats: count attempts
+        if (
+            is_gang or not senders
+        ) and status.running:  # of a gang only rank 0 has heartbeats: count attempts
             running = [
                 record for record in map(AttemptRecord, self._account.running) if record.launch == launch
             ]
             return sum(map(count_ranks, running)), 0
-        step = -(-len(tasks) // _MAX_HEARTBEATS) or 1
-        sample = {task: self._folder.heartbeat(launch, task) for task in tasks[::step]}
-        unfinished = {task: last for task, last in sample.items() if last and last["state"] != "ended"}
+        step = -(-len(senders) // _MAX_HEARTBEATS) or 1
+        sample = self._folder.heartbeat_files.read(launch, senders[::step])
+        unfinished = {task: last for task, last in sample.items() if last["state"] != "ended"}
         is_silent = status.activity == "silent"
         silent = sum(observer.is_silent(task, last) or is_silent for task, last in unfinished.items())
         return (len(unfinished) - silent) * step, silent * step
 
     def _counters(self, status: JobStatus, rate: float) -> tuple[dict[str, float], dict[str, float]]:
         """Main counters so far and per second, from a sample of the shards that are done."""
-        if status.done and len(self._sampled) < _MAX_SAMPLES:
+        if len(self._sampled) < min(status.done, _MAX_SAMPLES):
             self._sample_commits()
         if not self._sampled:
             return {}, {}
@@ -259,7 +262,8 @@ class _JobWatch:
 
     def _sample_commits(self) -> None:
         deadline = time.monotonic() + _SAMPLE_SECONDS
-        for shard in self._folder.done() - self._sampled:
+        new = sorted(self._folder.done() - self._sampled)
+        for shard in new[:: -(-len(new) // _MAX_SAMPLES_PER_POLL) or 1]:
             try:
                 self._sample.merge(self._folder.committed(shard)["counters"])
             except (InputError, StorageError):  # it was withdrawn or folded a moment ago

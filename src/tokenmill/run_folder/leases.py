@@ -4,6 +4,8 @@
     leases/<launch>/00007.1.json    task 3 seems dead, or its shard is a straggler: task 9 works on it too
     heartbeats/<launch>/3.json      rewritten while task 3 lives: a counter, its shard, its memory
 
+A pool takes the leases and sends the heartbeats of its workers; see ``files.heartbeats``.
+
 Leases are advisory: two tasks may work on one shard, and the first commit wins, so a wrong lease only costs
 time. Clocks are never compared: a task is *silent* once its heartbeat counter has not changed for
 ``lease_seconds`` of the observer's own monotonic clock, or its process is gone from the observer's machine.
@@ -115,8 +117,7 @@ class Heartbeat:
         with self._lock:
             self._number += 1
             now = time.monotonic()
-            self._folder.write_heartbeat(
-                self._launch,
+            self._send(
                 {
                     **self._identity,
                     "number": self._number,
@@ -127,6 +128,9 @@ class Heartbeat:
                     "rss_bytes": peak_rss_bytes(),
                 },
             )
+
+    def _send(self, heartbeat: Mapping[str, Any]) -> None:
+        self._folder.write_heartbeat(self._launch, heartbeat)
 
     def idle(self) -> None:
         """Report that this task stands by."""
@@ -246,7 +250,8 @@ class Observer:
     _seen: dict[int, tuple[int, float]] = field(default_factory=dict)
     """Task -> its newest heartbeat counter, and the time at which that was first seen."""
     _held_since: dict[tuple[int, int], float] = field(default_factory=dict)
-    _holders: dict[int, int] = field(default_factory=dict)
+    _holders: dict[tuple[int, int], int] = field(default_factory=dict)
+    """Shard and generation -> the task of that lease, which never changes."""
     _machine: str = field(default_factory=machine_id)
     _store_ahead: float | None = None
     """The store's clock minus ``clock``; None if the store has no timestamps."""
@@ -270,7 +275,9 @@ class Observer:
         number, now = 0 if beat is None else int(beat["number"]), self.clock()
         last_number, since = self._seen.get(task, (None, now))
         if last_number != number:
-            self._seen[task] = number, now
+            # A pool passes a heartbeat on up to one period later, which must not delay the expiry.
+            delay = min((beat or {}).get("delay_seconds", 0.0), self.lease_seconds / HEARTBEATS_PER_LEASE)
+            self._seen[task] = number, now - delay
             return False
         return now - since > self.lease_seconds
 
@@ -286,7 +293,7 @@ class Observer:
         """Those of some shards whose holder's last heartbeat is too old by the store's clock; never waits."""
         abandoned = []
         for held in self.held(shards):
-            task = self._holders.get(held.shard)
+            task = self._holders.get((held.shard, held.generation))
             written = None if task is None else self.folder.heartbeat_at(self.launch, task)
             is_old = (
                 written is not None
@@ -301,6 +308,12 @@ class Observer:
         is_local = heartbeat["machine"] == self._machine
         return bool(is_local) and is_running(heartbeat["pid"], heartbeat["process_started"]) is False
 
+    def find_holder(self, shard: int, generation: int) -> int:
+        """Return the task of a lease; raises ``InputError`` if the lease is gone."""
+        if (shard, generation) not in self._holders:
+            self._holders[shard, generation] = int(self.folder.holder(self.launch, shard, generation)["task"])
+        return self._holders[shard, generation]
+
     def held(self, unfinished: Set[int]) -> list[HeldShard]:
         """The unfinished shards as they are held now; one without a lease counts as lost."""
         leases = self.folder.leased(self.launch)
@@ -312,7 +325,7 @@ class Observer:
         for shard in unfinished & leases.keys():
             generation = leases[shard]
             try:
-                task = self._holders[shard] = int(self.folder.holder(self.launch, shard, generation)["task"])
+                task = self.find_holder(shard, generation)
             except InputError:  # the shard is done, and its lease was removed
                 continue
             heartbeat = self.folder.heartbeat(self.launch, task)
@@ -368,23 +381,23 @@ class LaunchMonitor:
             return True
         self._last_poll[launch] = now
         observer = self._observers.setdefault(launch, Observer(folder, launch, lease_seconds, self.clock))
-        numbers = folder.started_tasks(launch)
-        sample = numbers[:: max(1, len(numbers) // _MAX_SAMPLED)]
-        if not numbers or _any_alive(folder, observer, sample):
+        files = folder.heartbeat_files
+        senders = files.list_senders(launch)
+        sample = senders[:: max(1, len(senders) // _MAX_SAMPLED)]
+        if not senders or _any_alive(observer, files.read(launch, sample)):
             return True
+        numbers = folder.started_tasks(launch)
         if sum(number < num_tasks for number in numbers) < num_tasks:  # higher ones replace dead workers
             known = left()
             if known is None or known - set(numbers):
                 return True
-        return _any_alive(folder, observer, numbers) or _have_ended(folder, launch, numbers)
+        heartbeats = files.read(launch, senders)
+        # If all tasks have exited cleanly, the scheduler will soon report it.
+        have_ended = all(each["state"] == "ended" for each in heartbeats.values())
+        return _any_alive(observer, heartbeats) or have_ended
 
 
-def _any_alive(folder: JobFolder, observer: Observer, tasks: Sequence[int]) -> bool:
+def _any_alive(observer: Observer, heartbeats: Mapping[int, Mapping[str, Any]]) -> bool:
     # no short circuit: every task's timeout must start now
-    silent = [observer.is_silent(task, folder.heartbeat(observer.launch, task)) for task in tasks]
+    silent = [observer.is_silent(task, heartbeat) for task, heartbeat in heartbeats.items()]
     return not all(silent)
-
-
-def _have_ended(folder: JobFolder, launch: str, tasks: Sequence[int]) -> bool:
-    """Whether all tasks exited cleanly, which the scheduler will soon report."""
-    return all((folder.heartbeat(launch, task) or {"state": ""})["state"] == "ended" for task in tasks)

@@ -5,7 +5,7 @@
       plan.jsonl           the shards, written once
       submissions/<launch>/  intent, batch scripts, receipts
       leases/<launch>/     advisory: which task took which shard
-      heartbeats/<launch>/ one per task, rewritten while it lives
+      heartbeats/<launch>/ one per task or pool, rewritten while it lives; the journals of pools
       attempts/            one record per attempt
       logs/                one log per attempt
       folded/              archives of heartbeats, records and logs that no longer change
@@ -53,6 +53,7 @@ from tokenmill.run_folder.evidence.records import (
     read_records,
 )
 from tokenmill.run_folder.files.commits import Commits, merge_commits
+from tokenmill.run_folder.files.heartbeats import HeartbeatFiles, Sender
 from tokenmill.run_folder.files.latest import hide_latest, show_latest
 from tokenmill.run_folder.files.layout import PER_GROUP, FileLayout, is_reference, number_of, resolve
 from tokenmill.run_folder.files.marks import end_restoring, refuse_released
@@ -101,6 +102,7 @@ class JobFolder:
         self._commits = Commits(self.at("done"))
         self._layout = FileLayout(self.url, lambda: self._first_format == 1)
         self.attempt_files = AttemptFiles(self._layout)
+        self.heartbeat_files = HeartbeatFiles(self._layout)
         self.folding = Folding(self._layout, self._commits)
         self._is_tidy = False
         self._intents: dict[str, dict[str, Any]] = {}
@@ -248,12 +250,20 @@ class JobFolder:
         Raises:
             InputError: an input is missing, empty, or has changed since the plan was made, or was released.
         """
+        self.prepare_plan()
+        return self.plan()
+
+    def prepare_plan(self) -> None:
+        """As ``ensure_plan``, without reading a plan that is there."""
         for name, source in self.sources.items():
             for result in source.results:
                 self._refuse_released(name, result, is_same_run=bool(source.folder))
-        if not storage.exists(self.at("plan.jsonl")):
+        if not self.has_plan():
             self.publish_plan()
-        return self.plan()
+
+    def has_plan(self) -> bool:
+        """Whether the plan is published."""
+        return storage.exists(self.at("plan.jsonl"))
 
     def _refuse_released(self, name: str, source: Source, *, is_same_run: bool) -> None:
         try:
@@ -328,6 +338,7 @@ class JobFolder:
                 got=f"identity {header['identity']}",
                 fix="use another run folder",
             )
+        self.__dict__["_plan_header"] = header  # it lists all input, and is most of the file
         return plan
 
     def num_shards(self) -> int | None:
@@ -356,7 +367,12 @@ class JobFolder:
 
     def taken_shards(self, launch: str, group: int) -> set[int]:
         """Shards of one thousand that are leased within a launch, quarantined or done."""
-        paths = self._layout.paths(f"leases/{launch}", group) + self._layout.paths("quarantine", group)
+        leased = set(map(number_of, self._layout.paths(f"leases/{launch}", group)))
+        return leased | self.settled_shards(group)
+
+    def settled_shards(self, group: int) -> set[int]:
+        """Shards of one thousand that are quarantined or done."""
+        paths = self._layout.paths("quarantine", group)
         return {*map(number_of, paths), *self._commits.indices_of(group)}
 
     def holder(self, launch: str, shard: int, generation: int) -> dict[str, Any]:
@@ -372,38 +388,37 @@ class JobFolder:
         return storage.written_at(self.heartbeat_url(launch, task))
 
     def heartbeat_url(self, launch: str, task: int) -> str:
-        """URL of a task's heartbeat."""
-        return self.at(self._heartbeat_path(launch, task))
+        """URL of a task's heartbeat; that of a pool's worker is known once the heartbeat has been read."""
+        return self.heartbeat_files.locate(launch, self.heartbeat_files.find_sender(launch, task))
 
     def _lease_url(self, launch: str, shard: int, generation: int) -> str:
         suffix = f".{generation}" if generation else ""
         return self.at(self._layout.path(f"leases/{launch}", f"{shard:05d}{suffix}.json"))
-
-    def _heartbeat_path(self, launch: str, task: int) -> str:
-        return self._layout.path(f"heartbeats/{launch}", f"{task}.json")
 
     def _quarantine_url(self, shard: int) -> str:
         return self.at(self._layout.path("quarantine", f"{shard:05d}.json"))
 
     def write_heartbeat(self, launch: str, beat: Mapping[str, Any]) -> None:
         """Write a task's heartbeat."""
-        url = self.at(self._heartbeat_path(launch, beat["task"]))
+        url = self.heartbeat_files.locate(launch, Sender(beat["task"]))
         storage.write_atomic(url, storage.dump_json(dict(beat)), durable=False)
 
     def heartbeats(self, launch: str) -> dict[int, dict[str, Any]]:
         """Task index -> last heartbeat, for a launch."""
-        single = {task: last for task in self.started_tasks(launch) if (last := self.heartbeat(launch, task))}
+        single = self.heartbeat_files.read(launch, self.heartbeat_files.list_senders(launch))
         return single or {
             last["task"]: last for token, last in folded_heartbeats(self.url, set()) if token == launch
         }
 
     def started_tasks(self, launch: str) -> list[int]:
         """Sorted indices of the tasks of a launch that have written a heartbeat."""
-        return sorted(map(number_of, self._layout.paths(f"heartbeats/{launch}")))
+        senders = self.heartbeat_files.list_senders(launch)
+        in_pools = self.heartbeat_files.read(launch, [each for each in senders if each.is_pool])
+        return sorted({*(each.first_task for each in senders), *in_pools})
 
     def heartbeat(self, launch: str, task: int) -> dict[str, Any] | None:
         """Last heartbeat of a task, if any."""
-        return self._read_optional(self._heartbeat_path(launch, task))
+        return self.heartbeat_files.read_task(launch, task)
 
     def write_attempt(self, record: Mapping[str, Any]) -> None:
         """Write or rewrite the record of an attempt; failures and stops are written durably."""

@@ -4,7 +4,7 @@ The job and the records of launches are real files in a temporary folder, so the
 real run.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property
 from typing import Any
 
@@ -12,12 +12,29 @@ from tokenmill.run_folder.evidence.records import (
     AttemptFailure,
 )
 from tokenmill.run_folder.files.commits import PER_SEGMENT
+from tokenmill.run_folder.files.heartbeats import HeartbeatFiles, Sender
+from tokenmill.run_folder.files.layout import FileLayout
 from tokenmill.run_folder.jobs.plan import Plan
 from tokenmill.run_folder.ledger import FORMAT, JobFolder
 from tokenmill.simulation.cluster import SimulatedTask
 from tokenmill.simulation.events import Events
 
 __all__: list[str] = []
+
+
+class _SimulatedHeartbeats(HeartbeatFiles):
+    """Every simulated task sends its own heartbeats."""
+
+    def __init__(self, folder: "SimulatedFolder") -> None:
+        super().__init__(FileLayout(folder.url, lambda: False))
+        self._folder = folder
+
+    def list_senders(self, launch: str) -> list[Sender]:
+        return list(map(Sender, self._folder.started_tasks(launch)))
+
+    def read(self, launch: str, senders: Iterable[Sender]) -> dict[int, dict[str, Any]]:
+        found = (self._folder.heartbeat(launch, each.first_task) for each in senders)
+        return {each["task"]: each for each in found if each}
 
 
 class SimulatedFolder(JobFolder):
@@ -39,6 +56,7 @@ class SimulatedFolder(JobFolder):
         self.pulses: dict[str, dict[int, SimulatedTask]] = {}
         """Tasks of a launch that have begun."""
         self.seconds = 0.0
+        self.heartbeat_files = _SimulatedHeartbeats(self)
         self._planned = False
         self._published = False
 
@@ -81,12 +99,6 @@ class SimulatedFolder(JobFolder):
         """Shards taken within a launch, with the newest generation of their leases."""
         self.reads += 1
         return dict(self.taken.get(launch, {}))
-
-    def heartbeats(self, launch: str) -> dict[int, dict[str, Any]]:
-        """Task index -> last heartbeat, for a launch."""
-        tasks = self.pulses.get(launch, {})
-        self.reads += 1 + len(tasks)
-        return {number: self._heartbeat_of(task) for number, task in tasks.items()}
 
     def started_tasks(self, launch: str) -> list[int]:
         """Indices of the tasks of a launch that have written a heartbeat."""

@@ -14,6 +14,7 @@ from dataclasses import replace
 from tokenmill.executors.planning.estimate import checker, continues, estimator
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.training.checkpointing.previous_run import continued_step
 from tokenmill.training.mixing.weights import INPUT as WEIGHTS
 from tokenmill.training.mixing.weights import weighted
@@ -44,6 +45,7 @@ def _ports(config: TrainerConfig) -> Ports:
 @continues(continued_step)
 @estimator(estimate_training)
 @ports(_ports)
+@Preloads(("tokenmill.training.training_loop",))
 def run(config: TrainerConfig, task: Task) -> None:
     """Entry: train, or resume a stopped training. Runs on every rank of the gang.
 

@@ -11,7 +11,8 @@ from entries import SUPPORT
 from pool_jobs import wait_for
 
 from tokenmill import storage, system
-from tokenmill.backends.slurm.packing import memory, pool
+from tokenmill.backends.pool import memory, workers
+from tokenmill.backends.slurm.packing import pool
 from tokenmill.child_python import python_command
 from tokenmill.executors.array import MANY_TASKS
 from tokenmill.executors.control.postmortem import classify_losses, next_resources
@@ -85,7 +86,7 @@ def test_a_replacement_begins_with_the_shard_of_the_dead_worker(tmp_path, start_
 def test_replacements_are_bounded(tmp_path, start_pool):
     folder = record_launch(tmp_path, 9, Resources(max_lost=3), fault="all_die")
     assert start_pool(folder, "--workers 1 --num-tasks 1").wait(120) == 1
-    assert classify_losses(folder, TOKEN, {}) == {"killed": 1 + pool.MAX_REPLACEMENTS}
+    assert classify_losses(folder, TOKEN, {}) == {"killed": 1 + workers.MAX_REPLACEMENTS}
     assert list(folder.quarantined()) == [0]
 
 

@@ -28,6 +28,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.tokens.tokenizer import END_TOKEN
@@ -105,6 +106,7 @@ def _workload(config: StatisticsConfig) -> Workload:
     )
 )
 @workload(_workload)
+@Preloads(("tokenizers", "gigatoken", "pyarrow.parquet"))
 def run(config: StatisticsConfig, task: Task) -> None:
     """Entry: measure the documents of a shard.
 

@@ -2,6 +2,7 @@
 
 import shlex
 from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 from tokenmill import storage
 from tokenmill.executors.control.code_updates import resume_command
@@ -69,10 +70,14 @@ def classify_losses(
     counts: dict[str, int] = {}
     failed: set[int] = set()
     of_launch = read_records(folder.recent_attempts(launch), folder.launch_number)
-    has_pools = folder.job.layout == "array" and uses_pools(folder.intent(launch))
+    files = folder.heartbeat_files
+    in_pools = files.read(launch, [each for each in files.list_senders(launch) if each.is_pool])
+    has_pools = folder.job.layout == "array" and (bool(in_pools) or uses_pools(folder.intent(launch)))
     for record in of_launch:
         if record.outcome == "running":
-            kind = mark_lost(folder, record, ends.get(record.scheduler_id, ""))
+            kind = mark_lost(
+                folder, record, ends.get(record.scheduler_id, ""), in_pools.get(record.task or 0)
+            )
             counts[kind] = counts.get(kind, 0) + 1
         elif record.outcome == "lost" and has_pools:
             counts[record.kind] = counts.get(record.kind, 0) + 1
@@ -141,9 +146,14 @@ def _by_shard(folder: JobFolder, shards: set[int]) -> dict[int, list[AttemptReco
     return records
 
 
-def mark_lost(folder: JobFolder, record: AttemptRecord, reported: str) -> str:
-    """Record the end of an attempt whose task has died, and return its class; ``reported`` is a hint."""
-    heartbeat = folder.heartbeat(record.launch, record.task or 0)
+def mark_lost(
+    folder: JobFolder, record: AttemptRecord, reported: str, heartbeat: Mapping[str, Any] | None = None
+) -> str:
+    """Record the end of an attempt whose task has died, and return its class; ``reported`` is a hint.
+
+    The task's last ``heartbeat`` is read unless it is given.
+    """
+    heartbeat = heartbeat or folder.heartbeat(record.launch, record.task or 0)
     # The heartbeat of a gang is rank 0's, which shows neither the memory nor the time of another rank.
     own = None if folder.job.layout == "gang" else heartbeat
     kind = death_class(record.stored, own, reported, folder.intent(record.launch))

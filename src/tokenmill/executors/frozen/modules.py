@@ -67,7 +67,7 @@ class UserModules:
 
         What it names in ``__main__`` is listed by that name. ``jobs`` are those whose models it may load.
         """
-        names = [*_names_of(job), *_loaded_names(job, {other.name: other for other in jobs})]
+        names = [*list_code_names(job), *_loaded_names(job, {other.name: other for other in jobs})]
         reached = self._follow(names, with_siblings=False)
         return _main_digests(names) | {
             os.path.relpath(path, os.path.dirname(self.places[top])): self._files[path].digest
@@ -76,7 +76,7 @@ class UserModules:
 
     def find_stale(self, jobs: Sequence[Job]) -> list[str]:
         """Return the loaded modules of some jobs whose files have changed since an earlier call saw them."""
-        reached = self._follow([name for job in jobs for name in _names_of(job)], with_siblings=False)
+        reached = self._follow([name for job in jobs for name in list_code_names(job)], with_siblings=False)
         tops = set(reached.values())
         stale = []
         for name in [name for name in list(sys.modules) if name.partition(".")[0] in tops]:
@@ -92,7 +92,7 @@ class UserModules:
 
     def files(self, jobs: Iterable[Job]) -> dict[str, SourceFile]:
         """Return the files of a snapshot of some jobs, by their absolute paths."""
-        names = [name for job in jobs for name in (*_names_of(job), *job.allow_modules)]
+        names = [name for job in jobs for name in (*list_code_names(job), *job.allow_modules)]
         reached = self._follow(names, with_siblings=True)
         return {path: self._files[path] for path, top in reached.items() if top not in self.skipped}
 
@@ -101,7 +101,7 @@ class UserModules:
 
         Every run stores them, so the rest of a package is parsed only if a computed name may lead there.
         """
-        names = [name for job in jobs for name in (*_names_of(job), *job.allow_modules)]
+        names = [name for job in jobs for name in (*list_code_names(job), *job.allow_modules)]
         reached = self._follow(names, with_siblings=False)
         if any(_COMPUTES_IMPORTS.search(self._files[path].data) for path in reached):
             reached = self._follow(names, with_siblings=True)
@@ -198,7 +198,7 @@ class UserModules:
         return self._needs[path]
 
 
-def _names_of(job: Job) -> list[str]:
+def list_code_names(job: Job) -> list[str]:
     """Entries do not declare which of their options name code, so every dotted name is tried."""
     return [job.entry, *_dotted_names(job.config)]
 

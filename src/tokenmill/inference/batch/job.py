@@ -11,6 +11,7 @@ from tokenmill.inference.batch.config import BatchConfig
 from tokenmill.models.origins import check_model_inputs
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import Workload, workload
 
 __all__ = ["run"]
@@ -33,6 +34,7 @@ def _ports(config: BatchConfig) -> Ports:
 @role("batch_generation")
 @ports(_ports)
 @workload(lambda _: Workload(max_shard_bytes=1_000_000))
+@Preloads(("tokenmill.inference.batch.shard",))
 def run(config: BatchConfig, task: Task) -> None:
     """Entry: generate an answer for each row of the shard.
 

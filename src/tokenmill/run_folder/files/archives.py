@@ -56,6 +56,10 @@ class Archives:
         remover = Remover(self._url)
         if not remover.is_inside(f"{_FOLDER}/{key}"):
             return 0
+        with remover.batch():
+            return self._fold(key, files, remover)
+
+    def _fold(self, key: str, files: Iterable[tuple[str, bytes]], remover: Remover) -> int:
         batch: list[tuple[str, bytes]] = []
         num_files = num_bytes = 0
         for path, data in files:
@@ -77,7 +81,8 @@ class Archives:
                 archive.writestr(path, data)
         name = f"{len(self.urls(key)):04d}-{os.urandom(4).hex()}{_ENDING}"
         storage.write_atomic(storage.join(self._url, _FOLDER, key, name), buffer.getvalue())
-        Remover(self._url).remove_all(path for path, _ in files)
+        with Remover(self._url).batch() as remover:
+            remover.remove_all(path for path, _ in files)
 
     def find(self, key: str, path: str) -> str:
         """URL of a file, single or as ``ARCHIVE.zip/PATH``; the single one's if there is neither."""

@@ -150,8 +150,8 @@ class Commits:
             lines = [storage.dump_json(self._read_loose(shard)) for shard in range(first, first + size)]
             head = [storage.dump_json({"num_records": size})] if size < PER_SEGMENT else []
             is_new = storage.publish_once(url, b"".join(head + lines))
-        for shard in loose:  # including files left by an interrupted fold
-            remover.remove(f"{prefix:05d}/{shard:05d}.json")
+        with remover.batch():  # including files left by an interrupted fold
+            remover.remove_all(f"{prefix:05d}/{shard:05d}.json" for shard in loose)
         return is_new
 
     def _loose_shards(self, prefix: int) -> list[int]:

@@ -40,6 +40,7 @@ JOB_FILE = "|".join(
         rf"data/(.*/)?[^/.]*\.{_ATTEMPT}(\.[^/]*)?",
         r"(attempts|logs)/([^/]+/)?\d+\.[^/]+\.(json|log)",
         rf"(leases|heartbeats)/[^/]+/{_NUMBERED}",
+        r"heartbeats/[^/]+/\d+\.(pool\.json|journal\.jsonl)",
         rf"quarantine/{_NUMBERED}",
         r"submissions/[^/]+/[^/]+\.out",  # a custom executor chooses the name
         r"exchange/[^/]+/(.+\.json|.*round-\d+/\d+\.bin)",
@@ -108,10 +109,23 @@ class Remover:
         self._names = re.compile(names, re.DOTALL)
         self._root = folder_url.removeprefix("file://").rstrip("/")
         self._above: list[str] = []
+        self._batch: contextlib.ExitStack | None = None
+        self._listed: tuple[str, int, set[str]] | None = None
+        """The folder that a batch has open, its descriptor, and its regular files."""
         in_job = parse_job_path(self._root)
         if in_job and not is_state:
             self._root = in_job.run_url or ("/" if os.path.isabs(self._root) else ".")
             self._above = in_job._replace(run_url="").url.split("/")
+
+    @contextlib.contextmanager
+    def batch(self) -> Iterator["Remover"]:
+        """Open and list a folder once for all its files in a row: a call each in place of seven."""
+        with contextlib.ExitStack() as stack:
+            self._batch = stack
+            try:
+                yield self
+            finally:
+                self._batch = self._listed = None
 
     def remove(self, path: str, *, dry_run: bool = False) -> bool:
         """Remove a file if it exists; return False, and report it, if it must stay."""
@@ -206,10 +220,27 @@ class Remover:
     def _open(self, folder: str) -> contextlib.AbstractContextManager[int]:
         return open_beneath(self._root, [name for name in (*self._above, *folder.split("/")) if name])
 
+    @contextlib.contextmanager
+    def _open_with_files(self, folder: str) -> Iterator[tuple[int, set[str]]]:
+        """Yield the descriptor of a folder, and the names in it that are known to be regular files."""
+        if self._batch is None:
+            with self._open(folder) as descriptor:
+                yield descriptor, set()
+            return
+        if self._listed is None or self._listed[0] != folder:
+            self._listed = None
+            self._batch.close()
+            with self._open(folder) as for_lookups:
+                descriptor = os.open(".", os.O_RDONLY, dir_fd=for_lookups)
+            self._batch.callback(os.close, descriptor)
+            regular = {each.name for each in os.scandir(descriptor) if each.is_file(follow_symlinks=False)}
+            self._listed = folder, descriptor, regular
+        yield self._listed[1:]
+
     def _unlink(self, path: str, dry_run: bool) -> bool:
         folder, _, name = path.rpartition("/")
-        with self._open(folder) as descriptor:
-            if not stat.S_ISREG(os.lstat(name, dir_fd=descriptor).st_mode):
+        with self._open_with_files(folder) as (descriptor, regular):
+            if name not in regular and not stat.S_ISREG(os.lstat(name, dir_fd=descriptor).st_mode):
                 return self.leave(path, FOREIGN)
             try:
                 if not dry_run:

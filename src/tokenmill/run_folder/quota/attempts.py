@@ -12,8 +12,9 @@ from tokenmill.run_folder.evidence.records import (
     read_records,
     since_progress,
 )
-from tokenmill.run_folder.files.archives import Archives, kept_members, members, read_present
+from tokenmill.run_folder.files.archives import Archives, kept_members, members, read_file, read_present
 from tokenmill.run_folder.files.layout import PER_GROUP, FileLayout, group_name, is_numbered, number_of
+from tokenmill.run_folder.quota.journals import JournalWriter
 
 __all__ = ["AttemptFiles"]
 
@@ -26,6 +27,8 @@ class AttemptFiles:
     def __init__(self, layout: FileLayout) -> None:
         self._layout, self._url = layout, layout.url
         self._archives = Archives(layout.url)
+        self.journal: JournalWriter | None = None
+        """That of the pool, in its workers."""
 
     def write(self, record: Mapping[str, Any]) -> None:
         """Write or rewrite a record; failures and stops are written durably."""
@@ -34,11 +37,27 @@ class AttemptFiles:
         if record["outcome"] == "lost" and AttemptFailure.from_json(record).is_peer_loss:
             durable = False  # one of thousands that only followed the rank at fault
         storage.write_atomic(url, storage.dump_json(dict(record)), durable=durable)
+        self.add_to_journal(record)
+
+    def add_to_journal(self, record: Mapping[str, Any]) -> None:
+        """Copy a record to the pool's journal, if there is one."""
+        if self.journal:
+            self.journal.append(record)
 
     def record_url(self, shard: int, attempt: str, rank: int) -> str:
         """URL under which a record is written."""
-        name = f"{shard:05d}.{attempt}.rank{rank}.json"
-        return storage.join(self._url, self._layout.rank_path(_RECORDS, name, attempt, rank))
+        return storage.join(self._url, self.record_path(shard, attempt, rank))
+
+    def record_path(self, shard: int, attempt: str, rank: int) -> str:
+        """Path under which a record is written."""
+        return self._layout.rank_path(_RECORDS, f"{shard:05d}.{attempt}.rank{rank}.json", attempt, rank)
+
+    def read_one(self, path: str) -> dict[str, Any] | None:
+        """Return the record that was written under a path, also if it is folded by now."""
+        for _, single in read_present(self._url, [path]):
+            return self._parse(path, single)
+        folded = read_file(self._archives.find(group_name(number_of(path) // PER_GROUP), path))
+        return None if folded is None else self._parse(path, folded)
 
     def log_path(self, shard: int, attempt: str, rank: int) -> str:
         """Path under which a log is written."""
@@ -92,15 +111,18 @@ class AttemptFiles:
                 firsts.setdefault(name.split(".")[1], f"{_RECORDS}/{name}")
         return [self._parse(path, data) for path, data in read_present(self._url, firsts.values())]
 
-    def read_new(self, ended: set[str], *, only_rank0: bool = False) -> Iterator[dict[str, Any]]:
+    def read_new(
+        self, ended: set[str], *, only_rank0: bool = False, skipped: Set[str] = frozenset()
+    ) -> Iterator[dict[str, Any]]:
         """Records that earlier calls with the same set ``ended`` have not returned as ended.
 
-        ``only_rank0`` is for gangs: the folders of their higher ranks are not even listed.
+        ``only_rank0`` is for gangs: the folders of their higher ranks are not even listed. The paths
+        ``skipped`` are left out this time.
         """
         suffix = ".rank0.json" if only_rank0 else ""
 
         def is_wanted(path: str) -> bool:
-            return path.endswith(suffix) and path not in ended
+            return path.endswith(suffix) and path not in ended and path not in skipped
 
         for path, record in self._records(is_wanted, None, ended, only_top=only_rank0):
             yield record

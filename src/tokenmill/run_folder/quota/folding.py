@@ -11,6 +11,7 @@ left to ``tokenmill gc``.
 import contextlib
 import json
 import logging
+import re
 from collections.abc import Iterable, Iterator, Set
 from typing import Any
 
@@ -18,14 +19,18 @@ from tokenmill import storage
 from tokenmill.errors import TokenmillError
 from tokenmill.run_folder.files.archives import TASKS, Archives, members, read_present
 from tokenmill.run_folder.files.commits import Commits
+from tokenmill.run_folder.files.heartbeats import unpack_heartbeats
 from tokenmill.run_folder.files.layout import PER_GROUP, FileLayout, number_of
 from tokenmill.run_folder.files.removal import Remover
+from tokenmill.run_folder.quota import journals
 from tokenmill.run_folder.quota.attempts import AttemptFiles
 
 __all__ = ["Folding", "folded_heartbeats", "folds_early", "remove_leases"]
 
 _EVERY = 100
 """Shards between two folds of a thousand."""
+_HEARTBEAT = re.compile(r"heartbeats/[^/.]+/.*\.json")
+"""A folder with a dot is of the pools that waited for the plan, which are no tasks."""
 _log = logging.getLogger("tokenmill.worker")
 
 
@@ -84,6 +89,8 @@ class Folding:
         for launch in storage.list_names(storage.join(self._url, "submissions")):
             names = storage.list_names(storage.join(self._url, "submissions", launch))
             outputs += [f"submissions/{launch}/{name}" for name in names if name.endswith(".out")]
+            names = storage.list_names(storage.join(self._url, "heartbeats", launch))
+            outputs += [f"heartbeats/{launch}/{name}" for name in names if name.endswith(journals.ENDING)]
         files = read_present(self._url, [*self._of_launches("heartbeats"), *outputs])
         return Archives(self._url).fold(TASKS, files)
 
@@ -97,14 +104,16 @@ def remove_leases(layout: FileLayout, group: int, shards: Set[int]) -> None:
     launches = storage.list_names(storage.join(layout.url, "leases"))
     for launch in (name for name in launches if "." not in name):  # the others are not of shards
         paths = layout.paths(f"leases/{launch}", group)
-        Remover(layout.url).remove_all(path for path in paths if number_of(path) in shards)
+        with Remover(layout.url).batch() as remover:
+            remover.remove_all(path for path in paths if number_of(path) in shards)
 
 
 def folded_heartbeats(job_url: str, known: set[str]) -> Iterator[tuple[str, dict[str, Any]]]:
     """Launch and last heartbeat of tasks, from the archives that are not ``known``; these are added."""
     for url in sorted(set(Archives(job_url).urls(TASKS)) - known):
-        for path, data in members(url, lambda path: path.startswith("heartbeats/")):
-            yield path.split("/")[1], json.loads(data)
+        for path, data in members(url, lambda path: bool(_HEARTBEAT.fullmatch(path))):
+            for heartbeat in unpack_heartbeats(json.loads(data)):
+                yield path.split("/")[1], heartbeat
         known.add(url)
 
 

@@ -4,7 +4,7 @@
            │            └─ node ── pool ── ...
            └─ SLURM job ── ...
 
-``choice`` decides whether to pack, and ``pool`` runs the workers of one node.
+``choice`` decides whether to pack, and ``pool`` starts a ``backends.pool`` on one node.
 """
 
 __all__: list[str] = []

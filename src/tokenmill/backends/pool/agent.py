@@ -1,0 +1,249 @@
+"""The agent: the process of a pool that leases shards and sends heartbeats for all its workers.
+
+It is a process of its own, since a stalled file system must not stop the pool's watch over memory, and a
+thread would make the pool's forks unsafe. It keeps nothing that its replacement could not read again.
+"""
+
+import contextlib
+import threading
+import time
+from collections.abc import Sequence
+from typing import Any
+
+from tokenmill import storage, system
+from tokenmill.backends.pool.link import Order, PoolState, WorkerLink
+from tokenmill.backends.pool.standby import ShardWatch
+from tokenmill.errors import TokenmillError
+from tokenmill.executors import worker
+from tokenmill.executors.attempt import TaskPosition
+from tokenmill.executors.leasing import (
+    MANY_TASKS,
+    MAX_PAUSE_SECONDS,
+    MAX_STANDBY_TASKS,
+    MIN_PAUSE_SECONDS,
+    ShardLeases,
+)
+from tokenmill.executors.stop import Stop
+from tokenmill.object_store.names import MANIFEST_JSON
+from tokenmill.run_folder.files.layout import PER_GROUP
+from tokenmill.run_folder.leases import HEARTBEATS_PER_LEASE, HeldShard, is_suspect
+from tokenmill.run_folder.ledger import JobFolder
+
+__all__: list[str] = []
+
+MAX_STANDBY_POOLS = 2
+"""Pools that watch the others; the second is there for the loss of the first."""
+_IDLE_SHARE = 0.1
+"""Share of its time so far that a pool may spend in waiting: between two polls, or for another SLURM job."""
+
+
+class PoolAgent:
+    """Serves the workers of one pool.
+
+    Args:
+        folder: the job's folder.
+        first: position of the pool's first worker.
+        state: shared with the pool and its workers.
+        leaves_when_idle: whether the node is released when its own shards are done, and so is not free.
+    """
+
+    def __init__(
+        self, folder: JobFolder, first: TaskPosition, state: PoolState, *, leaves_when_idle: bool
+    ) -> None:
+        self._folder = folder
+        self._first = first
+        self._state = state
+        self._leaves_when_idle = leaves_when_idle
+        self._lease_seconds = folder.job.resources.lease_seconds
+        self._period = self._lease_seconds / HEARTBEATS_PER_LEASE
+        self._is_large = first.num_tasks > MANY_TASKS
+        self._node = {"host": first.host, "machine": system.machine_id()}
+        self._leases = ShardLeases(folder, first)
+        self._watch = ShardWatch(folder, first, self._read_own)
+        self._groups: set[int] = set()
+        self._started = self._last_busy = time.monotonic()
+        self._poll_at = self._check_at = self._ask_for_slot_at = 0.0
+        self._list_at = self._started + self._period
+        self._is_watching = sum(link.task < first.num_tasks for link in state.list_links()) == first.num_tasks
+        self._is_cancelled = False
+        self._states: list[str] = []
+        self._sending = threading.Lock()
+
+    def run(self, stop: Stop) -> int:
+        """Serve until the workers have exited; return an exit code as a task does."""
+        self._send()
+        threading.Thread(target=self._send_regularly, name="heartbeat", daemon=True).start()
+        has_failed = False
+        while not self._state.is_over.value and self._list_active():
+            try:
+                self._serve()
+            except (TokenmillError, OSError) as error:  # the workers that have a shard go on with it
+                has_failed = True
+                worker.report_error(error)
+                _dismiss(self._list_active(Order.WANTS_SHARD, Order.STANDS_BY, Order.RESERVED))
+            self._wait()
+        self._send()
+        self._leases.free_slot()
+        self._folder.folding.after_task(self._groups, self._folder.num_shards() or 0)
+        code = worker.finish_array(self._folder, self._first.launch, stop)
+        while not self._state.is_over.value:  # a worker may hang in an exit handler
+            self._check_requests()
+            self._wait()
+        self._sending.acquire()  # the exit must not cut a heartbeat short
+        return worker.EXIT_FAILED if has_failed else code
+
+    def _list_active(self, *orders: Order) -> list[WorkerLink]:
+        """Return the workers that have not ended; with ``orders``, only those that have one of them."""
+        active = (link for link in self._state.list_links() if not link.has_ended)
+        return [link for link in active if not orders or link.order in orders]
+
+    def _choose_pause(self) -> float:
+        share = _IDLE_SHARE * (time.monotonic() - self._started)
+        return max(MIN_PAUSE_SECONDS, min(share, self._period / 2, MAX_PAUSE_SECONDS))
+
+    def _wait(self) -> None:
+        now = time.monotonic()
+        seconds = min(
+            [self._choose_pause(), *(at - now for at in (self._poll_at, self._check_at) if at > now)]
+        )
+        with self._watch.observer.pausing(seconds):
+            self._state.wait(seconds)
+
+    def _serve(self) -> None:
+        self._check_requests()
+        if self._is_cancelled or self._state.is_complete.value:
+            _dismiss(self._list_active(Order.WANTS_SHARD, Order.STANDS_BY))
+        for link in self._list_active(Order.WANTS_SHARD):
+            self._hand_out(link)
+        states = [link.state for link in self._state.list_links()]
+        if states != self._states and (not self._is_large or "working" not in states):
+            self._send()
+            self._poll_at = self._ask_for_slot_at = 0.0
+        if "working" in (*states, *self._states):
+            self._last_busy = time.monotonic()
+        self._states = states
+        if idle := self._list_active(Order.STANDS_BY, Order.RESERVED):
+            self._stand_by(idle, is_busy="working" in states)
+
+    # heartbeats and requests
+
+    def _read_own(self) -> dict[int, dict[str, Any]]:
+        # Without a machine nobody looks for their processes, whose end the pool reports itself.
+        return {link.task: link.to_heartbeat() | {"machine": ""} for link in self._state.list_links()}
+
+    def _send(self) -> None:
+        # After a full disk or an outage, the next one may pass.
+        with self._sending, contextlib.suppress(TokenmillError, OSError):
+            workers = [link.to_heartbeat() for link in self._state.list_links() if link.pid]
+            self._folder.heartbeat_files.write_pool(self._first.launch, self._node, workers)
+
+    def _send_regularly(self) -> None:
+        while True:
+            time.sleep(self._period)
+            self._send()
+            if journal := self._folder.attempt_files.journal:
+                journal.flush()
+
+    def _check_requests(self) -> None:
+        """Notice the job's end, and mark the workers whose shards need no more work."""
+        now = time.monotonic()
+        if now < self._check_at:
+            return
+        self._check_at = now + self._period
+        with contextlib.suppress(TokenmillError, OSError):  # an outage is no reason to give up work
+            names = storage.list_names(self._folder.url)
+            self._is_cancelled = "cancelled.json" in names
+            self._state.is_complete.value |= MANIFEST_JSON in names
+            busy = [(link, shard) for link in self._list_active() if (shard := link.shard) >= 0]
+            settled: set[int] = set()
+            if now >= self._list_at:
+                self._list_at = now + (self._lease_seconds if self._is_large else 0.0)
+                for group in {shard // PER_GROUP for _, shard in busy}:
+                    settled |= self._folder.settled_shards(group)
+            for link, shard in busy:
+                if self._is_cancelled or self._state.is_complete.value or shard in settled:
+                    link.is_overtaken = True
+
+    # shards
+
+    def _hand_out(self, link: WorkerLink) -> None:
+        """Give a worker the shard of the one that it replaces, or else the next free one."""
+        if link.inherited_shard >= 0:
+            held = HeldShard(
+                shard=link.inherited_shard, generation=link.generation, is_silent=True, seconds=0.0
+            )
+            link.inherited_shard = -1
+            self._send()  # it shows that the loss is recorded, which needs no second alert
+            if not is_suspect(held) and self._take_over(link, held):
+                return
+        shard = self._leases.lease_next(_as_holder(link))
+        if shard is None:
+            link.order = Order.NO_SHARD
+            return
+        link.generation = link.num_alive = 0
+        link.is_attempted = self._leases.was_attempted(shard)
+        self._assign(link, shard)
+
+    def _take_over(self, link: WorkerLink, held: HeldShard) -> bool:
+        if not self._leases.take_over(held, _as_holder(link)):
+            return False
+        link.generation = held.generation + 1
+        link.num_alive = 0 if held.is_silent else 1
+        link.is_attempted = True
+        self._assign(link, held.shard)
+        return True
+
+    def _assign(self, link: WorkerLink, shard: int) -> None:
+        self._groups.add(shard // PER_GROUP)
+        self._last_busy = time.monotonic()
+        link.order = shard
+
+    def _stand_by(self, idle: list[WorkerLink], *, is_busy: bool) -> None:
+        """Give abandoned shards and stragglers to idle workers, and dismiss those that are not needed."""
+        now = time.monotonic()
+        watch = self._watch
+        if not self._is_watching and now >= self._ask_for_slot_at:
+            self._ask_for_slot_at = now + self._lease_seconds
+            self._is_watching = self._leases.take_slot(MAX_STANDBY_POOLS)
+        if not self._is_watching:
+            watch.find_abandoned()
+        elif now >= self._poll_at:
+            watch.poll()
+            self._poll_at = time.monotonic() + self._choose_pause()
+            if not watch.num_awaited:  # a second attempt may still hold a worker here
+                self._state.is_complete.value |= self._folder.finish(self._first.launch)
+        is_busy |= self._employ(idle)
+        has_waited = now - self._last_busy > _IDLE_SHARE * (self._last_busy - self._started)
+        if not is_busy and (not self._is_watching or (has_waited and self._leaves_when_idle)):
+            _dismiss(idle)
+        else:
+            _dismiss(idle[MAX_STANDBY_TASKS:])
+            if watch.num_awaited is not None:
+                _dismiss(idle[watch.num_awaited :])
+
+    def _employ(self, idle: list[WorkerLink]) -> bool:
+        """Take over the candidates, and remove their workers from ``idle``; return whether there was any."""
+        candidates = self._watch.candidates
+        reserved = idle[: len(candidates)]
+        if not reserved:
+            return False
+        num_idle = len(idle)
+        for link in reserved:
+            link.order = Order.RESERVED
+        self._send()  # other pools would think that an idle worker has given its lease up
+        while reserved and candidates:
+            if self._take_over(reserved[-1], candidates.pop()):
+                idle.remove(reserved.pop())
+        for link in reserved:
+            link.order = Order.STANDS_BY
+        self._states = []  # the attempt may be over before the next round
+        return len(idle) < num_idle
+
+
+def _as_holder(link: WorkerLink) -> dict[str, int]:
+    return {"task": link.task, "pid": link.pid}
+
+
+def _dismiss(links: Sequence[WorkerLink]) -> None:
+    for link in links:
+        link.order = Order.NO_SHARD

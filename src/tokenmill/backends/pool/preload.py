@@ -1,0 +1,146 @@
+"""Loads the code of a job before its workers are forked, and checks that a fork is still safe.
+
+A user's own modules are never loaded here, since the workers would share the files, connections and random
+generators that they make at import. A failure is left to the workers, which record it as that of an attempt.
+"""
+
+import contextlib
+import gc
+import importlib.util
+import logging
+import os
+import signal
+import sys
+import warnings
+from collections.abc import Iterable, Iterator
+
+from tokenmill import system, values
+from tokenmill.environment import variables
+from tokenmill.executors.frozen.modules import list_code_names
+from tokenmill.native.cache import preload_kernels
+from tokenmill.run_folder.jobs.job import Job
+from tokenmill.run_folder.jobs.preloads import Preloads
+
+__all__: list[str] = []
+
+_OF_ALL_WORKERS = ("ctypes", "encodings.utf_8_sig", "encodings.utf_32_le", "encodings.cp437")
+_FORK_SAFE_THREADS = ("jemalloc_bg_thd",)
+"""Arrow's allocator has handlers for a fork, and works without its thread."""
+_GPU_DEVICES = ("/dev/nvidia", "/dev/kfd", "/dev/dxg")
+_TRIAL_SECONDS = 300
+_log = logging.getLogger("tokenmill.worker")
+
+
+def fork() -> int:
+    """Return the id of a new child, and 0 in the child, which ends with this process."""
+    parent = os.getpid()
+    sys.stdout.flush()
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", ".* is multi-threaded", DeprecationWarning)  # see the safe threads
+        pid = os.fork()
+    if not pid:
+        system.end_with_parent(parent)
+        # Python seeds its own generator anew after a fork, and these do not.
+        if numpy_random := sys.modules.get("numpy.random"):
+            numpy_random.seed()
+        if torch := sys.modules.get("torch"):
+            torch.default_generator.seed()
+    return pid
+
+
+def find_fork_hazard() -> str:
+    """Return what makes a fork of this process unsafe; empty if nothing does."""
+    if any(path.startswith(_GPU_DEVICES) for path in system.list_open_paths()):
+        return "the driver of a GPU"
+    if system.list_other_threads():  # OpenBLAS ends its threads at a fork, and starts them again when needed
+        if not (pid := fork()):
+            os._exit(0)
+        os.waitpid(pid, 0)
+    names = [name for name in system.list_other_threads() if name not in _FORK_SAFE_THREADS]
+    return f"the thread {names[0]}" if names else ""
+
+
+def choose_family(job: Job, *, has_gpus: bool) -> str:
+    """Return the jobs with which a job shares its imports, data or models; empty if nothing is preloaded."""
+    if not job.kind.is_built_in:
+        return ""
+    if job.kind.stage in ("", "data", "tokens"):
+        return "data"
+    # A task gets its GPUs before torch is imported, and a check of the cluster times that import.
+    return "" if has_gpus or job.kind.stage == "check" else "models"
+
+
+def preload(job: Job, *, has_gpus: bool, with_tables: bool = False) -> None:
+    """Load a built-in entry, what it declares by ``Preloads``, and the stored kernels of all that.
+
+    Tables are only for a process that serves this one job, since they are never freed.
+    """
+    family = choose_family(job, has_gpus=has_gpus)
+    with _keeping_objects():
+        _import_all(_OF_ALL_WORKERS)
+        if not family:
+            return
+        function, _ = values.load_entry(job.entry)
+        declared = getattr(function, "preloads", Preloads())
+        _import_all([*declared.modules, *declared.list_modules(job.config)])
+        if family == "data":  # most jobs of models call no kernel
+            preload_kernels()
+        if with_tables:
+            declared.load_tables(job.config)
+
+
+def preload_libraries(job: Job) -> None:
+    """Import the installed libraries that a job's custom code imports, as a trial in a child shows them."""
+    named = {name.partition(".")[0] for name in list_code_names(job)} - {"tokenmill", "__main__"}
+    if not any(map(importlib.util.find_spec, named)):
+        return
+    reader, writer = os.pipe()
+    if not (pid := fork()):
+        try:
+            signal.alarm(_TRIAL_SECONDS)
+            with open(writer, "w", encoding="utf-8") as file:
+                print(*_try_imports(job, named), file=file)
+        finally:
+            os._exit(0)
+    os.close(writer)
+    with open(reader, encoding="utf-8") as file:
+        names = file.readline().split()
+    os.waitpid(pid, 0)
+    with _keeping_objects():
+        _import_all(names)
+        preload_kernels()
+
+
+def _try_imports(job: Job, named: set[str]) -> list[str]:
+    """Import a job's code, and return the installed modules that came with it, outside its own packages."""
+    before = (variables(), list(sys.path))
+    known = set(sys.modules)
+    _, config_type = values.load_entry(job.entry)
+    values.build(config_type, job.config, where=job.name)
+    if (variables(), sys.path) != before:
+        _log.info("each worker imports its libraries itself, since the job's code sets variables for them")
+        return []
+    installed = []
+    for name, module in list(sys.modules.items()):
+        package = name.partition(".")[0]
+        if name not in known and package not in named:
+            is_library = "-packages/" in str(getattr(module, "__dict__", {}).get("__file__"))
+            if is_library or package == "tokenmill" or package in sys.stdlib_module_names:
+                installed.append(name)
+    return installed
+
+
+def _import_all(names: Iterable[str]) -> None:
+    for name in names:
+        with contextlib.suppress(ImportError):  # it is optional, or the worker reports it
+            importlib.import_module(name)
+
+
+@contextlib.contextmanager
+def _keeping_objects() -> Iterator[None]:
+    """Keep the garbage collector off what the block makes, which forks would else copy page by page."""
+    gc.disable()
+    with contextlib.suppress(Exception):
+        yield
+    gc.freeze()
+    gc.enable()

@@ -1,0 +1,94 @@
+"""A worker of a pool: the task of an array, whose shards come from the pool's agent."""
+
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from tokenmill.backends.pool.link import Order, PoolState, WorkerLink
+from tokenmill.executors.array import ShardWorker
+from tokenmill.executors.attempt import TaskPosition
+from tokenmill.executors.stop import Stop
+from tokenmill.run_folder.jobs.job import Shard
+from tokenmill.run_folder.jobs.plan import Plan
+from tokenmill.run_folder.leases import Heartbeat
+from tokenmill.run_folder.ledger import JobFolder
+
+__all__: list[str] = []
+
+_MIN_POLL_SECONDS = 0.0002
+_MAX_POLL_SECONDS = 0.05
+
+
+@dataclass(frozen=True)
+class PoolMember:
+    """The ``PoolLink`` of a forked worker."""
+
+    state: PoolState
+    link: WorkerLink
+    plan: Plan
+
+    def work(self, folder: JobFolder, place: TaskPosition, stop: Stop) -> None:
+        """As ``PoolLink.work``."""
+        with _SharedHeartbeat(folder, place, self) as heartbeat:
+            _PoolTask(folder, place, stop, heartbeat, self).run()
+
+
+class _SharedHeartbeat(Heartbeat):
+    """Heartbeats in shared memory. Code that freezes the worker or holds its GIL stops them all the same."""
+
+    def __init__(self, folder: JobFolder, place: TaskPosition, member: PoolMember) -> None:
+        super().__init__(folder, place.launch, place.index, place.host)
+        self._member = member
+
+    def _send(self, heartbeat: Mapping[str, Any]) -> None:
+        link = self._member.link
+        link.heartbeat_at = time.monotonic()
+        link.num_heartbeats = heartbeat["number"]
+        link.rss_bytes = heartbeat["rss_bytes"]
+        # A worker that ends within a shard, as by sys.exit, is replaced first.
+        if heartbeat["state"] == "ended" and link.shard < 0:
+            link.has_ended = True
+            self._member.state.wake_agent()
+
+    def _run(self) -> None:
+        while not self._stopped.wait(self._seconds):  # the agent notices a shard that is overtaken
+            self.beat()
+
+
+class _PoolTask(ShardWorker):
+    def __init__(
+        self, folder: JobFolder, place: TaskPosition, stop: Stop, heartbeat: Heartbeat, member: PoolMember
+    ) -> None:
+        super().__init__(folder, place, stop, heartbeat)
+        self._member = member
+        self._link = member.link
+
+    def run(self) -> None:
+        if self._work_through(lambda: self._ask(Order.WANTS_SHARD)):
+            while self._may_begin() and (shard := self._ask(Order.STANDS_BY)):
+                self._try_once(shard, self._link.num_alive)
+
+    def _ask(self, question: Order) -> Shard | None:
+        """Wait for the agent's answer; None if it has no shard, or if the time is over."""
+        link = self._link
+        link.order = question
+        self._member.state.wake_agent()
+        pause = _MIN_POLL_SECONDS
+        while link.order in (question, Order.RESERVED):
+            if not self._may_begin():
+                return None
+            time.sleep(pause)
+            pause = min(1.5 * pause, _MAX_POLL_SECONDS)
+        if link.order == Order.NO_SHARD:
+            return None
+        if link.is_attempted:
+            self._attempted.add(link.order)
+        return self._member.plan[int(link.order)]
+
+    def _try(self, shard: Shard, *, num_alive: int = 0) -> str:
+        self._link.shard_began_at = time.monotonic()
+        self._link.shard = shard.index
+        outcome = super()._try(shard, num_alive=num_alive)
+        self._link.shard = -1
+        return outcome

@@ -1,0 +1,298 @@
+"""The pool's own process: it forks the workers and their agent, and replaces those that die.
+
+While workers run it leaves the file system to them, since a stall must not stop its watch over their memory.
+"""
+
+import gc
+import logging
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+
+from tokenmill import storage, system
+from tokenmill.backends.pool.agent import PoolAgent
+from tokenmill.backends.pool.link import Order, PoolState, WorkerLink
+from tokenmill.backends.pool.memory import MemoryWatch
+from tokenmill.backends.pool.preload import fork
+from tokenmill.backends.pool.task import PoolMember
+from tokenmill.errors import TokenmillError
+from tokenmill.executors import worker
+from tokenmill.executors.attempt import TaskPosition
+from tokenmill.executors.control.postmortem import mark_lost
+from tokenmill.executors.leasing import await_plan
+from tokenmill.executors.machine_gpus import GpuIds
+from tokenmill.executors.stop import Stop
+from tokenmill.native.folders import use_node_caches
+from tokenmill.object_store.beneath import open_unless_link
+from tokenmill.run_folder.jobs.plan import Plan
+from tokenmill.run_folder.leases import Heartbeat
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.quota.folding import folds_early
+from tokenmill.run_folder.quota.journals import JournalWriter
+
+__all__: list[str] = []
+
+MAX_REPLACEMENTS = 4
+"""Replacements of one worker; what ends more than these needs another node or more memory."""
+_POLL_SECONDS = 0.1
+_log = logging.getLogger("tokenmill.worker")
+
+
+def locate_output(folder: JobFolder, first: TaskPosition) -> str:
+    """Return the path of the file into which the workers of a pool print."""
+    return str(storage.local_path(folder.at("submissions", first.launch, f"pool-{first.index}.out")))
+
+
+@dataclass(frozen=True)
+class _PoolWorker:
+    gpus: GpuIds
+    link: WorkerLink
+
+
+class WorkerPool:
+    """The workers of one node.
+
+    Args:
+        folder: the job's folder, on a file system.
+        first: position of the first worker; the others have the following task numbers.
+        stop: stop request and time limit, which the workers inherit.
+        gpus: those of each worker to start.
+        memory: the watch over an allocation's memory; None outside of one.
+        leaves_when_idle: as in ``PoolAgent``.
+    """
+
+    def __init__(
+        self,
+        folder: JobFolder,
+        first: TaskPosition,
+        stop: Stop,
+        gpus: Sequence[GpuIds],
+        memory: MemoryWatch | None = None,
+        *,
+        leaves_when_idle: bool = False,
+    ) -> None:
+        self._folder = folder
+        self._first = first
+        self._stop = stop
+        self._gpus = gpus
+        self._memory = memory
+        self._leaves_when_idle = leaves_when_idle
+        self._state = PoolState(len(gpus) * (1 + MAX_REPLACEMENTS))
+        self._output = open_unless_link(locate_output(folder, first), os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+        self._plan = Plan({"files": {}}, [])
+        self._workers: dict[int, _PoolWorker] = {}
+        """By process id."""
+        self._agent = 0
+        """Its process id; 0 once it has ended for good."""
+        self._num_agents = 0
+        self._exit_codes: set[int] = set()
+        self._lost_shards: set[int] = set()
+        self._kill_at = float("inf")
+
+    def run(self) -> int:
+        """Run workers until all have ended; return an exit code as a worker does."""
+        # The loop waits for these two. A worker has a handler for the second only while it takes shards.
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGCHLD, signal.SIGUSR2])
+        signal.signal(signal.SIGUSR2, signal.SIG_IGN)
+        if not self._prepare():
+            return worker.EXIT_FAILED
+        for number, gpus in enumerate(self._gpus):
+            self._start(_PoolWorker(gpus, self._state.add_link(self._first.index + number)))
+        self._start_agent()
+        is_stopping = False
+        while self._workers or self._agent:
+            received = signal.sigtimedwait([signal.SIGCHLD, signal.SIGUSR2], _POLL_SECONDS)
+            if self._stop.requested() and not is_stopping:
+                is_stopping = True
+                self._send(signal.SIGUSR1)
+            for pid in self._memory.check(self._workers) if self._memory else ():
+                _log.warning("memory is nearly full: task %d has the most", self._workers[pid].link.task)
+            self._collect_ended()
+            self._interrupt_overtaken(is_nudged=received is not None and received.si_signo == signal.SIGUSR2)
+            self._check_agent()
+        return self._choose_exit_code()
+
+    def _prepare(self) -> bool:
+        """Read what the workers inherit; return False if the plan could not be made."""
+        folder = self._folder
+        use_node_caches()
+        # A child makes the plan, since listing a store starts threads.
+        if not folder.has_plan() and os.waitpid(self._fork(self._make_plan), 0)[1]:
+            return False
+        self._plan = folder.ensure_plan()
+        _ = folder.referable, folder.intent(self._first.launch)
+        if folds_early(folder.url, len(self._plan)):
+            folder.attempt_files.journal = JournalWriter(folder.url, self._first.launch, self._first.index)
+        gc.freeze()  # a collection in a worker would copy all these pages
+        return True
+
+    def _make_plan(self) -> int:
+        # Under the launch's own name, the heartbeats would pass for those of a worker.
+        place = replace(self._first, launch=f"{self._first.launch}.pools")
+        with Heartbeat(self._folder, place.launch, place.index, place.host):
+            await_plan(self._folder, place, self._stop)
+            self._folder.prepare_plan()
+        return worker.EXIT_DONE
+
+    def _fork(self, body: Callable[[], int], link: WorkerLink | None = None) -> int:
+        """Run a function in a child, and return the child's id; only a worker has a ``link``."""
+        if pid := fork():
+            return pid
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD, signal.SIGUSR2])
+        os.dup2(self._output, 1)
+        os.dup2(self._output, 2)
+        try:
+            code = body()
+        except TokenmillError as error:
+            code = worker.report_error(error)
+        if link is None:
+            sys.stdout.flush()
+            os._exit(code)
+        link.has_returned = link.has_ended = True
+        # The notice may come from SLURM and again from the pool, when the exiting Python has no handler.
+        signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+        sys.exit(code)  # not os._exit, which would skip the exit handlers of the entry's libraries
+
+    def _start(self, member: _PoolWorker, prepare: Callable[[], None] = lambda: None) -> None:
+        link = member.link
+
+        def work() -> int:
+            worker.name_task_in_log(link.task)
+            prepare()
+            worker.show_gpus(member.gpus)
+            place = replace(self._first, index=link.task)
+            return worker.work(
+                self._folder, place, self._stop, link=PoolMember(self._state, link, self._plan)
+            )
+
+        pid = self._fork(work, link)
+        link.process_started = system.start_time(pid).encode()
+        link.pid = pid
+        self._workers[pid] = member
+
+    def _start_agent(self) -> None:
+        self._num_agents += 1
+        agent = PoolAgent(self._folder, self._first, self._state, leaves_when_idle=self._leaves_when_idle)
+        self._agent = self._fork(lambda: agent.run(self._stop))
+
+    def _check_agent(self) -> None:
+        """Let the agent end after the workers, and replace it if it dies before them."""
+        if not self._workers:
+            self._state.is_over.value = True
+            self._state.wake_agent()
+        has_ended, status = os.waitpid(self._agent, os.WNOHANG) if self._agent else (0, 0)
+        if not has_ended:
+            return
+        self._agent = 0
+        code = os.waitstatus_to_exitcode(status)
+        if not self._workers:
+            self._exit_codes.add(code)
+        elif self._num_agents <= MAX_REPLACEMENTS:
+            _log.warning("the pool's agent ended with %s, and is replaced", _describe_end(code))
+            self._start_agent()
+        else:
+            _log.warning("the pool's agent ended with %s again, so the workers stop", _describe_end(code))
+            self._exit_codes.add(worker.EXIT_FAILED)
+            self._stop.request()
+
+    def _send(self, number: int) -> None:
+        for pid in self._workers:
+            os.kill(pid, number)
+
+    def _collect_ended(self) -> None:
+        for pid in list(self._workers):
+            has_ended, status = os.waitpid(pid, os.WNOHANG)
+            if not has_ended:
+                continue
+            member = self._workers.pop(pid)
+            code = os.waitstatus_to_exitcode(status)
+            if member.link.has_returned:
+                self._exit_codes.add(code)
+                continue
+            member.link.order = Order.NONE
+            member.link.heartbeat_at = time.monotonic()
+            is_oom = False
+            if self._memory:
+                self._memory.kill_orphans(pid)
+                is_oom = code == -signal.SIGKILL and self._memory.ran_out_of_memory(pid)
+            if member.link.has_ended:  # it had no shard left, and the agent may have finished
+                self._exit_codes.add(worker.EXIT_FAILED)
+            elif not self._state.is_complete.value:
+                self._handle_death(member, code, is_oom=is_oom)
+
+    def _interrupt_overtaken(self, *, is_nudged: bool) -> None:
+        """Let workers check whether their shards are done; a lease after the job is complete, kill them."""
+        now = time.monotonic()
+        if self._state.is_complete.value and self._kill_at == float("inf"):
+            self._kill_at = now + self._folder.job.resources.lease_seconds
+            is_nudged = True
+        for pid, member in self._workers.items():
+            if is_nudged or member.link.is_overtaken:
+                member.link.is_overtaken = False
+                os.kill(pid, signal.SIGUSR2)
+        if now >= self._kill_at and self._workers:  # native code and exit handlers see no interruption
+            _log.warning("the job is complete, so its last %d workers here are killed", len(self._workers))
+            self._send(signal.SIGKILL)
+            self._kill_at = float("inf")
+
+    def _handle_death(self, member: _PoolWorker, code: int, *, is_oom: bool) -> None:
+        dead = member.link
+        _log.warning(
+            "task %d ended with %s%s", dead.task, _describe_end(code), ", out of memory" if is_oom else ""
+        )
+        if dead.shard >= 0:
+            self._lost_shards.add(dead.shard)
+        if self._stop.requested() and not is_oom:  # only SLURM knows why the allocation ends
+            self._exit_codes.add(worker.EXIT_STOPPED)
+            return
+
+        def record() -> None:  # left to the replacement, since the storage may stall
+            try:
+                self._record_death(dead, "oom" if is_oom else "killed")
+            except (TokenmillError, OSError) as error:  # the driver does it when the launch ends
+                _log.warning("the end of task %d cannot be recorded: %s", dead.task, error)
+
+        num_tasks = self._first.num_tasks
+        if dead.task // num_tasks >= MAX_REPLACEMENTS or not self._stop.leaves(0.0):
+            _log.warning("task %d is not replaced", dead.task)
+            record()
+            self._exit_codes.add(worker.EXIT_FAILED)
+        else:
+            # Under the old number, its heartbeats would keep the leases of the dead worker alive.
+            link = self._state.add_link(dead.task + num_tasks)
+            _log.info("task %d replaces task %d", link.task, dead.task)
+            # A shard that needs more memory is left to the end, when the other workers have returned theirs.
+            if not is_oom:
+                link.inherited_shard = dead.shard
+                link.generation = dead.generation
+            self._start(_PoolWorker(member.gpus, link), record)
+        dead.has_ended = True  # its leases expire at once
+        self._state.wake_agent()
+
+    def _record_death(self, dead: WorkerLink, kind: str) -> None:
+        """Classify the attempt of a dead worker."""
+        folder = self._folder
+        if dead.shard < 0:
+            return
+        winner = folder.committed(dead.shard)["attempt"] if folder.is_done(dead.shard) else ""
+        for record in folder.read_attempts(f"{dead.shard:05d}."):
+            is_own = record.launch == self._first.launch and record.task == dead.task
+            if is_own and record.outcome == "running" and record.attempt != winner:
+                mark_lost(folder, record, kind, dead.to_heartbeat())
+
+    def _choose_exit_code(self) -> int:
+        """Return 0, on which SLURM starts the job's children, only if this node has left no work undone."""
+        is_clean = self._exit_codes == {worker.EXIT_DONE} and not self._lost_shards
+        if is_clean or self._folder.finish(self._first.launch):
+            return worker.EXIT_DONE
+        has_failures = self._exit_codes - {worker.EXIT_DONE, worker.EXIT_STOPPED}
+        if has_failures or self._lost_shards - self._folder.done():
+            return worker.EXIT_FAILED
+        return max(self._exit_codes)
+
+
+def _describe_end(code: int) -> str:
+    return f"signal {-code}" if code < 0 else f"exit code {code}"

@@ -1,0 +1,46 @@
+"""What the blocks of a pipeline load at their first document, which a pool loads once for all its workers."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.data.trained import language_id
+from tokenmill.data.trained.fasttext_model import load_text_model
+
+__all__: list[str] = []
+
+_MODULES = {
+    "code_language": ("pygments.lexers", "dulwich.attrs"),
+    "code_licence": ("licenseclassifier",),
+    "code_source": ("dulwich.repo",),
+    "extract": ("tokenmill.data.consent.places", "fastwarc.stream_io", "resiliparse.parse.encoding"),
+    "mediawiki": ("mwparserfromhell",),
+    "mend_text": ("ftfy",),
+    "perplexity": ("kenlm", "sentencepiece"),
+    "pii": ("phonenumbers",),
+}
+"""By the kind of a block, or the format of the reader."""
+_EXTRACTORS = {
+    "fast": "tokenmill.data.extraction.fast.text",
+    "resiliparse": "resiliparse.extract.html2text",
+    "trafilatura": "trafilatura",
+}
+
+
+def list_modules(config: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the modules that a pipeline with these plain options imports while it runs."""
+    yield "pyarrow.parquet"
+    yield from _MODULES.get(config.get("reader", {}).get("format"), ())
+    for block in config.get("blocks", ()):
+        yield from _MODULES.get(block["kind"], ())
+        if block["kind"] == "extract":
+            yield _EXTRACTORS.get(block.get("extractor", "trafilatura"), "lxml.etree")
+
+
+def load_tables(config: Mapping[str, Any]) -> None:
+    """Load the models of languages, which may be larger than all else that a worker holds."""
+    for block in config.get("blocks", ()):
+        if block["kind"] in ("language", "page_language"):
+            path = block.get("model_path") or str(language_id.cache_path())
+            if storage.is_local(path) and storage.exists(path):  # a store's client has threads
+                load_text_model(path)

@@ -1,0 +1,143 @@
+"""How a task alone, or a pool for its workers, gets the plan and the shards of an array."""
+
+import logging
+import os
+import time
+from collections.abc import Mapping
+
+from tokenmill.executors.attempt import TaskPosition
+from tokenmill.executors.stop import Stop
+from tokenmill.executors.waiting.losses import report_silent_holder
+from tokenmill.run_folder.files.layout import PER_GROUP
+from tokenmill.run_folder.files.paths import has_manifest
+from tokenmill.run_folder.leases import HeldShard, Observer, straggler_seconds
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.quota.folding import folds_early
+
+__all__: list[str] = []
+
+MAX_LEASE_CONFLICTS = 8
+"""Consecutive lease conflicts after which a task lists the leases again."""
+MAX_PLANNERS = 8
+"""Launch size up to which every task that finds no plan makes it."""
+MAX_STANDBY_TASKS = 16
+"""Idle tasks that stay to take over shards."""
+MANY_TASKS = 64
+"""Launch size above which standby tasks lease numbered slots instead of counting each other."""
+SAMPLE = 64
+"""Commit records from which the usual time of a shard is taken."""
+MIN_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 0.05, 5.0
+_log = logging.getLogger("tokenmill.worker")
+
+
+def await_plan(folder: JobFolder, place: TaskPosition, stop: Stop) -> None:
+    """Leave the plan to one task of a large launch while that lives: each would list all input."""
+    claim = f"{place.launch}.plan"
+    if place.num_tasks <= MAX_PLANNERS or folder.has_plan():
+        return
+    if folder.lease(claim, 0, {"task": place.index, "pid": os.getpid()}):
+        return
+    planner = int(folder.holder(claim, 0, 0)["task"])
+    observer = Observer(folder, place.launch, folder.job.resources.lease_seconds)
+    pause = MIN_PAUSE_SECONDS
+    while not folder.has_plan() and planner != place.index and stop.leaves(0.0):
+        if observer.is_silent(planner, folder.heartbeat(place.launch, planner)):
+            return
+        time.sleep(pause)
+        pause = min(1.5 * pause, MAX_PAUSE_SECONDS)
+
+
+def list_unfinished(folder: JobFolder) -> set[int]:
+    """Return the shards that are neither done nor quarantined."""
+    return set(range(folder.num_shards() or 0)) - folder.done() - set(folder.quarantined())
+
+
+def measure_straggler_seconds(folder: JobFolder) -> float:
+    """Return the duration above which a shard is a straggler, from a sample of those that are done."""
+    done = sorted(folder.done())
+    sample = done[:: max(1, len(done) // SAMPLE)]
+    return straggler_seconds([float(folder.committed(shard)["seconds"]) for shard in sample])
+
+
+class ShardLeases:
+    """The leases of the task at ``place``, or of the pool whose first worker that is."""
+
+    def __init__(self, folder: JobFolder, place: TaskPosition) -> None:
+        self._folder = folder
+        self._place = place
+        self._num_passed = 0
+        self._group = -1
+        self._taken: set[int] = set()
+        """The shards of that thousand which were not free when it was listed."""
+        self._attempted: dict[int, set[int]] = {}
+        self._slot: tuple[int, int] | None = None
+        """Number and generation of its standby slot. A lease of an odd generation frees a slot."""
+
+    def lease_next(self, holder: Mapping[str, int]) -> int | None:
+        """Lease the next free shard; None once every shard has been considered."""
+        folder = self._folder
+        launch = self._place.launch
+        num_shards = folder.num_shards() or 0
+        # Tasks start at different indices, so leases seldom collide and the first needs no listing.
+        first = self._place.index * num_shards // max(1, self._place.num_tasks)
+        num_conflicts = 0
+        while self._num_passed < num_shards:
+            index = (first + self._num_passed) % num_shards
+            self._num_passed += 1
+            if self._num_passed == 1:
+                if not folder.is_settled(index) and folder.lease(launch, index, holder):
+                    return index
+                continue
+            if index // PER_GROUP != self._group or num_conflicts >= MAX_LEASE_CONFLICTS:
+                self._taken = folder.taken_shards(launch, index // PER_GROUP)
+                self._group = index // PER_GROUP
+                num_conflicts = 0
+            if index in self._taken:
+                continue
+            # Folding removes the leases of shards that are done.
+            is_folded = folds_early(folder.url, num_shards) and folder.is_done(index)
+            if not is_folded and folder.lease(launch, index, holder):
+                return index
+            num_conflicts += 1
+        return None
+
+    def take_over(self, held: HeldShard, holder: Mapping[str, int]) -> bool:
+        """Lease a shard that another task holds; False if a third was quicker, or it needs no more work."""
+        folder = self._folder
+        launch = self._place.launch
+        if folder.is_settled(held.shard) or not folder.lease(launch, held.shard, holder, held.generation + 1):
+            return False
+        why = "its task fell silent" if held.is_silent else f"a straggler, {held.seconds:.1f} s"
+        _log.info("shard %d is taken over: %s", held.shard, why)
+        if held.is_silent and self._place.on_slurm:
+            report_silent_holder(folder, launch, held.shard, held.generation)
+        return True
+
+    def was_attempted(self, shard: int) -> bool:
+        """Return whether an earlier launch has left records of a shard; a first launch needs no listing."""
+        if self._folder.intent(self._place.launch).get("number") == 0:
+            return False
+        group = shard // PER_GROUP
+        if group not in self._attempted:
+            self._attempted[group] = self._folder.attempt_files.attempted_shards(group)
+        return shard in self._attempted[group]
+
+    def take_slot(self, num_slots: int) -> bool:
+        """Take one of the places for standing by; False if others have them all."""
+        newest = self._folder.leased(f"{self._place.launch}.hands")
+        for slot in range(num_slots):
+            generation = newest.get(slot, -1) + 1
+            if generation % 2 == 0 and self._lease_slot(slot, generation):
+                self._slot = slot, generation
+                return True
+        return False
+
+    def free_slot(self) -> None:
+        """Let another node stand by in place of this one, which leaves."""
+        if self._slot and not has_manifest(self._folder.url):
+            slot, generation = self._slot
+            self._lease_slot(slot, generation + 1)
+
+    def _lease_slot(self, slot: int, generation: int) -> bool:
+        holder = {"task": self._place.index, "pid": os.getpid()}
+        return self._folder.lease(f"{self._place.launch}.hands", slot, holder, generation)

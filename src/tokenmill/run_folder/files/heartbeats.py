@@ -1,0 +1,85 @@
+"""The files of heartbeats. Their *sender* is a task alone, or a pool for all the workers of its node.
+
+heartbeats/<launch>/7.json          the heartbeat of task 7
+heartbeats/<launch>/128.pool.json   those of the pool whose first worker is task 128
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from tokenmill import storage
+from tokenmill.errors import InputError
+from tokenmill.run_folder.files.layout import FileLayout, number_of
+
+__all__: list[str] = []
+
+_POOL_ENDING = ".pool.json"
+
+
+class Sender(NamedTuple):
+    """The writer of one file of heartbeats."""
+
+    first_task: int
+    is_pool: bool = False
+
+
+def unpack_heartbeats(content: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return the heartbeat of each task in a file of either kind."""
+    if "workers" not in content:
+        return [dict(content)]
+    return [{**content["node"], **worker} for worker in content["workers"]]
+
+
+class HeartbeatFiles:
+    """Reading and writing of a job's ``heartbeats/``."""
+
+    def __init__(self, layout: FileLayout) -> None:
+        self._layout = layout
+        self._pools: dict[tuple[str, int], Sender] = {}
+        """Launch and task -> its pool, for the files that have been read."""
+
+    def locate(self, launch: str, sender: Sender) -> str:
+        """Return the URL of a sender's file."""
+        folder = f"heartbeats/{launch}"
+        if sender.is_pool:
+            return storage.join(self._layout.url, folder, f"{sender.first_task}{_POOL_ENDING}")
+        return storage.join(self._layout.url, self._layout.path(folder, f"{sender.first_task}.json"))
+
+    def write_pool(self, launch: str, node: Mapping[str, Any], workers: Sequence[Mapping[str, Any]]) -> None:
+        """Write the heartbeats of a pool's workers; ``node`` has the keys that they share."""
+        url = self.locate(launch, Sender(workers[0]["task"], is_pool=True))
+        storage.write_atomic(url, storage.dump_json({"node": node, "workers": workers}), durable=False)
+
+    def list_senders(self, launch: str) -> list[Sender]:
+        """Return the senders of a launch, in order of their tasks."""
+        paths = self._layout.paths(f"heartbeats/{launch}")
+        return sorted(Sender(number_of(path), path.endswith(_POOL_ENDING)) for path in paths)
+
+    def read(self, launch: str, senders: Iterable[Sender]) -> dict[int, dict[str, Any]]:
+        """Return the last heartbeats of some senders, by task."""
+        found = {}
+        for sender in senders:
+            for heartbeat in self._read_file(self.locate(launch, sender)):
+                found[heartbeat["task"]] = heartbeat
+                if sender.is_pool:
+                    self._pools[launch, heartbeat["task"]] = sender
+        return found
+
+    def read_task(self, launch: str, task: int) -> dict[str, Any] | None:
+        """Return the last heartbeat of one task, whoever sends it."""
+        found = self.read(launch, [self.find_sender(launch, task)])
+        if not found and storage.is_local(self._layout.url):  # pools need a file system
+            found = self.read(launch, [each for each in self.list_senders(launch) if each.is_pool])
+        return found.get(task)
+
+    def find_sender(self, launch: str, task: int) -> Sender:
+        """Return the sender of a task whose heartbeat has been read."""
+        return self._pools.get((launch, task), Sender(task))
+
+    def _read_file(self, url: str) -> list[dict[str, Any]]:
+        try:
+            return unpack_heartbeats(storage.read_json(url))
+        except InputError:
+            if not storage.exists(url):  # it is not written yet, or folded
+                return []
+        return unpack_heartbeats(storage.read_json(url))

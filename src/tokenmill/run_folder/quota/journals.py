@@ -1,0 +1,119 @@
+"""Journals of attempts, by which ``status`` reads one file for each node in place of one for each attempt.
+
+    heartbeats/<launch>/128.journal.jsonl   a line whenever a worker of that pool begins or ends an attempt
+
+A journal is only a copy of the times and sizes in ``attempts/``, and no decision depends on it. The record
+of a failure is always read itself, since the driver and ``resume`` rewrite it.
+"""
+
+import contextlib
+import json
+import os
+from collections.abc import Mapping
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.errors import InputError
+from tokenmill.object_store import local
+from tokenmill.run_folder.files.archives import TASKS, Archives, members
+
+__all__: list[str] = []
+
+ENDING = ".journal.jsonl"
+_KEYS = (
+    *("shard", "attempt", "rank", "launch", "task", "host", "scheduler_id", "pid"),
+    *("outcome", "started", "seconds", "cpu_seconds", "max_rss_bytes"),
+)
+
+
+class JournalWriter:
+    """The journal of a pool. All its workers inherit it, and on one node their lines do not mix."""
+
+    def __init__(self, job_url: str, launch: str, first_task: int) -> None:
+        self._path = str(storage.local_path(job_url) / "heartbeats" / launch / f"{first_task}{ENDING}")
+        self._descriptor: int | None = None
+        with contextlib.suppress(OSError):  # without a journal, the records are read
+            with contextlib.suppress(FileExistsError):  # SLURM has requeued the pool
+                os.close(local.create(self._path))
+            self._descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW)
+
+    def append(self, record: Mapping[str, Any]) -> None:
+        """Add the state of an attempt."""
+        if self._descriptor is None:
+            return
+        line = storage.dump_json({key: record[key] for key in _KEYS if key in record})
+        with contextlib.suppress(OSError):
+            if os.write(self._descriptor, line) == len(line):
+                return
+        self._abandon()
+
+    def flush(self) -> None:
+        """Send the lines to the file server, where other hosts see them."""
+        try:
+            if self._descriptor is not None:
+                os.fsync(self._descriptor)
+        except OSError:
+            self._abandon()
+
+    def _abandon(self) -> None:
+        """Remove a journal that has a gap, as after a full disk."""
+        self._descriptor = None
+        with contextlib.suppress(OSError):
+            os.unlink(self._path)
+
+
+class JournalReader:
+    """Follows the journals of a job, and reads each line once.
+
+    Attributes:
+        records: the last line of each attempt, by its name. The caller deletes those that it has counted.
+    """
+
+    def __init__(self, job_url: str) -> None:
+        self._url = job_url
+        self._offsets: dict[str, int] = {}
+        self._archives: set[str] = set()
+        self._folded: dict[str, set[str]] = {}
+        """The names of each launch's folded heartbeats and journals."""
+        self._is_damaged = False
+        self.records: dict[str, dict[str, Any]] = {}
+
+    def update(self) -> dict[str, bool]:
+        """Read the new lines; return for each launch with heartbeats whether all its tasks have a journal."""
+        launches = storage.list_names(storage.join(self._url, "heartbeats"))
+        names = {
+            each: set(storage.list_names(storage.join(self._url, "heartbeats", each))) for each in launches
+        }
+        for launch, listed in names.items():
+            for name in (each for each in listed if each.endswith(ENDING)):
+                self._follow(f"heartbeats/{launch}/{name}")
+        self._read_folded()
+        for launch, folded in self._folded.items():
+            names[launch] = names.get(launch, set()) | folded
+        return {launch: self._is_whole(listed) for launch, listed in names.items() if listed}
+
+    def _is_whole(self, names: set[str]) -> bool:
+        return not self._is_damaged and all(name.partition(".")[0] + ENDING in names for name in names)
+
+    def _follow(self, path: str) -> None:
+        with contextlib.suppress(InputError), storage.open_input(storage.join(self._url, path)) as file:
+            file.seek(self._offsets.get(path, 0))
+            self._parse(path, file.read())
+
+    def _read_folded(self) -> None:
+        for url in sorted(set(Archives(self._url).urls(TASKS)) - self._archives):
+            for path, data in members(url, lambda path: path.startswith("heartbeats/")):
+                _, launch, name = path.split("/", 2)
+                self._folded.setdefault(launch, set()).add(name)
+                if name.endswith(ENDING):
+                    self._parse(path, data[self._offsets.get(path, 0) :])
+            self._archives.add(url)
+
+    def _parse(self, path: str, data: bytes) -> None:
+        whole_lines = data[: data.rfind(b"\n") + 1]
+        self._offsets[path] = self._offsets.get(path, 0) + len(whole_lines)
+        try:
+            for record in map(json.loads, whole_lines.splitlines()):
+                self.records[record["attempt"]] = record
+        except (ValueError, KeyError, TypeError):  # a node that crashes may leave zeros
+            self._is_damaged = True
