@@ -20,11 +20,6 @@ _MODULES = {
     "pii": ("phonenumbers",),
 }
 """By the kind of a block, or the format of the reader."""
-_EXTRACTORS = {
-    "fast": "tokenmill.data.extraction.fast.text",
-    "resiliparse": "resiliparse.extract.html2text",
-    "trafilatura": "trafilatura",
-}
 
 
 def list_modules(config: Mapping[str, Any]) -> Iterator[str]:
@@ -33,8 +28,8 @@ def list_modules(config: Mapping[str, Any]) -> Iterator[str]:
     yield from _MODULES.get(config.get("reader", {}).get("format"), ())
     for block in config.get("blocks", ()):
         yield from _MODULES.get(block["kind"], ())
-        if block["kind"] == "extract":
-            yield _EXTRACTORS.get(block.get("extractor", "trafilatura"), "lxml.etree")
+        if block.get("extractor") == "fast":  # the others run in a Python of their own
+            yield "tokenmill.data.extraction.fast.text"
 
 
 def load_tables(config: Mapping[str, Any]) -> None:

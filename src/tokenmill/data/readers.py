@@ -45,7 +45,7 @@ from tokenmill.data.removal.later_jobs import read_run_rules
 from tokenmill.data.wiki.reader import read_mediawiki, wiki_worker
 from tokenmill.errors import FormatError, InputError
 from tokenmill.run_folder.jobs.job import Piece, Task
-from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.ledger import open_job_folder
 
 __all__ = [
     "Account",
@@ -295,9 +295,9 @@ def account_of(task: Task, *, progress: Literal["eta", "count", "none"] = "eta")
     """
     account = Account(on_broken=_logger(task, "broken"), on_passed_over=_logger(task, "passed over"))
     # A job that an earlier release began goes on without, so that a repair writes the same bytes again.
-    account.records_consent = functools.cache(lambda: JobFolder(task.job_url).revision > 2)
-    account.has_first_crawlers = functools.cache(lambda: JobFolder(task.job_url).revision < 5)
-    account.reads_nested_names = functools.cache(lambda: JobFolder(task.job_url).revision > 5)
+    account.records_consent = functools.cache(lambda: open_job_folder(task).revision > 2)
+    account.has_first_crawlers = functools.cache(lambda: open_job_folder(task).revision < 5)
+    account.reads_nested_names = functools.cache(lambda: open_job_folder(task).revision > 5)
     if rules := read_run_rules(task):
         account.is_removed = rules.is_removed
     if progress != "none" and task.job.layout != "gang":

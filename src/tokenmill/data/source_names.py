@@ -9,7 +9,7 @@ from tokenmill.listing.options import split_options
 from tokenmill.run_folder.files.paths import parse_latest_path, split_job_url
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.sources import Source, differences
-from tokenmill.run_folder.ledger import JobFolder, input_files
+from tokenmill.run_folder.ledger import JobFolder, input_files, open_job_folder
 
 __all__ = ["group_by_source"]
 
@@ -22,7 +22,7 @@ def group_by_source(task: Task, name: str, *, as_listed: bool) -> dict[str, list
     Raises:
         InputError: a file is in two entries.
     """
-    listed = _find_listed_sources(JobFolder(task.job_url), name) if as_listed else None
+    listed = _find_listed_sources(open_job_folder(task), name) if as_listed else None
     sources: dict[str, list[Piece]] = {}
     for piece in task.inputs(name):
         if listed is not None and piece.url not in listed:

@@ -34,7 +34,7 @@ from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import Workload, workload
-from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.ledger import open_job_folder
 from tokenmill.tokens import files
 from tokenmill.tokens.engine import Encoded
 from tokenmill.tokens.provenance import ProvenanceWriter
@@ -329,7 +329,7 @@ def _write_shards(
     config: TokenizeConfig, task: Task, tokenizer: Tokenizer, name: str, documents: Iterator[Document]
 ) -> None:
     # Other bytes after a repair would cost the trainings on an earlier release's shards their checkpoints.
-    has_provenance = config.provenance and JobFolder(task.job_url).revision > 1
+    has_provenance = config.provenance and open_job_folder(task).revision > 1
     sources = {piece.file_index: piece.name for piece in task.inputs(config.documents_input)}
     with contextlib.ExitStack() as stack:
         outputs = {}

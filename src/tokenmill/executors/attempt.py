@@ -133,10 +133,11 @@ def run_watched(
             stop_requested=stop,
             redact=folder.redactor.text,
             referable=folder.referable,
-            unread=mark_unread(folder.url) if job.release else frozenset(),
+            unread=mark_unread_once(folder.url, place.launch) if job.release else frozenset(),
             hardware=read_hardware(folder.url) if job.resources.mean_gpus else None,
         )
         task.host = place.host
+        task.opened_folder = folder
         task.world = place.world or _file_world(task)
         task.document_watch = watch
         errors = _ErrorRecorder(folder, record, task)
@@ -147,6 +148,12 @@ def run_watched(
         release_unread(folder.url, task.unread, task.outputs)
     _write_end(folder, record, task, outcome, error)
     return outcome
+
+
+@functools.lru_cache(maxsize=1)
+def mark_unread_once(job_url: str, launch: str) -> frozenset[str]:
+    """As ``mark_unread``, once for all shards of a launch."""
+    return mark_unread(job_url)
 
 
 def attempt_name(place: TaskPosition, layout: str) -> str:

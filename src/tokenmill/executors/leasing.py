@@ -69,6 +69,7 @@ class ShardLeases:
         self._group = -1
         self._taken: set[int] = set()
         """The shards of that thousand which were not free when it was listed."""
+        self._full_groups: set[int] = set()
         self._attempted: dict[int, set[int]] = {}
         self._slot: tuple[int, int] | None = None
         """Number and generation of its standby slot. A lease of an odd generation frees a slot."""
@@ -89,17 +90,36 @@ class ShardLeases:
                     return index
                 continue
             if index // PER_GROUP != self._group or num_conflicts >= MAX_LEASE_CONFLICTS:
-                self._taken = folder.taken_shards(launch, index // PER_GROUP)
-                self._group = index // PER_GROUP
+                self._list_taken(index)
                 num_conflicts = 0
             if index in self._taken:
                 continue
             # Folding removes the leases of shards that are done.
-            is_folded = folds_early(folder.url, num_shards) and folder.is_done(index)
+            is_folded = folds_early(folder.url, num_shards) and folder.seems_done(index)
             if not is_folded and folder.lease(launch, index, holder):
                 return index
             num_conflicts += 1
         return None
+
+    def _list_taken(self, index: int) -> None:
+        """List the thousand of a shard, unless someone has marked it as one without a free shard.
+
+        Without these marks, every node would list every thousand at the end of a job.
+        """
+        folder = self._folder
+        marks = f"{self._place.launch}.full"
+        num_shards = folder.num_shards() or 0
+        group = self._group = index // PER_GROUP
+        is_large = num_shards > PER_GROUP
+        if is_large and group not in self._full_groups:
+            self._full_groups = set(folder.leased(marks))
+        whole = set(range(group * PER_GROUP, min(num_shards, (group + 1) * PER_GROUP)))
+        if group in self._full_groups:
+            self._taken = whole
+            return
+        self._taken = folder.taken_shards(self._place.launch, group)
+        if is_large and self._taken >= whole:
+            folder.lease(marks, group, {"task": self._place.index})
 
     def take_over(self, held: HeldShard, holder: Mapping[str, int]) -> bool:
         """Lease a shard that another task holds; False if a third was quicker, or it needs no more work."""

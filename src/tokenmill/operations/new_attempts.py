@@ -28,8 +28,8 @@ def read_new_attempts(
     is_complete = has_manifest(folder.url)
     open_launches = {each for each in launches if not (is_complete or is_classified(folder, each))}
     running: set[str] = set()
-    for name, line in list(journals.records.items()):
-        path = files.record_path(line["shard"], name, line["rank"])
+    for (shard, name), line in list(journals.records.items()):
+        path = files.record_path(shard, name, line["rank"])
         if path not in ended:
             is_current = line["outcome"] == "running" and line["launch"] in open_launches
             record = line if is_current or line["outcome"] in _FINAL else files.read_one(path) or line
@@ -38,7 +38,7 @@ def read_new_attempts(
                 running.add(path)
                 continue
         ended.add(path)
-        del journals.records[name]
+        del journals.records[shard, name]
     # An open launch without heartbeats has not begun. An ended one may have lost them to ``gc``.
     if not all(has_journals.get(each, each in open_launches) for each in launches):
         yield from files.read_new(ended, skipped=running)

@@ -35,6 +35,7 @@ scheduler reports.
 
 import contextlib
 import json
+import os
 from collections.abc import Iterator, Mapping, Set
 from dataclasses import asdict
 from functools import cached_property
@@ -61,7 +62,7 @@ from tokenmill.run_folder.files.paths import find_run, has_manifest, is_job, spl
 from tokenmill.run_folder.files.places import Relocator, describe_place
 from tokenmill.run_folder.files.removal import Remover, withdraw_progress
 from tokenmill.run_folder.files.versions import build_version_keys
-from tokenmill.run_folder.jobs.job import Job, Resources, Sharding, Tolerance
+from tokenmill.run_folder.jobs.job import Job, Resources, Sharding, Task, Tolerance
 from tokenmill.run_folder.jobs.kinds import read_kind
 from tokenmill.run_folder.jobs.plan import (
     Plan,
@@ -214,7 +215,8 @@ class JobFolder:
     @property
     def revision(self) -> int:
         """The revision of outputs that the job began with, so that a repair writes the same bytes again."""
-        return int(self.record.get("revision", 1)) if is_job(self.url) else _REVISION
+        is_recorded = "record" in self.__dict__ or is_job(self.url)
+        return int(self.record.get("revision", 1)) if is_recorded else _REVISION
 
     @property
     def _first_format(self) -> int:
@@ -485,6 +487,11 @@ class JobFolder:
         """Whether a shard has a commit record."""
         return self._commits.has(shard)
 
+    def seems_done(self, shard: int) -> bool:
+        """As ``is_done`` on a file system, with half the calls; NFS may answer from the last minute."""
+        urls = self._commits.url_of(shard), self._commits.segment_url(shard)
+        return any(os.path.exists(storage.local_path(url)) for url in urls)
+
     def is_cancelled(self) -> bool:
         """Whether the user has cancelled the job."""
         return storage.exists(self.at("cancelled.json"))
@@ -625,7 +632,7 @@ class JobFolder:
         If that task dies, the driver or the first reader of the manifest does it.
         """
         num_shards = self.num_shards()
-        if num_shards is None or len(self.done()) < num_shards:
+        if num_shards is None or not self._commits.has_all(num_shards):
             return False
         claim = storage.dump_json({"launch": launch})
         if storage.publish_once(self.at("submissions", launch, "finished.json"), claim, durable=False):
@@ -650,7 +657,7 @@ class JobFolder:
         if has_manifest(self.url):
             return True
         num_shards = self.num_shards()
-        if num_shards is None or len(self.done()) < num_shards:
+        if num_shards is None or not self._commits.has_all(num_shards):
             return False
         self._commits.sync()
         manifest = merge_commits(self.record, self.commits())
@@ -660,6 +667,11 @@ class JobFolder:
             release_ready(self.url)
             show_latest(self.url)
         return True
+
+
+def open_job_folder(task: Task) -> JobFolder:
+    """Return the folder of a task's job; in a worker, with the record and the plan that it has read."""
+    return task.opened_folder if isinstance(task.opened_folder, JobFolder) else JobFolder(task.job_url)
 
 
 def input_files(source: Source, name: str, run_url: str = "") -> list[InputFile]:

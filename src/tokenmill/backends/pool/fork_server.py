@@ -2,7 +2,8 @@
 
 The driver cannot fork them itself, since it has threads. The server of multiprocessing imports only at its
 start, and there is one for a whole program, whereas libraries read variables and secrets when they are
-imported. So each environment has its own server here. Tasks end with their server, and a server with its driver.
+imported. So each environment has its own server here. Tasks end with their server, and a server with its
+driver.
 """
 
 import contextlib

@@ -20,7 +20,7 @@ from tokenmill.backends.pool.preload import fork
 from tokenmill.backends.pool.task import PoolMember
 from tokenmill.errors import TokenmillError
 from tokenmill.executors import worker
-from tokenmill.executors.attempt import TaskPosition
+from tokenmill.executors.attempt import TaskPosition, mark_unread_once
 from tokenmill.executors.control.postmortem import mark_lost
 from tokenmill.executors.leasing import await_plan
 from tokenmill.executors.machine_gpus import GpuIds
@@ -124,6 +124,8 @@ class WorkerPool:
             return False
         self._plan = folder.ensure_plan()
         _ = folder.referable, folder.intent(self._first.launch)
+        if folder.job.release:
+            mark_unread_once(folder.url, self._first.launch)
         if folds_early(folder.url, len(self._plan)):
             folder.attempt_files.journal = JournalWriter(folder.url, self._first.launch, self._first.index)
         gc.freeze()  # a collection in a worker would copy all these pages

@@ -30,7 +30,7 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import Workload, workload
-from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.ledger import open_job_folder
 from tokenmill.tokens.tokenizer import END_TOKEN
 from tokenmill.values import added, changed, check_range
 
@@ -141,7 +141,7 @@ def _sample_share(config: StatisticsConfig, task: Task) -> float:
     """Return the share of documents to measure. All shards take the same, so no group gets more weight."""
     if config.sample_share == 1:
         return 1.0
-    num_bytes = JobFolder(task.job_url).planned_bytes(config.reader.input or next(iter(task.shard.inputs)))
+    num_bytes = open_job_folder(task).planned_bytes(config.reader.input or next(iter(task.shard.inputs)))
     return min(1.0, max(config.sample_share, config.min_sample_bytes / max(num_bytes, 1)))
 
 

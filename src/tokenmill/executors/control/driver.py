@@ -91,7 +91,8 @@ def run_recipe(
         run_url: folder of the run.
         executor: starts tasks.
         retry_failed: release shards from quarantine first.
-        on_change: called with the state of all jobs after every tick, and from another thread while the
+        on_change: called with the state of all jobs after every tick, less often for a large job, and from
+            another thread while the
             executor ``local`` works on a job.
         detach: submit what can be queued and return; only for executors that queue.
         relay: given if this driver succeeds another one, whose launches then count; once it returns true,

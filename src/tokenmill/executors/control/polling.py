@@ -19,6 +19,7 @@ __all__ = ["poll_until_done"]
 _MAX_PAUSE_SECONDS = 30.0
 _PAUSE_FACTOR = 3.0
 """Ratio of the pause to the duration of a poll, which is a hundred requests on an object store."""
+_LISTED_PER_SECOND = 3000
 _STORE_PAUSE_SECONDS = 2.0
 """Minimum pause for runs on an object store, where every poll costs money."""
 
@@ -70,6 +71,12 @@ def poll_until_done(
     on_change(driver.statuses())
 
 
+def _choose_report_pause(statuses: Sequence[JobStatus]) -> float:
+    """Return the least time until the next report, which lists the records of all running jobs."""
+    num_shards = sum(each.num_shards or 0 for each in statuses if each.state == "running")
+    return min(_MAX_PAUSE_SECONDS, num_shards // _LISTED_PER_SECOND)
+
+
 def _poll(
     driver: _Driver,
     run_url: str,
@@ -86,6 +93,7 @@ def _poll(
     if executor.settle_seconds and storage.is_local(run_url):
         # The first tick of a resumed run only notes which launches have ended; the second replaces them.
         pause = min(min_pause, executor.settle_seconds)
+    report_at = 0.0
     while True:
         began = time.monotonic()
         driver.launch_seconds = 0.0
@@ -96,7 +104,10 @@ def _poll(
             outage.end()
             if not is_busy:
                 return True
-            on_change(driver.statuses())
+            if time.monotonic() >= report_at:
+                statuses = driver.statuses()
+                on_change(statuses)
+                report_at = time.monotonic() + _choose_report_pause(statuses)
         except (OSError, TokenmillError) as error:
             if not outage.tolerates(error, waits_for_space=driver.has_gang_on_cluster()):
                 raise

@@ -79,6 +79,14 @@ class Commits:
             done.update(range(prefix * PER_SEGMENT, prefix * PER_SEGMENT + size))
         return done
 
+    def has_all(self, num_shards: int) -> bool:
+        """True if every shard is done; the first thousand with a gap ends the search."""
+        if num_shards > PER_SEGMENT:
+            for prefix in self._layout()[1]:
+                if len(self.indices_of(prefix)) < min(PER_SEGMENT, num_shards - prefix * PER_SEGMENT):
+                    return False
+        return len(self.indices()) >= num_shards
+
     def indices_of(self, prefix: int) -> set[int]:
         """Shards of one thousand that are done."""
         loose, first = self._loose_shards(prefix), prefix * PER_SEGMENT
@@ -135,7 +143,11 @@ class Commits:
         folded, loose = self._layout()
         last, size = divmod(num_shards, PER_SEGMENT)
         sizes = {prefix: size if size and prefix == last else PER_SEGMENT for prefix in {*folded, *loose}}
-        return sum(self.fold_segment(prefix, size) for prefix, size in sorted(sizes.items()))
+        # A driver asks again and again, and one listing shows that a segment is not complete.
+        due = [
+            each for each in sorted(sizes) if each in folded or len(self._loose_shards(each)) >= sizes[each]
+        ]
+        return sum(self.fold_segment(prefix, sizes[prefix]) for prefix in due)
 
     def fold_segment(self, prefix: int, size: int = PER_SEGMENT) -> bool:
         """Fold one segment if its ``size`` shards are done; True if this call has done it."""

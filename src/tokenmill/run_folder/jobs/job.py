@@ -519,6 +519,8 @@ class Task:
     """The GPUs that the run was planned for; None if they are unknown, or the job has none."""
     document_watch: DocumentWatch = field(default_factory=DocumentWatch, init=False, repr=False)
     """The document that is being worked on, and those that were skipped."""
+    opened_folder: object = field(default=None, init=False, repr=False)
+    """For ``ledger.open_job_folder``."""
     _num_opened: Counter[str] = field(default_factory=Counter, init=False, repr=False)
 
     @property

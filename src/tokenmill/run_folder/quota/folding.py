@@ -50,15 +50,25 @@ class Folding:
         """Called by the task that has committed a shard."""
         if (shard + 1) % _EVERY == 0 and folds_early(self._url, shard + 1):
             with _logging_errors():
-                self._fold_group(shard // PER_GROUP, has_ended=False)
-                self._commits.fold_segment(shard // PER_GROUP)
+                self._fold_if_first(shard // PER_GROUP, min_done=0)
 
     def after_task(self, groups: Iterable[int], num_shards: int) -> None:
         """Called by a task that has no shard left, with the thousands in which it has done one."""
         for group in groups if folds_early(self._url, num_shards) else ():
             with _logging_errors():
-                if self._commits.fold_segment(group):
-                    self._fold_group(group, has_ended=False)
+                self._fold_if_first(group, min_done=PER_GROUP)
+
+    def _fold_if_first(self, group: int, *, min_done: int) -> None:
+        """Fold a thousand, unless another task has begun that since its last hundred shards were done.
+
+        Tasks that start together reach their hundredth shards together, and would all read the same files.
+        """
+        num_done = len(self._commits.indices_of(group))
+        claim = storage.join(self._url, "leases", "all.folding", f"{group}.{num_done // _EVERY}.json")
+        if num_done >= min_done and storage.publish_once(claim, b"{}", durable=False):
+            self._fold_group(group, has_ended=False)
+            if num_done == PER_GROUP:
+                self._commits.fold_segment(group)
 
     def after_job(self, num_shards: int, *, has_ended: bool) -> None:
         """Called for a complete job; ``has_ended``: none of its tasks still runs."""

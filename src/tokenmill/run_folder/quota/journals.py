@@ -66,7 +66,8 @@ class JournalReader:
     """Follows the journals of a job, and reads each line once.
 
     Attributes:
-        records: the last line of each attempt, by its name. The caller deletes those that it has counted.
+        records: the last line of each attempt, by its shard and name. The caller deletes those that it has
+            counted.
     """
 
     def __init__(self, job_url: str) -> None:
@@ -76,7 +77,7 @@ class JournalReader:
         self._folded: dict[str, set[str]] = {}
         """The names of each launch's folded heartbeats and journals."""
         self._is_damaged = False
-        self.records: dict[str, dict[str, Any]] = {}
+        self.records: dict[tuple[int, str], dict[str, Any]] = {}
 
     def update(self) -> dict[str, bool]:
         """Read the new lines; return for each launch with heartbeats whether all its tasks have a journal."""
@@ -114,6 +115,6 @@ class JournalReader:
         self._offsets[path] = self._offsets.get(path, 0) + len(whole_lines)
         try:
             for record in map(json.loads, whole_lines.splitlines()):
-                self.records[record["attempt"]] = record
+                self.records[record["shard"], record["attempt"]] = record
         except (ValueError, KeyError, TypeError):  # a node that crashes may leave zeros
             self._is_damaged = True
