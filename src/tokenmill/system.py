@@ -213,6 +213,12 @@ def list_processes() -> list[int]:
     return [int(name) for name in names if name.isdigit()]
 
 
+def set_process_name(name: str) -> None:
+    """Set the name that ``top`` shows on Linux; it keeps 15 bytes."""
+    with contextlib.suppress(OSError), open("/proc/self/comm", "wb") as file:
+        file.write(os.fsencode(name))
+
+
 def list_other_threads() -> list[str]:
     """Return the names of this process's threads on Linux, native ones too, without the main thread."""
     others = (name for name in os.listdir("/proc/self/task") if int(name) != os.getpid())

@@ -193,6 +193,8 @@ class Case:
     """Further variables of drivers alone."""
     secrets: dict[str, str] = field(default_factory=dict)
     """Secrets of the recipe: variables and files."""
+    site_values: dict[str, str] = field(default_factory=dict)
+    """Further keys of the site."""
     num_drivers: int = 0
     began: float = field(default_factory=time.monotonic)
 
@@ -243,7 +245,7 @@ class Case:
         """The site's file."""
         own = {MARK: self.folder.name, "PYTHONPATH": self.environment()["PYTHONPATH"], **self.variables}
         value = {"poll_seconds": 0.3, "max_tasks": 64, "signal_seconds": 30, "variables": own}
-        return write_yaml(self.folder / "lab.yaml", value)
+        return write_yaml(self.folder / "lab.yaml", value | self.site_values)
 
     def environment(self) -> dict[str, str]:
         """Environment of a driver."""
@@ -346,13 +348,26 @@ class Case:
         workers = []
         for pid in marked_processes(MARK, self.folder.name):
             line = read_or_empty(Path(f"/proc/{pid}/cmdline"))
-            if "tokenmill.executors.worker" in line or "spawn_main" in line:
+            is_task = any(
+                word in line for word in ("tokenmill.executors.worker", "packing.pool", "spawn_main")
+            )
+            if is_task and not _read_name(pid).startswith(("tokenmill-", "srun")):
                 env = environment_of(pid)
                 array = env.get("SLURM_ARRAY_JOB_ID", env.get("SLURM_JOB_ID", ""))  # some clusters have none
                 index = env.get("SLURM_ARRAY_TASK_ID", "")
                 node = env.get("SLURMD_NODENAME", "")
                 workers.append(Worker(pid=pid, node=node, array=array, index=index))
         return sorted(workers, key=lambda worker: worker.pid)
+
+    def helpers(self, kind: str) -> list[int]:
+        """Living processes of this case that serve its tasks: pool, agent or forks."""
+        return [
+            pid for pid in marked_processes(MARK, self.folder.name) if _read_name(pid) == f"tokenmill-{kind}"
+        ]
+
+
+def _read_name(pid: int) -> str:
+    return read_or_empty(Path(f"/proc/{pid}/comm")).strip()
 
 
 def tally(result: Result, case: Case) -> Result:

@@ -1,5 +1,6 @@
 """The sources of a mixture: which file of an input belongs to which, and their names."""
 
+import functools
 import re
 from collections import Counter
 from collections.abc import Sequence
@@ -41,6 +42,7 @@ def _name_top(piece: Piece) -> str:
     return top if is_folder else re.sub(r"(?<=.)\.\w+(\.(gz|zst|xz|bz2))?$", "", top, count=1)
 
 
+@functools.lru_cache(maxsize=1)  # it lists all input, and a worker has one folder for all its shards
 def _find_listed_sources(folder: JobFolder, name: str) -> dict[str, str]:
     """Return the name of each file's source, by the file's URL."""
     whole = folder.sources[name]

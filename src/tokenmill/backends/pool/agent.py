@@ -71,6 +71,7 @@ class PoolAgent:
 
     def run(self, stop: Stop) -> int:
         """Serve until the workers have exited; return an exit code as a task does."""
+        system.set_process_name("tokenmill-agent")
         self._send()
         threading.Thread(target=self._send_regularly, name="heartbeat", daemon=True).start()
         has_failed = False

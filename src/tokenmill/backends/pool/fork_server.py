@@ -170,6 +170,7 @@ class _InFork(BaseException):
 
 
 def _serve(connection: Connection, driver: int, job_url: str, defaults: Mapping[str, str]) -> None:
+    system.set_process_name("tokenmill-forks")
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_BLOCK, _TASK_SIGNALS)
     set_defaults(defaults)

@@ -40,6 +40,7 @@ def fork() -> int:
         pid = os.fork()
     if not pid:
         system.end_with_parent(parent)
+        system.set_process_name(os.path.basename(sys.executable))  # a pool and a server have their own
         # Python seeds its own generator anew after a fork, and these do not.
         if numpy_random := sys.modules.get("numpy.random"):
             numpy_random.seed()

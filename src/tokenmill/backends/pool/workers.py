@@ -94,6 +94,7 @@ class WorkerPool:
 
     def run(self) -> int:
         """Run workers until all have ended; return an exit code as a worker does."""
+        system.set_process_name("tokenmill-pool")
         # The loop waits for these two. A worker has a handler for the second only while it takes shards.
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGCHLD, signal.SIGUSR2])
         signal.signal(signal.SIGUSR2, signal.SIG_IGN)

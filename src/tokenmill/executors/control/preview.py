@@ -57,6 +57,12 @@ class JobPreview:
     """Cores of a task, which the executor may have chosen."""
 
     @property
+    def limit_seconds(self) -> float:
+        """The time limit in its first script; infinite if there is none."""
+        minutes = _MINUTES.search(self.scripts[0]) if self.scripts else None
+        return 60 * int(minutes[1]) if minutes else float("inf")
+
+    @property
     def shards_per_task(self) -> float | None:
         """Mean number of shards per task; None if that depends on jobs still to run."""
         return None if self.shards is None else self.shards / self.tasks
@@ -100,9 +106,8 @@ def _with_quotes(preview: JobPreview, launch: Launch, executor: QuotesScripts) -
         quotes = [replace(quote, num_jobs=sum(preview.arrays) or len(preview.scripts)) for quote in quotes]
     if preview.group:  # its request is already that of the allocation
         return replace(preview, quotes=tuple(quotes))
-    seconds = asked.segments * asked.time_seconds
-    if minutes := _MINUTES.search(preview.scripts[0]):  # a gang may be split into shorter submissions
-        seconds = min(seconds, asked.segments * 60 * int(minutes[1]))
+    # A gang may be split into shorter submissions.
+    seconds = asked.segments * min(asked.time_seconds, preview.limit_seconds)
     charge = sum((quote.charge(quote.num_jobs * seconds) for quote in quotes), BilledHours())
     return replace(preview, quotes=tuple(quotes), core_hours=charge.core_hours, gpu_hours=charge.gpu_hours)
 

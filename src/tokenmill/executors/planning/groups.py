@@ -223,10 +223,15 @@ def _add_samplers(trainer: JobDemand, demands: Sequence[JobDemand], awaited: set
     )
 
 
-def count_waits(parents: Mapping[str, Sequence[str]], groups: Iterable[JobGroup]) -> int:
+def count_waits(
+    parents: Mapping[str, Sequence[str]],
+    groups: Iterable[JobGroup],
+    submissions: Mapping[str, int] | None = None,
+) -> int:
     """Return the most waits in the queue that follow each other.
 
-    ``parents`` has the incomplete jobs, in order of the graph.
+    ``parents`` has the incomplete jobs, in order of the graph. ``submissions`` has those that need
+    several, one after the other.
 
     >>> count_waits({"a": [], "b": ["a"], "c": ["a"]}, [])
     2
@@ -236,5 +241,5 @@ def count_waits(parents: Mapping[str, Sequence[str]], groups: Iterable[JobGroup]
     for name, awaited in parents.items():
         if name not in waits:
             before = max((waits.get(parent, 0) for parent in awaited), default=0)
-            waits |= dict.fromkeys(members.get(name, (name,)), before + 1)
+            waits |= dict.fromkeys(members.get(name, (name,)), before + (submissions or {}).get(name, 1))
     return max(waits.values(), default=0)

@@ -54,6 +54,11 @@ class JobNeeds:
         return _START_SECONDS + (self.duration.seconds if self.duration else 0.0)
 
     @property
+    def num_submissions(self) -> int:
+        """Submissions that follow each other, since each ends at its time limit."""
+        return max(1, math.ceil(self.seconds / self.preview.limit_seconds))
+
+    @property
     def num_cores(self) -> float:
         """Cores that its tasks ask for together."""
         return self.preview.tasks * (self.preview.cpus or self.job.resources.mean_cpus)

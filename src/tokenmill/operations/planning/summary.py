@@ -24,6 +24,7 @@ from tokenmill.operations.billing.planned import (
     estimate_chain_seconds,
     estimate_charges,
 )
+from tokenmill.operations.planning.file_load import FileLoad, check_file_load, estimate_file_load
 from tokenmill.operations.planning.needs import JobNeeds, Machine, estimate_needs, find_machine, wall_seconds
 from tokenmill.operations.planning.prediction import stat_file_system
 from tokenmill.run_folder.jobs.job import Recipe
@@ -66,13 +67,15 @@ class PlanSummary:
     """Reasons why the run would be refused or is expected to fail."""
     warnings: tuple[str, ...]
     num_waits: int = 0
-    """Waits in the queue that follow each other, if no job has to be submitted again."""
+    """Waits in the queue that follow each other, with those of jobs that outlast their time limit."""
     groups: tuple[JobGroup, ...] = ()
     """The jobs that share allocations."""
     task_core_hours: float = 0.0
     """The part of ``core_hours`` that tasks ask for; the rest is idle on whole or spare nodes."""
     billing_hours: Mapping[str, float] = field(default_factory=dict)
     """Hours by the site's billing weights, by account; the default account has no name."""
+    file_load: FileLoad = field(default_factory=FileLoad)
+    """The files of the run, and its calls to a cluster's file system."""
 
 
 def summarize_plan(
@@ -98,7 +101,8 @@ def summarize_plan(
     warnings += check_hours(needs, executor) + check_idle_cores(needs)
     minor = [name for name, each in needs.items() if not each.duration and name not in main]
     groups = tuple(dict.fromkeys(each.group for each in previews if each.group))
-    parents = {each.name: each.parents for each in previews if each.name in needs}
+    file_load = estimate_file_load(needs)
+    warnings += check_file_load(file_load) if executor.queues else []
     return PlanSummary(
         num_jobs=len(previews),
         num_complete=len(previews) - len(needs),
@@ -109,8 +113,9 @@ def summarize_plan(
         basis=longest.duration.basis if longest and longest.duration else "",
         not_estimated=(*main, *minor),
         is_queued=executor.queues,
-        num_waits=count_waits(parents, groups) if executor.queues else 0,
+        num_waits=_count_waits(needs, groups) if executor.queues else 0,
         groups=groups,
+        file_load=file_load,
         needs_compiling=needs_compiling([(each.job.entry, each.job.config) for each in needs.values()]),
         runs_on=_describe_place(executor, machine) + _describe_request(needs, estimates, machine),
         disk_bytes=disk_bytes,
@@ -120,6 +125,11 @@ def summarize_plan(
         is_refused=any(each.error or (each.problem and each.is_certain) for each in estimates.values()),
         warnings=(*warnings, *(recipe.budget.warnings if recipe.budget else ())),
     )
+
+
+def _count_waits(needs: Mapping[str, JobNeeds], groups: Sequence[JobGroup]) -> int:
+    parents = {name: each.preview.parents for name, each in needs.items()}
+    return count_waits(parents, groups, {name: each.num_submissions for name, each in needs.items()})
 
 
 def _estimate_costs(

@@ -18,6 +18,7 @@ _WIDTH = 80
 _LABEL_WIDTH = 9
 _MAX_NAMES_WIDTH = 44
 _MAX_MESSAGE_LINES = 3
+_MIN_SHOWN_FILES = 1000
 _BASES = {
     "budget": "by its budget; less if the text is short",
     "measured": "at the speed measured in this run",
@@ -46,6 +47,7 @@ def format_summary(summary: PlanSummary, recipe: Recipe, *, has_details: bool) -
         if summary.groups:
             lines += _wrap("queue", _describe_groups(summary), 1)
         lines += _wrap("disk", _describe_disk(summary, recipe), 1)
+        lines += _wrap("files", _describe_files(summary), 1)
         lines += _wrap("cost", _describe_cost(summary), 1)
         lines += _wrap("billed", _describe_bill(summary), 2)
     messages = [("stops", text) for text in summary.stops or ["nothing found"]]
@@ -117,6 +119,21 @@ def _describe_disk(summary: PlanSummary, recipe: Recipe) -> str:
     elif any(job.release for job in recipe.jobs):
         text = f"about {size}, less what is released"
     return text if summary.free_bytes is None else f"{text}; {units.size(summary.free_bytes)} free"
+
+
+def _describe_files(summary: PlanSummary) -> str:
+    """Describe the load on the file system; the text is empty for a run that is too small to matter."""
+    load = summary.file_load
+    if load.num_files < _MIN_SHOWN_FILES:
+        return ""
+    text = f"about {_round_count(load.num_files)}"
+    if summary.is_queued and load.busiest_job:
+        text += f"; up to {_round_count(load.calls_per_second)} metadata calls a second ({load.busiest_job})"
+    return text
+
+
+def _round_count(count: float) -> str:
+    return f"{float(f'{count:.2g}'):,.0f}"
 
 
 def _describe_cost(summary: PlanSummary) -> str:
