@@ -3,7 +3,7 @@
 Nothing else in tokenmill imports this package: ``moved.txt`` leads from the released names to it. It gets
 fixes, but no features. Each module names its successor, and so does the table of docs/deprecated.md.
 
-The exceptions are ``unrecorded``, which is imported when a run folder has no record, and ``identities``.
+The exception is ``unrecorded``, which has what cannot be read from a run's record.
 """
 
 __all__: list[str] = []

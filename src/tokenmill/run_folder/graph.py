@@ -180,7 +180,7 @@ def identity_of(job: Job, input_identities: Mapping[str, str]) -> str:
 
 
 def _identifying_options(entry: str, config: Mapping[str, object]) -> dict[str, object]:
-    from tokenmill.compat.identities import ignores_diagnostic_options
+    from tokenmill.compat.unrecorded.identities import ignores_diagnostic_options
 
     ignored = DIAGNOSTIC_OPTIONS if ignores_diagnostic_options(entry) else ()
     return {key: value for key, value in config.items() if key not in ignored}

@@ -18,19 +18,21 @@ from tokenmill.executors.array import MANY_TASKS
 from tokenmill.executors.control.postmortem import classify_losses, next_resources
 from tokenmill.executors.control.preparation import prepare_run
 from tokenmill.executors.launch import Launch, record_intent
+from tokenmill.operations.cost import Prices, UsageTracker, usage_of
 from tokenmill.run_folder.evidence.failures import death_class
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding
+from tokenmill.run_folder.ledger import JobFolder
 
 pytestmark = pytest.mark.skipif(not system.CAN_FORK, reason="the nodes of SLURM run Linux")
 TOKEN = "0123abcd"
 
 
-def record_launch(tmp_path, num_shards, resources=None, num_jobs=1, **config):
+def record_launch(tmp_path, num_shards, resources=None, num_jobs=1, entry="pool_jobs.run", **config):
     (tmp_path / "marks").mkdir()
     job = Job(
         name="work",
-        entry="pool_jobs.run",
+        entry=entry,
         config={"marks": str(tmp_path / "marks"), **config},
         sharding=Sharding(mode="count", count=num_shards),
         resources=resources or Resources(lease_seconds=3000),
@@ -218,3 +220,89 @@ def test_a_cgroup_above_the_job_is_ignored(tmp_path, job):
     folder = f"{tmp_path}/sys/fs/cgroup/slurm/{job}"
     storage.write_atomic(f"{folder}/memory.max", b"1000")
     assert system.find_memory_cgroup(str(tmp_path)) == (1000, folder)
+
+
+def read_marks(tmp_path):
+    return [json.loads(path.read_text()) for path in (tmp_path / "marks").iterdir()]
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("sets_variable", ["", "yes"])
+def test_workers_share_libraries_but_no_module_of_the_user(tmp_path, start_pool, sets_variable):
+    folder = record_launch(tmp_path, 3, entry="forked_jobs.run", together=3)
+    assert start_pool(folder, "--workers 3 --num-tasks 3", SETS_VARIABLE=sets_variable).wait(120) == 0
+    seen = read_marks(tmp_path)
+    assert {(each["had_numpy"], each["has_imported"]) for each in seen} == {(not sets_variable, True)}
+    assert len({each["random"] for each in seen}) == 3
+
+
+@pytest.mark.not_quick
+def test_a_library_with_a_thread_is_left_to_the_workers(tmp_path, start_pool, capfd):
+    library = tmp_path / "site-packages/busy.py"
+    library.parent.mkdir()
+    library.write_text(
+        "import threading, time\nthread = threading.Thread(target=time.sleep, args=[600], daemon=True)\n"
+        "thread.start()"
+    )
+    (tmp_path / "mine.py").write_text("import busy\nfrom pool_jobs import run\nassert busy.thread.is_alive()")
+    folder = record_launch(tmp_path, 2, entry="mine.run")
+    path = f"{SUPPORT}:{tmp_path}:{library.parent}"
+    assert start_pool(folder, "--workers 2 --num-tasks 2", PYTHONPATH=path).wait(120) == 0
+    assert "each worker imports the entry itself" in capfd.readouterr().out
+
+
+@pytest.mark.not_quick
+def test_a_busy_worker_leaves_the_run_folder_to_its_pool(tmp_path, start_pool):
+    resources = Resources(lease_seconds=3)
+    folder = record_launch(tmp_path, 2, resources, entry="forked_jobs.run", together=2, heartbeats=2)
+    assert start_pool(folder, "--workers 2 --num-tasks 2").wait(120) == 0
+    assert [each["in_run"] for each in read_marks(tmp_path)] == [[], []]
+    assert storage.list_names(folder.at("heartbeats", TOKEN)) == ["0.pool.json"]
+    assert folder.started_tasks(TOKEN) == [0, 1]
+    assert JobFolder(folder.url).heartbeat(TOKEN, 1)["state"] == "ended"
+
+
+@pytest.mark.not_quick
+def test_a_killed_agent_is_replaced(tmp_path, start_pool):
+    folder = record_launch(tmp_path, 4, together=2)
+    process = start_pool(folder, "--workers 1 --num-tasks 1")
+    wait_for((tmp_path / "marks/0").exists)
+    children = {pid for pid in system.list_processes() if system.read_parent(pid) == process.pid}
+    [agent] = children - {folder.heartbeat(TOKEN, 0)["pid"]}
+    os.kill(agent, signal.SIGKILL)
+    (tmp_path / "marks/go").touch()
+    assert process.wait(120) == 0
+    assert count_outcomes(folder) == {"done": 4}
+
+
+@pytest.mark.not_quick
+def test_a_cancelled_job_interrupts_the_workers(tmp_path, start_pool):
+    folder = record_launch(tmp_path, 2, Resources(lease_seconds=1), fault="waits")
+    process = start_pool(folder, "--workers 1 --num-tasks 1")
+    wait_for((tmp_path / "marks/0").exists)
+    storage.write_atomic(folder.at("cancelled.json"), b"{}")
+    process.wait(120)
+    assert count_outcomes(folder) == {"late": 1}
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("change", ["none", "folded", "removed", "zeros"])
+def test_the_journal_gives_the_usage_of_the_records(tmp_path, start_pool, monkeypatch, change):
+    folder = record_launch(tmp_path, 130, fault="dies_once")
+    assert start_pool(folder, "--workers 2 --num-tasks 2").wait(120) == 0
+    expected = usage_of(folder, folder.attempts(), Prices(), alive=False)
+    journal = storage.local_path(folder.at("heartbeats", TOKEN, "0.journal.jsonl"))
+    if change == "folded":
+        folder.tidy()
+        assert not journal.exists()
+    if change == "removed":
+        journal.unlink()
+    elif change == "zeros":
+        journal.write_bytes(journal.read_bytes()[:5000] + bytes(5000) + journal.read_bytes()[10_000:])
+    else:
+        monkeypatch.setattr(folder.attempt_files, "read_new", None)
+    tracker = UsageTracker(folder)
+    for usage in (tracker.poll(alive=False), tracker.poll(alive=False)):
+        assert (usage.attempts, usage.failures, usage.tasks) == (expected.attempts, {"killed": 1}, 3)
+        assert usage.used_core_hours == pytest.approx(expected.used_core_hours)
+        assert usage.core_hours == pytest.approx(expected.core_hours)

@@ -14,6 +14,9 @@ from tokenmill.executors.planning.groups import JobDemand, find_trainer, group_j
 from tokenmill.executors.sites.section import SiteSection
 from tokenmill.executors.sites.site import Site
 from tokenmill.operations.planning.summary import summarize_plan
+from tokenmill.operations.planning.summary_text import format_summary
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding
+from tokenmill.run_folder.jobs.workload import Workload
 
 SITE = Site(
     name="s", whole_nodes=True, cores_per_node=128, gpus_per_node=4, memory_bytes_per_node=240 * 10**9
@@ -134,3 +137,34 @@ def test_a_group_needs_only_what_its_first_job_waits_for(rows):
         return set(members).union(*map(ended_with, demands[members[0]].parents))
 
     assert all(set(each.parents) <= ended_with(name) for name, each in demands.items())
+
+
+def make_dump(tmp_path, num_tasks):
+    """One job of 40,000 shards of 15 minutes."""
+    with (tmp_path / "dump.jsonl").open("wb") as file:
+        file.truncate(40_000_000)
+    job = Job(
+        name="work",
+        entry="entries.numbered",
+        inputs={"lines": "dump"},
+        sharding=Sharding(mode="count", count=40_000),
+        resources=Resources(tasks=num_tasks, memory_bytes=10**9, time_seconds=4 * 3600),
+        workload=Workload(seconds_per_gb=9e8),
+    )
+    return Recipe(name="dump", inputs={"dump": (str(tmp_path / "dump.jsonl"),)}, jobs=(job,))
+
+
+def test_a_job_that_outlasts_its_time_limit_waits_again(plan, tmp_path):
+    summary, _ = plan(make_dump(tmp_path, 1024))
+    assert (round(summary.seconds / 3600), summary.num_waits) == (10, 3)
+
+
+def test_the_load_on_the_file_system_is_by_the_node_if_workers_are_packed(plan, tmp_path):
+    recipe = make_dump(tmp_path, 20_000)
+    packed, _ = plan(recipe)
+    lines, _ = format_summary(packed, recipe, has_details=False)
+    assert "files    about 140,000; up to 800 metadata calls a second (work)" in lines
+    assert not any("overload" in each for each in packed.warnings)
+    single, _ = plan(recipe, whole_nodes=False, packing="never", max_tasks=20_000)
+    assert single.file_load.calls_to_start > 100 * packed.file_load.calls_to_start
+    assert any("packing: always" in each for each in single.warnings)

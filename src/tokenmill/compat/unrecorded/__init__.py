@@ -4,7 +4,8 @@
 probe for their folders. Nothing here writes; the next driver records the result. Later releases add no
 candidates. A run that ``run_recipe`` began has a record without choices, which are guessed too.
 
-``kinds`` and ``homes`` guess the lineage of jobs from before 0.6.
+``kinds`` and ``homes`` guess the lineage of jobs from before 0.6. ``identities`` has a rule by which the
+folders of jobs are named, which is needed before any record.
 """
 
 __all__: list[str] = []

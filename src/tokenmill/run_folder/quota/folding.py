@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Set
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.errors import TokenmillError
+from tokenmill.errors import StorageError, TokenmillError
 from tokenmill.run_folder.files.archives import TASKS, Archives, members, read_present
 from tokenmill.run_folder.files.commits import Commits
 from tokenmill.run_folder.files.heartbeats import unpack_heartbeats
@@ -56,19 +56,30 @@ class Folding:
         """Called by a task that has no shard left, with the thousands in which it has done one."""
         for group in groups if folds_early(self._url, num_shards) else ():
             with _logging_errors():
-                self._fold_if_first(group, min_done=PER_GROUP)
+                if not storage.exists(self._commits.segment_url(group * PER_GROUP)):
+                    self._fold_if_first(group, min_done=PER_GROUP)
 
     def _fold_if_first(self, group: int, *, min_done: int) -> None:
-        """Fold a thousand, unless another task has begun that since its last hundred shards were done.
+        """Fold a thousand, unless another task is doing that.
 
         Tasks that start together reach their hundredth shards together, and would all read the same files.
+        The claim of one that dies meanwhile holds for half a thousand shards at most.
         """
         num_done = len(self._commits.indices_of(group))
-        claim = storage.join(self._url, "leases", "all.folding", f"{group}.{num_done // _EVERY}.json")
-        if num_done >= min_done and storage.publish_once(claim, b"{}", durable=False):
+        claim = f"leases/all.folding/{group}.{2 * num_done // PER_GROUP}.json"
+        if num_done < min_done or not self._claim(claim):
+            return
+        try:
             self._fold_group(group, has_ended=False)
-            if num_done == PER_GROUP:
-                self._commits.fold_segment(group)
+            self._commits.fold_segment(group)
+        finally:
+            Remover(self._url, is_state=True).remove(claim)
+
+    def _claim(self, path: str) -> bool:
+        try:
+            return storage.publish_once(storage.join(self._url, path), b"{}", durable=False)
+        except StorageError:  # under a full quota, folding is what makes room
+            return True
 
     def after_job(self, num_shards: int, *, has_ended: bool) -> None:
         """Called for a complete job; ``has_ended``: none of its tasks still runs."""

@@ -1,0 +1,80 @@
+"""Tasks of this machine as forks of a server."""
+
+import importlib
+import json
+import multiprocessing
+import os
+import subprocess
+
+import pytest
+
+from tokenmill import system
+from tokenmill.backends.pool.preload import choose_family
+from tokenmill.backends.processes import ProcessesExecutor
+from tokenmill.child_python import python_command
+from tokenmill.data import preloading
+from tokenmill.executors.control.driver import run_recipe
+from tokenmill.run_folder.jobs.job import Job, Recipe
+
+pytestmark = pytest.mark.skipif(not system.CAN_FORK, reason="macOS spawns its tasks")
+TRAINER = "tokenmill.training.trainer.run"
+
+
+def run_two_jobs(folder, executor):
+    jobs = []
+    for name in "ab":
+        (folder / name).mkdir(parents=True)
+        jobs.append(Job(name=name, entry="forked_jobs.run", config={"marks": str(folder / name)}))
+    run_recipe(Recipe(name="two", inputs={}, jobs=tuple(jobs)), str(folder / "run"), executor)
+    return [json.loads((folder / name / "0").read_text()) for name in "ab"]
+
+
+@pytest.mark.not_quick
+def test_one_server_serves_a_run_and_ends_with_it(tmp_path, monkeypatch):
+    executor = ProcessesExecutor(1)
+    before = set(multiprocessing.active_children())
+    for value in ("first", "second"):
+        monkeypatch.setenv("OF_THIS_RUN", value)
+        a, b = run_two_jobs(tmp_path / value, executor)
+        assert a["parent"] == b["parent"] != os.getpid()
+        assert a["variable"] == b["variable"] == value
+        assert set(multiprocessing.active_children()) <= before
+
+
+@pytest.mark.not_quick
+def test_tasks_are_spawned_if_the_server_has_a_thread(tmp_path, monkeypatch):
+    start = "import threading, time; threading.Thread(target=time.sleep, args=[600], daemon=True).start()"
+    (tmp_path / "sitecustomize.py").write_text(start)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    assert {each["parent"] for each in run_two_jobs(tmp_path, ProcessesExecutor(1))} == {os.getpid()}
+
+
+def test_a_task_gets_its_gpus_before_torch_is_imported():
+    job = Job(name="train", entry=TRAINER, layout="gang")
+    assert [choose_family(job, has_gpus=each) for each in (False, True)] == ["models", ""]
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize(
+    ("entry", "module"),
+    [
+        (TRAINER, "torch"),
+        ("tokenmill.data.pipeline.run", "numba"),
+        ("tokenmill.data.stats.collect.run", "tokenizers"),
+    ],
+)
+def test_the_built_in_entries_can_be_forked(entry, module):
+    code = f"""
+import sys
+from tokenmill.backends.pool.preload import Job, find_fork_hazard, preload
+preload(Job(name="j", entry={entry!r}), has_gpus=False)
+print({module!r} in sys.modules, find_fork_hazard())
+"""
+    variables = os.environ | {"OMP_NUM_THREADS": "2"}
+    assert subprocess.check_output(python_command("-c", code), env=variables, text=True) == "True \n"
+
+
+def test_the_modules_of_an_extraction_exist():
+    names = list(preloading.list_modules({"blocks": [{"kind": "extract", "extractor": "fast"}]}))
+    assert "tokenmill.data.extraction.fast.text" in names
+    assert all(map(importlib.import_module, names))
