@@ -56,8 +56,17 @@ from tokenmill.run_folder.files.commits import Commits, merge_commits
 from tokenmill.run_folder.files.latest import hide_latest, show_latest
 from tokenmill.run_folder.files.layout import PER_GROUP, FileLayout, is_reference, number_of, resolve
 from tokenmill.run_folder.files.marks import end_restoring, refuse_released
-from tokenmill.run_folder.files.paths import find_run, has_manifest, is_job, split_job_url
-from tokenmill.run_folder.files.places import Relocator, describe_place
+from tokenmill.run_folder.files.paths import (
+    find_run,
+    has_manifest,
+    is_job,
+    is_run,
+    list_folder_names,
+    locate_job_folder,
+    locate_run_file,
+    split_job_url,
+)
+from tokenmill.run_folder.files.places import Relocator, describe_place, resolve_links
 from tokenmill.run_folder.files.removal import Remover, withdraw_progress
 from tokenmill.run_folder.files.versions import build_version_keys
 from tokenmill.run_folder.jobs.job import Job, Resources, Sharding, Tolerance
@@ -262,9 +271,17 @@ class JobFolder:
             if not has_manifest(self.url):  # else a surplus task, with nothing to do
                 raise
 
+    def list_input(self, name: str) -> list[InputFile]:
+        """As ``input_files``, with the logical names that they had before any of their runs was renamed."""
+        source = self.sources[name]
+        if len(source.results) < 2:
+            return input_files(source, name, self.run_url)
+        plans = _list_planned_rows(self, source)
+        return files_of_parts(source.parts, lambda part: input_files(part, name, self.run_url), plans)
+
     def publish_plan(self) -> None:
         """Make the plan from the inputs as they are now and publish it, unless there is one."""
-        files = {name: input_files(source, name, self.run_url) for name, source in self.sources.items()}
+        files = {name: self.list_input(name) for name in self.sources}
         shards = make_plan(self.job, files)
         inputs = digest_of(files)
         header = {"format": FORMAT, "identity": self.record["identity"], "inputs": inputs}
@@ -658,6 +675,32 @@ def input_files(source: Source, name: str, run_url: str = "") -> list[InputFile]
     if source.parts:
         return files_of_parts(source.parts, lambda part: input_files(part, name, run_url))
     return files_of_paths(source.paths, name, run_url)
+
+
+def _list_planned_rows(folder: JobFolder, source: Source) -> Iterator[list[list[Any]]]:
+    """Yield the planned files of each input of a job's relatives that has the results of a source."""
+
+    def identify(each: Source) -> set[tuple[str, str]]:
+        return {(resolve_links(result.folder), result.port) for result in each.results}
+
+    results = identify(source)
+    for other in map(JobFolder, _list_relatives(folder)):
+        for url in filter(storage.exists, (other.at("plan.jsonl"), other.at("withdrawn", "plan.jsonl"))):
+            with contextlib.suppress(InputError, StorageError, VersionError, KeyError):  # `verify` reports it
+                names = [name for name, each in other.sources.items() if identify(each) == results]
+                yield from (load_header(url)["files"][name] for name in names)
+
+
+def _list_relatives(folder: JobFolder) -> Iterator[str]:
+    """Yield a job's folder, then those of the jobs that it may extend, branch off, work with or repeat."""
+    yield folder.url
+    runs = [folder.run_url] if is_run(folder.run_url) else []
+    if runs and (original := storage.read_json(locate_run_file(folder.run_url)).get("repeats")):
+        runs.append(original)
+    urls = [locate_job_folder(run_url, name) for run_url in runs for name in list_folder_names(run_url)]
+    yield from (url for url in urls if split_job_url(url).job == folder.job.name)
+    yield from (result.folder for source in folder.sources.values() for result in source.results)
+    yield from urls
 
 
 def _parent_files(source: Source) -> list[InputFile]:

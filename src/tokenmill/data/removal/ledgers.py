@@ -17,7 +17,7 @@ from tokenmill.listing.input_files import InputFile
 from tokenmill.object_store.names import MANIFEST_JSON
 from tokenmill.run_folder.files.commits import merge_commits
 from tokenmill.run_folder.jobs.sources import digest_of
-from tokenmill.run_folder.ledger import JobFolder, input_files
+from tokenmill.run_folder.ledger import JobFolder
 
 __all__: list[str] = []
 
@@ -108,7 +108,7 @@ class LedgerEditor:
         source = self._folder.sources[name]
         try:
             if source.results and all(JobFolder(each.folder).manifest() for each in source.results):
-                return input_files(source, name, self._folder.run_url)
+                return self._folder.list_input(name)
         except InputError:  # a path beside these results is gone
             pass
         return [InputFile(url=url, name=logical, num_bytes=size) for url, logical, size, *_ in planned]

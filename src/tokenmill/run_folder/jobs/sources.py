@@ -1,7 +1,8 @@
 """Sources of a job's inputs, and the logical names of their files."""
 
+import functools
 import hashlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -9,6 +10,7 @@ from tokenmill import storage
 from tokenmill.errors import InputError
 from tokenmill.listing.input_files import InputFile
 from tokenmill.run_folder.files.paths import locate_job_folder, split_job_url
+from tokenmill.run_folder.files.places import resolve_links
 
 __all__ = ["Source", "digest_of"]
 
@@ -76,18 +78,51 @@ def differences(paths: Sequence[str]) -> list[str]:
 
 
 def files_of_parts(
-    parts: Sequence[Source], list_files: Callable[[Source], list[InputFile]]
+    parts: Sequence[Source],
+    list_files: Callable[[Source], list[InputFile]],
+    plans: Iterable[Sequence[Sequence[Any]]] = (),
 ) -> list[InputFile]:
-    """Files of all parts; if there are several, each part has a folder in the logical names."""
-    ports = [part.label for part in parts if part.folder]
-    labels = [*differences(ports), "paths"]  # only the last part may be paths
-    renamed = []
-    for part, label in zip(parts, labels, strict=False):
-        files = list_files(part)
-        short = [file.name.removeprefix(f"{part.port}/" if part.folder else "") for file in files]
-        names = [f"{label}/{each}" for each in short] if len(parts) > 1 else short
-        renamed += [replace(file, name=each) for file, each in zip(files, names, strict=True)]
+    """Files of all parts; if there are several, each part has a folder in the logical names.
+
+    These folders are named after the runs. So that a rename changes neither the names nor their order, they
+    are taken from the first of ``plans`` that has all results; each is the rows of one input in a plan.
+    """
+    listed = []
+    for part in parts:
+        prefix = f"{part.port}/" if part.folder else ""
+        listed.append([replace(file, name=file.name.removeprefix(prefix)) for file in list_files(part)])
+    if len(parts) == 1:
+        return sorted(listed[0], key=lambda file: file.name)
+    labels = differences([part.label for part in parts if part.folder])
+    labels = next(filter(None, (_find_labels(listed, labels, rows) for rows in plans)), labels)
+    renamed = [
+        replace(file, name=f"{label}/{file.name}")
+        for files, label in zip(listed, [*labels, "paths"], strict=False)  # only the last part may be paths
+        for file in files
+    ]
     return sorted(renamed, key=lambda file: file.name)
+
+
+def _find_labels(
+    listed: Sequence[Sequence[InputFile]], present: Sequence[str], rows: Sequence[Sequence[Any]]
+) -> list[str]:
+    """Return the folder that each result has in the logical names of a plan; empty if one is not there."""
+    resolve = functools.cache(resolve_links)
+    labels: list[str] = []
+    for files, label in zip(listed, present, strict=False):
+        # Only the folders of URLs are compared, since a file that is computed again gets another name.
+        found = {
+            name.removesuffix(f"/{first.name}")
+            for first in files[:1]
+            for url, name, *_ in rows
+            if name.endswith(f"/{first.name}")
+            and resolve(url.rpartition("/")[0]) == resolve(first.url.rpartition("/")[0])
+        }
+        found -= set(labels)  # two results may refer to one file
+        if not found:
+            return []
+        labels.append(label if label in found else min(found))
+    return labels
 
 
 def files_of_port(manifest: Mapping[str, Any], port: str, locate: Callable[[str], str]) -> list[InputFile]:
