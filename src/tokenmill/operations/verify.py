@@ -38,7 +38,8 @@ from tokenmill.run_folder.files.paths import has_manifest, is_job, parse_job_pat
 from tokenmill.run_folder.files.removal import RECORDED_OUTPUT, Remover
 from tokenmill.run_folder.jobs.plan import load_header
 from tokenmill.run_folder.jobs.sources import Source, digest_of
-from tokenmill.run_folder.ledger import JobFolder, input_files
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.lineage import is_training
 from tokenmill.run_folder.quota.release import references_of
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.removals import differ_by_removals, has_removals, is_merge, refuse_unfinished
@@ -259,7 +260,7 @@ def _changed_parent(folder: JobFolder) -> str:
             was_restored(each.folder) and has_removals(JobFolder(each.folder).run_url) for each in results
         ):
             return ""
-        now = {name: input_files(source, name) for name, source in parents.items()}
+        now = {name: folder.list_input(name) for name in parents}
     except (StorageError, InputError):  # the parent's own check reports it, or a user removed a file
         return ""
     # A removal updates only its own run's plans, and a repair here would start a training anew.
@@ -310,6 +311,7 @@ def repair(run_url: str, damages: Sequence[Damage], executor: Executor) -> list[
     downstream = _downstream(folders, damaged)
     for name in damaged | downstream:
         _refuse_linked_records(folders[name], [damage for damage in damages if damage.job == name])
+    warnings = list(_warn_of_restarts(folders, damages, downstream))
     for name in reversed(list(folders)):
         if name in downstream or name in damaged:
             folders[name].withdraw(MANIFEST_JSON)
@@ -334,7 +336,33 @@ def repair(run_url: str, damages: Sequence[Damage], executor: Executor) -> list[
             messages.append(
                 f"{name}: plan and manifest are withdrawn; its commits stay if its inputs come out the same"
             )
-    return messages
+    return messages + warnings
+
+
+def _warn_of_restarts(
+    folders: Mapping[str, JobFolder], damages: Sequence[Damage], downstream: set[str]
+) -> Iterator[str]:
+    """Yield a warning for each training that a repair may cost its steps; nothing is withdrawn yet."""
+    for name, folder in folders.items():
+        if not storage.list_names(folder.at("progress")) or not is_training(folder):
+            continue
+        own = [damage for damage in damages if damage.job == name]
+        is_planned_again = name in downstream or any(damage.file == _PLAN for damage in own)
+        restart = f"warning: the training {name} starts again from its first step"
+        moved = f"its checkpoints then move to {folder.at('withdrawn')}"
+        if is_planned_again and _has_other_inputs(folder):
+            yield f"{restart} at the next resume, since its inputs have changed; {moved}"
+        elif is_planned_again:
+            yield f"{restart} unless its inputs prove to be the same; {moved}"
+        if any(damage.shard is not None for damage in own):
+            yield f"{restart} unless it has an intact checkpoint, from which it repeats the later steps"
+
+
+def _has_other_inputs(folder: JobFolder) -> bool:
+    """Return whether a job's inputs are known to differ from those of its plan."""
+    with contextlib.suppress(InputError, StorageError, LookupError, TypeError):  # a record may be damaged
+        return folder.plan_inputs != digest_of({name: folder.list_input(name) for name in folder.sources})
+    return False
 
 
 def _list_withdrawn_shards(folder: JobFolder, damages: Sequence[Damage]) -> list[int]:
