@@ -154,11 +154,19 @@ def _find_last_training(run_url: str) -> JobFolder:
         for folder in folders_of(run_url).values():
             if any(map(_has_trained, list_sibling_folders(folder.url))):
                 _refuse_unbegun(folder)
+        fix = "name the run that trained it"
+        for name, folder in folders_of(run_url).items():
+            outputs = (folder.manifest() or {}).get("outputs", ())
+            has_model = any(output["name"].partition("/")[0] in _MODEL_INPUTS for output in outputs)
+            if has_model and any(
+                is_job(each.url) and _has_trained(each) for each in list_ancestors([folder])
+            ):
+                fix = f"tokenmill training-summary {shlex.quote(run_url)} --job {shlex.quote(name)}"
         raise InputError(
             "the run has trained no model",
             where=run_url,
             expected="a pretraining or a fine-tuning that has begun",
-            fix="name the run that trained it; for the model of an export or an average, add --job NAME",
+            fix=fix,
         )
     return last[0]
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from tokenmill.data.removal.record import Removal, read_removals
 from tokenmill.data.stats.groups import domain_of
-from tokenmill.run_folder.files.paths import find_run
+from tokenmill.run_folder.files.paths import find_run, parse_job_path
 from tokenmill.run_folder.files.places import resolve_links
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import list_parents
@@ -73,7 +73,9 @@ class RemovalLog:
             each for each in self.list_of_run(find_run(resolve_links(shard_url))) if each.time == time
         )
 
-    def add_route(self, job_urls: Iterable[str], reader: JobFolder, doubt: str = "") -> None:
+    def add_route(
+        self, job_urls: Iterable[str], reader: JobFolder, doubt: str = "", *, of_examples: bool = False
+    ) -> None:
         """Add the jobs that lead to a training's files.
 
         A removal records the cuts only in its own run's token shards. So it may have missed a copy that a job
@@ -83,11 +85,15 @@ class RemovalLog:
             job_urls: the folders of those jobs.
             reader: the training.
             doubt: the reason why its reading cannot be compared with later removals, if there is one.
+            of_examples: the jobs write examples, so only the removals that have cut these count.
         """
         jobs = list(map(JobFolder, job_urls))
         self.list_of_run(reader.run_url)
         for run_url in {job.run_url for job in jobs}:
             for count in self.list_of_run(run_url):
+                cut = {path.folder_name for path in map(parse_job_path, count.removal.examples) if path}
+                if of_examples and cut.isdisjoint(job.folder_name for job in jobs):
+                    continue
                 copiers = _list_readers(jobs, count.run_url)
                 if doubt and find_first_attempt(reader) < count.time:
                     count.doubt = doubt

@@ -50,7 +50,9 @@ def count_tuning(
     dataset = _find_dataset(folder, finder)
     job = folder.job.name
     route = [url for url, step in dataset.steps.items() if step.port]
-    removals.add_route(route, folder, "examples for fine-tuning do not record their documents")
+    doubt = "examples for fine-tuning do not record their documents"
+    removals.add_route(route, folder, doubt)
+    removals.add_route(_list_example_jobs(folder), folder, doubt, of_examples=True)
     try:
         lengths = np.fromiter(_read_lengths(folder), np.int64)
     except InputError:
@@ -91,6 +93,14 @@ def list_teachers(folder: JobFolder) -> Iterator[dict[str, str]]:
     for reward in folder.job.config.get("rewards") or ():
         if isinstance(reward, Mapping) and reward.get("kind") == "judge":
             yield {"model": name_served_model(reward["endpoint"]), "role": "judge"}
+
+
+def _list_example_jobs(folder: JobFolder) -> Iterator[str]:
+    """Yield the folders of the jobs that a job's examples went through."""
+    if "examples" in folder.sources:
+        for writer in list_writers(folder, "examples", read_inputs(folder).get("examples", ())):
+            yield writer.url
+            yield from _list_example_jobs(writer)
 
 
 def _read_lengths(folder: JobFolder) -> Iterator[int]:
