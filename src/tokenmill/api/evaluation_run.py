@@ -36,7 +36,12 @@ from tokenmill.recipes.benchmarks_config import COMMAND, RANKING_JOB, job_name
 from tokenmill.recipes.external_models import is_external
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.lineage import is_training
-from tokenmill.run_folder.originals import find_run_with_tokenizer
+from tokenmill.run_folder.originals import (
+    TOKENIZER_FIX,
+    find_inherited_tokenizer,
+    find_run_with_tokenizer,
+    has_tokenizer,
+)
 from tokenmill.run_folder.reading import folders_of, refuse_swept
 
 __all__ = ["Evaluation"]
@@ -316,8 +321,12 @@ def _locate(place: str, tokenizer: str, *, is_dry_run: bool) -> tuple[str, str]:
     run = run if colon and _is_run(run) else place
     if _is_run(run):
         checkpoint = place if run != place else _find_model(run)
+        if not tokenizer and not has_tokenizer(find_run_with_tokenizer(run)):
+            job = checkpoint.rpartition(":")[2].partition(".")[0]
+            folder = folders_of(storage.absolute(run)).get(job)
+            tokenizer = find_inherited_tokenizer(folder) if folder else ""
         if not tokenizer:
-            tokenizer = _last(find_run_with_tokenizer(run), "tokenizer", "name it: --tokenizer PATH")
+            tokenizer = _last(find_run_with_tokenizer(run), "tokenizer", TOKENIZER_FIX)
         return checkpoint, tokenizer
     location, options = split_options(place)
     implementation = options.implementation or "auto"

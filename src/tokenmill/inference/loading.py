@@ -39,7 +39,14 @@ from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.run_folder.files.paths import is_run, parse_job_path
 from tokenmill.run_folder.jobs.job import Piece
-from tokenmill.run_folder.originals import find_run_with_tokenizer
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.lineage import find_writer
+from tokenmill.run_folder.originals import (
+    TOKENIZER_FIX,
+    find_inherited_tokenizer,
+    find_run_with_tokenizer,
+    has_tokenizer,
+)
 from tokenmill.run_folder.reading import folders_of, refuse_swept
 from tokenmill.tokens.files import load_gguf_tokenizer, load_tokenizer
 from tokenmill.tokens.special import GENERATION_NAME, TOKENIZER_NAME, parse_companion
@@ -283,17 +290,21 @@ def _tokenizer_at(url: str) -> Tokenizer:
 
 
 def _tokenizer_of_training(url: str, place: str) -> Tokenizer:
-    """Tokenizer beside a checkpoint, or that of its run."""
+    """Tokenizer beside a checkpoint, that of its run, or that of the jobs that lead to it."""
     beside = f"{url.rstrip('/').rpartition('/')[0]}/tokenizer"
     if TOKENIZER_NAME in storage.list_names(beside):
         return _tokenizer_at(beside)
     if (match := _RUN.fullmatch(url)) and is_run(match[1]):
-        return _tokenizer_at(_results(match[1], "tokenizer", place)[-1])
+        writer = None if has_tokenizer(match[1]) else find_writer(url)
+        if writer and (inherited := find_inherited_tokenizer(JobFolder(writer.job_url))):
+            return _tokenizer_at(folder_of(inherited, "tokenizer"))
+        if has_tokenizer(find_run_with_tokenizer(match[1])):
+            return _tokenizer_at(_results(match[1], "tokenizer", place)[-1])
     raise InputError(
         "a checkpoint without its tokenizer",
         where=place,
-        expected="a folder tokenizer beside it, or a run that made both",
-        fix="name it: --tokenizer FILE",
+        expected="a folder tokenizer beside it, or a tokenizer in its run or in those that it has read",
+        fix=TOKENIZER_FIX,
     )
 
 

@@ -1,11 +1,15 @@
-"""The original run of a repetition, which has the results of the jobs that were not repeated."""
+"""The tokenizer of a run that has made none: that of the run which it repeats, or that of its tokens."""
 
 from tokenmill import storage
 from tokenmill.errors import InputError
-from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.files.paths import is_job, is_run
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.lineage import list_parents
 from tokenmill.run_folder.reading import find_original, folders_of
 
 __all__: list[str] = []
+
+TOKENIZER_FIX = "name it: --tokenizer FILE, or --tokenizer RUN:tokenizer.tokenizer for the run of its tokens"
 
 
 def find_run_with_tokenizer(run: str) -> str:
@@ -15,7 +19,7 @@ def find_run_with_tokenizer(run: str) -> str:
         InputError: that original is gone.
     """
     seen = set()
-    while not _has_tokenizer(run) and (original := find_original(storage.absolute(run))):
+    while not has_tokenizer(run) and (original := find_original(storage.absolute(run))):
         if original in seen or not is_run(original):  # moved folders can refer to each other
             raise InputError(
                 "this repetition has the tokenizer of its original run, which is not there",
@@ -28,6 +32,34 @@ def find_run_with_tokenizer(run: str) -> str:
     return run
 
 
-def _has_tokenizer(run: str) -> bool:
-    manifests = filter(None, (folder.manifest() for folder in folders_of(run).values()))
-    return any(output["name"].startswith("tokenizer/") for each in manifests for output in each["outputs"])
+def has_tokenizer(run: str) -> bool:
+    """Return whether a complete job of a run has written a tokenizer."""
+    return any(map(_locate_written, folders_of(run).values()))
+
+
+def find_inherited_tokenizer(folder: JobFolder) -> str:
+    """Return the path of the nearest tokenizer that a job or an ancestor wrote or read; empty if none."""
+    jobs = [folder]
+    for job in jobs:
+        if not is_job(job.url):
+            continue
+        if written := _locate_written(job):
+            return written
+        source = job.sources.get(job.job.config.get("tokenizer_input", "tokenizer"))
+        if source and len(source.paths) == 1:
+            path = source.paths[0]
+            if not storage.is_local(path) or storage.list_files(path):
+                return path
+        for result in source.results if source else ():
+            if written := _locate_written(JobFolder(result.folder), result.port or "tokenizer"):
+                return written
+        if not source:  # else the job's own is gone, and earlier ones belong to other models, as of a filter
+            known = {each.url for each in jobs}
+            jobs += [parent for parent in list_parents(job) if parent.url not in known]
+    return ""
+
+
+def _locate_written(folder: JobFolder, port: str = "tokenizer") -> str:
+    outputs = (folder.manifest() or {}).get("outputs", ())
+    paths = (output["path"] for output in outputs if output["name"].startswith(f"{port}/"))
+    return next((folder.at(path).rpartition("/")[0] for path in paths), "")
