@@ -5,7 +5,16 @@ from typing import Any
 
 import pytest
 
-from tokenmill.errors import GangError, HangError, InputError, NodeError, StartError, StorageError, WorldError
+from tokenmill.errors import (
+    GangError,
+    HangError,
+    IdentityError,
+    InputError,
+    NodeError,
+    StartError,
+    StorageError,
+    WorldError,
+)
 from tokenmill.run_folder.evidence.failures import (
     CLASSES,
     LOST,
@@ -35,6 +44,7 @@ def wrapped(number: int) -> StorageError:
     [
         (MemoryError(), "oom"),
         (InputError("x"), "mistake"),
+        (IdentityError("x"), "mistake"),
         (OSError(errno.ENOSPC, "x"), "disk"),
         (wrapped(errno.EDQUOT), "disk"),
         (wrapped(errno.EIO), "storage"),

@@ -25,7 +25,11 @@ from tokenmill.operations import repeating
 from tokenmill.operations.tables import print_table
 from tokenmill.recipes.repetition import load_repetition
 from tokenmill.run_folder.changes import describe_changes
+from tokenmill.run_folder.files.places import resolve_links
 from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.lineage import list_ancestors
+from tokenmill.run_folder.reading import folders_of
+from tokenmill.run_folder.removals import read_records
 from tokenmill.run_folder.secrets.declared import run_redactor
 from tokenmill.run_folder.secrets.streams import hide_in_streams
 
@@ -131,6 +135,13 @@ def _judge_weights(ports: Sequence[repeating.RepeatedPort], changes: Mapping[str
                 yield f"The original was changed during its training: {change}."
 
 
+def _list_runs_with_removals(*run_urls: str) -> list[str]:
+    """Return those of some runs, and of the runs that they descend from, that have a removal of their own."""
+    folders = [folder for url in run_urls for folder in folders_of(url).values()]
+    runs = {resolve_links(folder.run_url) for folder in (*folders, *list_ancestors(folders))}
+    return sorted(url for url in runs if any(not record.get("origin") for record in read_records(url)))
+
+
 def _show_comparison(run_url: str, new_url: str, output: Output) -> None:
     ports = repeating.compare_results(run_url, new_url)
 
@@ -141,6 +152,11 @@ def _show_comparison(run_url: str, new_url: str, output: Output) -> None:
         if rows:
             print_table(["result", "files", "different"], rows)
             print(*_judge_weights(ports, describe_changed_trainings(run_url)), sep="\n")
+            if any(port.different for port in ports) and (runs := _list_runs_with_removals(run_url, new_url)):
+                print(
+                    f"Documents were removed from {', '.join(runs)}. A result that was made before a removal "
+                    "may differ from one that was made after it."
+                )
         else:
             print("no job is complete in both runs yet; the same command compares them later")
         print(f"\nnew run: {new_url}")

@@ -37,6 +37,7 @@ from tokenmill.errors import (
     GangError,
     GpuMemoryError,
     HangError,
+    IdentityError,
     InputError,
     MissingExtraError,
     NetworkError,
@@ -68,7 +69,7 @@ __all__ = [
     "time_cap",
 ]
 
-MISTAKES = (ConfigError, FormatError, InputError, MissingExtraError, WorldError)
+MISTAKES = (ConfigError, FormatError, IdentityError, InputError, MissingExtraError, WorldError)
 """Errors that another attempt at the same input would only repeat."""
 _GANG_CLASSES = {WorldError: "mistake", HangError: "hang", StartError: "launch"}
 """Other gang errors mean that a peer is gone; if it failed by its own error, it has recorded that."""
