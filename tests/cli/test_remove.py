@@ -606,7 +606,8 @@ def test_urls_in_the_metadata_match_and_missing_ones_are_named(tmp_path, monkeyp
     jobs["tokens"]["config"] = {"heldout_share": 0}
     run = start(tmp_path, jobs, [*pages, {"id": "bare", "text": make_text(50)}])
     assert any(row["url"] for row in read_items(outputs(run, "clean", "documents")[0])) == (revision == 6)
-    [left] = remove(run, "--domain", "site1.test", "--yes", code=1)["left"]
+    left, *made = remove(run, "--domain", "site1.test", "--yes", code=1)["left"]
+    assert any("port tokens.train" in each["reason"] for each in made)
     assert "1 of the documents have no URL" in left["reason"]
     assert [name for name, _ in read_named(outputs(run, "tokens", "train"))] == ["page-0", "page-2", "bare"]
 

@@ -58,6 +58,11 @@ RECIPES: dict[str, dict[str, Any]] = {
         "tokenizer": _job("data.tokenize.run_train", {"vocab_size": 300}, documents="words"),
         "tokens": _job("data.tokenize.run", documents="clean.documents", tokenizer="tokenizer.tokenizer"),
     },
+    # It stores no text, so only the provenance of its tokens can lead a removal to the pair.
+    "megatron": {
+        "tokens": _job("data.tokenize.run", documents="documents", tokenizer="vocabulary"),
+        "export": _job("tokens.megatron.run_export", tokens="tokens.train"),
+    },
     "base": {"train": _gang("training.trainer.run", _TRAINER | {"preset": "test"}, tokens="shards")},
     "branch": {
         "train": _gang(

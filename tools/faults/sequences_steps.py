@@ -167,7 +167,7 @@ class Steps:
         return run
 
     def remove(self) -> KnownRun:
-        """Take down a page by its domain or its text, or a row by its text."""
+        """Take down a page by its domain, its id or its text, or a row by its text."""
         run = self._choose("corpus", "adapter", "others")
         number = self._random.randrange(NUM_MARKS)
         if run.recipe == "adapter" or (run.recipe == "others" and self._random.random() < 0.5):
@@ -176,7 +176,7 @@ class Steps:
         entry = f"--text {mark}"
         if run.recipe == "corpus":
             self._project.has_first_data = False
-            entry = self._random.choice([entry, f"--domain site{number}.example"])
+            entry = self._random.choice([entry, f"--domain site{number}.example", f"--id page{number}"])
         had_mark = self._judge.marks.find(run.path, [mark])
         require(
             had_mark or mark in run.removed or run.recipe == "others",
@@ -194,6 +194,9 @@ class Steps:
             require(
                 is_named or not self._judge.marks.find(reader.path, [mark]), f"{reader.path} is not named"
             )
+            if reader.recipe == "megatron":  # as the output advises
+                self._terminal.give(f"remove {reader.path} {entry} --yes")
+                reader.removed.add(mark)
         return run
 
     def publish(self) -> KnownRun:

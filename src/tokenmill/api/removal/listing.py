@@ -104,11 +104,26 @@ def _list_left(findings: ScanResult) -> Iterator[dict[str, str]]:
     for file in files.files.values():
         for reason, count in _list_gaps(findings, file) if file.path not in deleted else ():
             ports[file.job, file.port, reason] += count
+    ports |= dict.fromkeys(_list_inherited_gaps(findings), 1)
     for (job, port, reason), count in ports.items():
         if count:
             label = f"{_label_job(files, job)}.{port}"
             path = JobPath("", job, f"data/{port}").url
             yield {"path": path, "reason": f"in the port {label}, {reason.format(f'{count:,}')}"}
+
+
+def _list_inherited_gaps(findings: ScanResult) -> Iterator[tuple[str, str, str]]:
+    """Yield the job, the port and the reason for tokens that are made of documents without a URL or an id."""
+    files = findings.files
+    tokens = [file for file in files.list_files("tokens") if file.port]
+    for name in ("URL", "id"):
+        pending = [files.files[path] for path, gaps in findings.gaps.items() if gaps[name]]
+        seen = {file.job for file in pending}
+        reason = f"the tokens are made of documents of which some have no {name} to match; use --text"
+        while jobs := {job for file in pending for job in files.readers.get(file.path, ())} - seen:
+            seen |= jobs
+            pending = [file for file in tokens if file.job in jobs]
+            yield from ((file.job, file.port, reason) for file in pending)
 
 
 def _list_other_parts(findings: ScanResult) -> Iterator[dict[str, str]]:

@@ -8,6 +8,7 @@
     hits, scan                matches, and the other copies, parts and duplicates of each
     earlier                   duplicates of the documents that an earlier run has removed
     frames, rows, shards      read and rewrite documents files; other files of rows; tokens
+    exports                   the shards behind a pair of Megatron, which name its documents
     excerpts, ledgers         samples in records and logs; checksums and counts
     derived                   outputs that cannot be edited, and are released
     staging, journal          write every new file aside, then put all in place; either may be killed

@@ -189,6 +189,11 @@ class Matcher:
         return None
 
 
+def build_leftover_hit(document: Document, path: str, job: str) -> DocumentHit:
+    """Return the hit of a copy whose original an earlier removal has cut."""
+    return _build_hit(document, path, job, [("earlier removal", "")])
+
+
 def _overlaps(grams: Grams, others: list[Grams]) -> bool:
     for other in others:
         shared = len(np.intersect1d(grams, other, assume_unique=True))

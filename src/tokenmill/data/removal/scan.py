@@ -24,6 +24,7 @@ from tokenmill import storage
 from tokenmill.data.document import Document
 from tokenmill.data.removal.earlier import EarlierDuplicates, find_earlier_duplicates
 from tokenmill.data.removal.excerpts import Traces
+from tokenmill.data.removal.exports import list_exported
 from tokenmill.data.removal.files import RunFile, RunFiles, path_in_run
 from tokenmill.data.removal.hits import DocumentHit, Grams, Matcher, hash_key, list_answered_keys, list_wholes
 from tokenmill.data.removal.ledgers import read_ledger_file
@@ -147,6 +148,8 @@ def scan_run(
             keys = np.array(new, np.uint64)
             files = [file for file in rows if _answers_to(folder, file, keys)]
             new = run(functools.partial(_match_keys, matcher), files, "searching copies")
+    pairs = [file for file in tokens if file.path.endswith(".idx")]  # their hits lead to those in imports
+    run(_SearchTokens(jobs, matcher, by_text=False), pairs, "searching exports")
     run(_SearchTokens(jobs, matcher, by_text=False, counted=unsearched), tokens, "searching tokens")
     search = functools.partial(_match_examples, matcher, read_examples, load_tokenizer)
     run(search, findings.files.list_files("examples"), "decoding examples")
@@ -268,8 +271,8 @@ class _SearchTokens:
             self._last = {file.job: TokenSearch(self.jobs[file.job], self.matcher)}
         search = self._last[file.job]
         result = _FileResult(hits=search.search(file.url, file.path, by_text=self.by_text))
-        if file.job in self.counted and self.matcher.rules.reads_url:
-            result.gaps["URL"] = search.count_without_url(file.url)
+        if not self.by_text:
+            result.gaps.update(search.count_gaps(file.url, lacks_input=file.job in self.counted))
         return result
 
 
@@ -326,7 +329,8 @@ def describe_job(files: RunFiles, job: str, load_tokenizer: LoadTokenizer) -> To
     documents = {piece.name: piece for piece, _ in _list_inputs(files, job)} if has_indexes else {}
     return TokenJob(
         name=job,
-        shard_urls=[file.url for file in own if file.path.endswith(".tokens") and _is_whole_shard(file)],
+        shard_urls=[file.url for file in own if file.path.endswith(".tokens") and _is_whole_shard(file)]
+        + (list_exported(files.jobs[job]) if job else []),
         documents=documents,
         load_tokenizer=functools.partial(load_tokenizer, files.jobs[job].url if job else ""),
     )

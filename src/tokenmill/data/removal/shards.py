@@ -12,7 +12,8 @@ from numpy.typing import NDArray
 from tokenmill import storage
 from tokenmill.data import text_index
 from tokenmill.data.document import ByteSink, Document
-from tokenmill.data.removal.hits import DocumentHit, Matcher
+from tokenmill.data.removal import exports
+from tokenmill.data.removal.hits import DocumentHit, Matcher, build_leftover_hit
 from tokenmill.data.removal.rules import find_url
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.tokens import megatron
@@ -72,29 +73,75 @@ class TokenSearch:
 
     def search(self, url: str, path: str, *, by_text: bool) -> list[DocumentHit]:
         """Return the hits in a file: ``by_text``, those of patterns and texts; else those of all else."""
-        matcher, job = self._matcher, self._job.name
         if url.endswith(".tokens"):
             documents = self._read_shard(TokenShard(url), by_text)
         elif url.endswith(text_index.EXTENSION):
             documents = text_index.read_indexed(url, self._job.documents)
         else:
-            arrays = enumerate(megatron.read_documents(*map(_whole_file, (url, locate_ids(url)))))
-            documents = (Document("", self._decode(ids, ""), position=number) for number, ids in arrays)
-        hits = (
-            matcher.match_rules(each, path, job) or (None if by_text else matcher.match_keys(each, path, job))
-            for each in documents
-        )
-        return [hit for hit in hits if hit and hit.is_removed]
+            return list(self._search_pair(url, path, by_text))
+        return [hit for each in documents if (hit := self._match(each, path, by_text))]
 
-    def count_without_url(self, url: str) -> int:
-        """Return the number of documents in a file, or in the tables that it hosts, whose URL is unknown."""
+    def _match(self, document: Document, path: str, by_text: bool) -> DocumentHit | None:
+        hit = self._matcher.match_rules(document, path, self._job.name)
+        if hit is None and not by_text:
+            hit = self._matcher.match_keys(document, path, self._job.name)
+        return hit if hit and hit.is_removed else None
+
+    def _search_pair(self, url: str, path: str, by_text: bool) -> Iterator[DocumentHit]:
+        """Yield the hits in a pair, each with its text, by which an import of the pair is searched."""
+        sources = [] if by_text else exports.list_pair_sources(url)
+        named = {
+            shard.url: {each.position: (each.id, each.url) for each in self._read_shard(shard, by_text=False)}
+            for shard in map(TokenShard, sources)
+            if shard.has_provenance
+        }
+        for number, (ids, place) in enumerate(exports.locate_exported(_read_pair(url), sources)):
+            name = ("", "")
+            if isinstance(place, tuple) and place[0] in named:
+                source, position = place
+                if position not in named[source]:
+                    continue
+                name = named[source][position]
+            document = Document(name[0], self._decode(ids, ""), name[1], position=number)
+            if place == "removed":
+                yield build_leftover_hit(document, path, self._job.name)
+            elif hit := self._match(document, path, by_text):
+                yield hit
+
+    def count_gaps(self, url: str, *, lacks_input: bool) -> dict[str, int]:
+        """Count a file's documents without a ``URL`` or an ``id``, as far as the rules need these.
+
+        Unless the run ``lacks_input`` of the job, the hits in that input lead to such documents.
+        """
+        rules = self._matcher.rules
+        kinds = [kind for kind, is_read in (("URL", rules.reads_url), ("id", rules.reads_id)) if is_read]
+        sources = [url]
+        num_unknown = 0
+        if kinds and url.endswith(".idx"):
+            sources = exports.list_pair_sources(url)
+            places = exports.locate_exported(_read_pair(url), sources)
+            num_unknown = sum(place == "unknown" for _, place in places)
+        for source in sources if kinds else ():  # the shard that hosts a chunk's names may be gone
+            chunks = _read_chunks(TokenShard(source)) if source.endswith(".tokens") else ()
+            lost = (each for each in chunks if each.digest and each.digest not in self._tables)
+            num_unknown += sum(each.last - each.first for each in lost)
+        return {
+            kind: num_unknown + sum(self._count_without(kind, each) for each in sources if lacks_input)
+            for kind in kinds
+        }
+
+    def _count_without(self, kind: str, url: str) -> int:
+        """Count the documents in a file, or in the tables that it hosts, whose URL or id is unknown."""
         if url.endswith(text_index.EXTENSION):
-            return sum(not find_url(each) for each in text_index.read_indexed(url, self._job.documents))
-        if not url.endswith(".tokens"):
-            return sum(1 for _ in megatron.read_documents(*map(_whole_file, (url, locate_ids(url)))))
+            documents = text_index.read_indexed(url, self._job.documents) if kind == "URL" else ()
+            return sum(not find_url(each) for each in documents)
         shard = TokenShard(url)
         if not shard.has_provenance:
             return len(shard)
+        num_nameless = sum(each.last - each.first for each in _read_chunks(shard) if not each.digest)
+        return num_nameless + (self._count_without_url(shard) if kind == "URL" else 0)
+
+    def _count_without_url(self, shard: TokenShard) -> int:
         blocks = (block for table in shard.origin_tables for block in table.read_blocks() if "ids" in block)
         names = (name for block in blocks for name in zip(block["ids"], block["urls"], strict=True))
         return sum(bool(name) and not page for name, page in names)  # a removal blanks both
@@ -137,6 +184,17 @@ class TokenSearch:
 
 def _whole_file(url: str) -> Piece:
     return Piece(url=url, name=url, file_index=0, start=0, end=0, num_bytes=0)
+
+
+def _read_chunks(shard: TokenShard) -> Iterator[MergedChunk]:
+    """Yield the chunks of a merged shard; none of any other."""
+    for table in shard.origin_tables[:1]:
+        for block in itertools.takewhile(lambda block: "chunks" in block, table.read_blocks()):
+            yield from map(MergedChunk._make, block["chunks"])
+
+
+def _read_pair(index_url: str) -> Iterator[NDArray[Any]]:
+    return megatron.read_documents(_whole_file(index_url), _whole_file(locate_ids(index_url)))
 
 
 def locate_ids(index: str) -> str:
@@ -226,9 +284,7 @@ def cut_pair(index_url: str, numbers: Set[int], index_sink: ByteSink, ids_sink: 
     """Copy a pair of Megatron without some documents; return the former ends of all."""
     code = MEGATRON_HEADER.unpack(storage.read_range(index_url, 0, MEGATRON_HEADER.size).data)[2]
     lengths = []
-    for number, ids in enumerate(
-        megatron.read_documents(*map(_whole_file, (index_url, locate_ids(index_url))))
-    ):
+    for number, ids in enumerate(_read_pair(index_url)):
         lengths.append(len(ids))
         if number not in numbers:
             ids_sink.write(ids.tobytes())
