@@ -101,7 +101,8 @@ def test_truncated_and_deleted_files_are_found_and_just_they_are_made_again(run:
     assert damages[1].problem == "is gone"
     sentences = repair(str(run), damages, LocalExecutor())
     assert sentences[0] == "mark: commits of shards 2, 4 withdrawn"
-    assert [sentence.split(":")[0] for sentence in sentences] == ["mark", "again", "count", "grow"]
+    assert [sentence.split(":")[0] for sentence in sentences] == ["mark", "again", "count", "grow", "warning"]
+    assert "grow starts again from its first step unless its inputs" in sentences[-1]
     assert folder_of(run, "mark").done() == {0, 1, 3, 5}
     assert verify(str(run)).damages == []
     run_recipe(chain, str(run), LocalExecutor())

@@ -292,7 +292,7 @@ def _differ(files: Sequence[InputFile], planned: Sequence[Sequence[Any]], source
 
 
 def repair(run_url: str, damages: Sequence[Damage], executor: Executor) -> list[str]:
-    """Withdraw the records of damaged files; returns a message for each affected job.
+    """Withdraw the records of damaged files; returns a message for each affected job, then warnings.
 
     Jobs downstream come first and commits last: after death at any line ``verify`` still finds the damage.
     Corrupt files of ``progress`` are removed, so that no entry resumes from them; a training may pass over
