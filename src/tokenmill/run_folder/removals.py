@@ -2,9 +2,12 @@
 
 removals/unfinished               in the run: its files are between two states
 removals/NNNN.place               where the runs lay that a record names; see ``files.places``
+removals/NNNN.anchors             speeds up the search for its texts; see ``data.removal.rules``
 jobs/JOB/removed/stale.json       tables that no longer fit once this job's documents are computed again
 """
 
+import hashlib
+import json
 import logging
 import os
 import re
@@ -130,6 +133,8 @@ def _list_entries(record: Mapping[str, Any]) -> set[tuple[str, str]]:
 def load_record(run_url: str, url: str) -> dict[str, Any]:
     """Return the record of a removal, with its origin and its trainings where they are now."""
     record = dict(storage.read_json(url))
+    if record.get("texts"):
+        record["anchors"] = _read_anchors(_locate_record(run_url, record["number"], "anchors"))
     if record.get("origin") or record.get("trainings"):
         place_url = _locate_record(run_url, record["number"], "place")
         relocator = Relocator(run_url, storage.read_json(place_url) if storage.exists(place_url) else None)
@@ -140,8 +145,28 @@ def load_record(run_url: str, url: str) -> dict[str, Any]:
     return record
 
 
+def _read_anchors(url: str) -> dict[str, int]:
+    """Return the anchors of a record. A wrong one would hide its text, so the file begins with a checksum."""
+    if not storage.exists(url):
+        return {}
+    checksum, _, data = storage.read_bytes(url).partition(b"\n")
+    if checksum != _sum_anchors(data):
+        _log.warning("warning: %s is damaged; the removed texts are still found, but more slowly", url)
+        return {}
+    return dict(json.loads(data))
+
+
+def _sum_anchors(data: bytes) -> bytes:
+    return f"version 1, sha256 {hashlib.sha256(data).hexdigest()}".encode()
+
+
 def store_record(run_url: str, record: Mapping[str, Any]) -> None:
-    """Store the record of a removal. Its place lies beside it, since earlier releases refuse further keys."""
+    """Store a removal's record. Place and anchors lie beside it, as earlier releases refuse further keys."""
+    record = dict(record)
+    if anchors := record.pop("anchors", None):
+        data = storage.dump_json(anchors)
+        url = _locate_record(run_url, record["number"], "anchors")
+        storage.write_atomic(url, _sum_anchors(data) + b"\n" + data)
     runs = [record["origin"], *(find_run(each["folder"]) for each in record["trainings"])]
     if any(runs):
         place = storage.dump_json(describe_place(run_url, runs))
@@ -151,7 +176,7 @@ def store_record(run_url: str, record: Mapping[str, Any]) -> None:
 
 def delete_record(run_url: str, number: int) -> None:
     """Delete the record of a removal that has changed nothing."""
-    for extension in ("place", "json"):
+    for extension in ("anchors", "place", "json"):
         storage.remove(_locate_record(run_url, number, extension))
 
 

@@ -3,6 +3,7 @@
 import json
 import random
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from faults.removal_search import decompress
@@ -13,14 +14,18 @@ from tokenmill.data.document import Document, DocumentWriter, read_frames
 from tokenmill.data.filters.url import Url, UrlConfig
 from tokenmill.data.formats.tables import TableSink
 from tokenmill.data.readers import read_documents
+from tokenmill.data.removal import rules as rules_module
 from tokenmill.data.removal.frames import LayoutWriter, cut_documents
+from tokenmill.data.removal.journal import begin_removal
+from tokenmill.data.removal.later_jobs import read_run_rules
 from tokenmill.data.removal.record import Removal, ShardCut, read_removals, write_removal
 from tokenmill.data.removal.request import Request
 from tokenmill.data.removal.rows import cut_rows
-from tokenmill.data.removal.rules import Rules, fingerprint_text
+from tokenmill.data.removal.rules import Rules, anchor_text, fingerprint_text
 from tokenmill.data.writers import LineSink
 from tokenmill.errors import ConfigError, FormatError, VersionError
 from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.removals import inherit_removals
 
 URLS = [
     "https://valley.test/cv",
@@ -89,6 +94,52 @@ def test_a_fingerprint_finds_what_a_search_finds():
     needles += [text[start : start + 300] for start in range(24_000, 25_000, 250)]  # across a window's end
     rules = Rules(texts=map(fingerprint_text, needles))
     assert {name for _, name in rules.match_text(text)} == {fingerprint_text(n) for n in needles if n in text}
+
+
+def test_anchors_find_what_a_search_finds():
+    generator = random.Random(0)
+    text = "".join(generator.choices("abé", k=30_000)) + "a" * 6000 + "b"
+    needles = ["a" * length + end for length in range(250, 500) for end in "bc"]  # they share an anchor
+    for length in [*range(20, 270), 20_000]:
+        for start in (0, generator.randrange(24_300, 24_700), len(text) - length):  # across a window's end
+            needles += [text[start : start + length] + end for end in ("", "\0")]
+    request = Request()
+    request.add_texts(needles, [])
+    for name in list(request.anchors)[::50]:  # as in the list of an earlier release
+        del request.anchors[name]
+    rules = request.build_rules()
+    for part in (text, text[:100], text[-32:], ""):
+        expected = {fingerprint_text(needle) for needle in needles if needle in part}
+        assert {name for _, name in rules.match_text(part)} == expected
+
+
+def test_an_anchor_confirms_no_part_of_a_text():
+    assert anchor_text("a" * 31) is None
+    anchors = [anchor_text(f"Patient {number:05} has been treated for") for number in range(20_000)]
+    assert max(anchors) < 4096
+    assert anchors[0] == 93  # stored lists depend on it
+
+
+def test_a_later_run_searches_all_lengths_in_a_few_passes(tmp_path, monkeypatch, caplog):
+    request = Request()
+    request.add_patterns(["A" * length + "b" for length in range(31, 331)], [])
+    begin_removal(str(tmp_path / "first"), request)
+    (tmp_path / "first/removals/unfinished").unlink()
+    inherit_removals(str(tmp_path), [str(tmp_path / "first")])
+    assert json.loads((tmp_path / "removals/0001.json").read_text()).keys() == RECORD.keys()
+    widths = []
+    roll = rules_module._roll
+    monkeypatch.setattr(rules_module, "_roll", lambda sums, width: widths.append(width) or roll(sums, width))
+
+    def count_matches(attempt):
+        rules = read_run_rules(SimpleNamespace(run_url=str(tmp_path), attempt=attempt))
+        return len(rules.match_text("A" * 400 + "b"))
+
+    assert (count_matches("first"), sorted(widths)) == (300, [32, 64, 128, 256])
+    file = tmp_path / "removals/0001.anchors"
+    file.write_text(file.read_text().replace('": ', '": 1'))
+    assert count_matches("second") == 300
+    assert "is damaged" in caplog.text
 
 
 def test_a_text_is_found_in_any_case_in_markup_and_in_a_title():

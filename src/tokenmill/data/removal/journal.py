@@ -60,6 +60,7 @@ def begin_removal(run_url: str, request: Request) -> Removal:
         urls=request.list_entries("url"),
         patterns=request.list_entries("pattern"),
         texts=request.list_entries("text"),
+        anchors=request.anchors,
         ids=request.list_entries("id"),
     )
     storage.write_atomic(storage.join(run_url, UNFINISHED), b"")

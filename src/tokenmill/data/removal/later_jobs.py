@@ -32,7 +32,8 @@ def _read_rules(run_url: str, launch: str) -> Rules | None:
         name: sorted({entry for each in removals for entry in getattr(each, name)})
         for name in (*ENTRY_LISTS, "documents")
     }
-    return Rules(**lists)
+    anchors = {name: anchor for each in removals for name, anchor in each.anchors.items()}
+    return Rules(**lists, anchors=anchors)
 
 
 def without_removed(task: Task, documents: Iterator[Document]) -> Iterator[Document]:

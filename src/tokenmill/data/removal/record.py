@@ -47,6 +47,8 @@ class Removal:
     """Regular expressions, as they were typed."""
     texts: tuple[str, ...] = ()
     """Fingerprints of plain texts, which must not be stored themselves; see ``rules.fingerprint_text``."""
+    anchors: Mapping[str, int] = dataclasses.field(default_factory=dict)
+    """The ``rules.anchor_text`` of these fingerprints. A text without one is found too, but more slowly."""
     ids: tuple[str, ...] = ()
     """Ids of documents, or their beginnings up to a slash."""
     signed: tuple[str, ...] = ()

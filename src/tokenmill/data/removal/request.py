@@ -8,7 +8,7 @@ from tokenmill.data.filters.regex import compile_pattern
 from tokenmill.data.formats.lines import text_lines
 from tokenmill.data.list_entries import normalize_entry, read_entries
 from tokenmill.data.removal.record import Removal
-from tokenmill.data.removal.rules import Rules, escape_undecoded, fingerprint_text
+from tokenmill.data.removal.rules import Rules, anchor_text, escape_undecoded, fingerprint_text
 from tokenmill.data.selection.copies import original_id
 from tokenmill.errors import ConfigError
 
@@ -26,6 +26,8 @@ class Request:
     entries: dict[tuple[str, str], str] = field(default_factory=dict)
     """The kind and stored form of each entry -> how it is shown."""
     reason: str = ""
+    anchors: dict[str, int] = field(default_factory=dict)
+    """As in ``Removal``."""
 
     @classmethod
     def of(cls, removal: Removal) -> "Request":
@@ -38,7 +40,7 @@ class Request:
         }
         entries = {(kind, entry): entry for kind, listed in lists.items() for entry in listed}
         entries |= {("text", entry): f"number {number}" for number, entry in enumerate(removal.texts, 1)}
-        return cls(entries=entries, reason=removal.reason)
+        return cls(entries=entries, reason=removal.reason, anchors=dict(removal.anchors))
 
     def list_entries(self, kind: str) -> tuple[str, ...]:
         """Return the stored forms of one kind: ``domain``, ``url``, ``pattern``, ``text`` or ``id``."""
@@ -47,7 +49,7 @@ class Request:
     def build_rules(self) -> Rules:
         """Return the rules that match these entries."""
         kinds = ("domain", "url", "pattern", "text", "id")
-        return Rules(**{f"{kind}s": self.list_entries(kind) for kind in kinds})
+        return Rules(**{f"{kind}s": self.list_entries(kind) for kind in kinds}, anchors=self.anchors)
 
     def add_addresses(self, domains: Sequence[str], urls: Sequence[str], files: Sequence[str]) -> None:
         """Add domains, URLs, and files of both; raises ConfigError for one that could never match."""
@@ -77,7 +79,14 @@ class Request:
     def add_texts(self, texts: Sequence[str], files: Sequence[str]) -> None:
         """Add plain texts, and files with one a line; raises ConfigError for an empty one."""
         for text in _with_lines(texts, files):
-            self.entries["text", fingerprint_text(text)] = text
+            self._add_text(text, is_exact=False)
+
+    def _add_text(self, text: str, *, is_exact: bool) -> None:
+        fingerprint = fingerprint_text(text, is_exact=is_exact)
+        self.entries["text", fingerprint] = text
+        anchor = anchor_text(text, is_exact=is_exact)
+        if anchor is not None:
+            self.anchors[fingerprint] = anchor
 
     def add_patterns(self, patterns: Sequence[str], files: Sequence[str]) -> None:
         """Add regular expressions, and files with one a line; raises ConfigError for a faulty one."""
@@ -91,7 +100,7 @@ class Request:
                 )
             if _PLAIN.fullmatch(pattern):
                 text = re.sub(r"\\(.)", r"\1", pattern, flags=re.DOTALL)
-                self.entries["text", fingerprint_text(text, is_exact=True)] = text
+                self._add_text(text, is_exact=True)
             else:
                 self.entries["pattern", pattern] = pattern
 

@@ -3,6 +3,9 @@
 Domains and URLs follow the rules of the block ``url``. A plain text is known only by its fingerprint, so that
 neither the record nor a job's config repeats it: a rolling hash finds the candidates (Karp and Rabin 1987),
 and SHA-256 confirms them.
+
+A rolling hash needs a pass for each length. So a longer text also has an *anchor*: a few bits of the hash of
+its beginning, which has one of a few widths. Its fingerprint is tested only where the anchor fits.
 """
 
 import functools
@@ -29,6 +32,13 @@ _INVERSE = pow(_BASE, -1, 1 << 64)
 _WINDOW_BYTES = 1 << 15
 """Positions that are hashed at once; their arrays fit into the CPU's cache."""
 MAX_TEXT_BYTES = _WINDOW_BYTES
+_ANCHOR_WIDTHS = (256, 128, 64, 32)
+"""In bytes. A text takes the widest that fits, and none is as short as a word, which could be guessed."""
+_ANCHOR_BITS = 12
+"""So few that countless beginnings share an anchor; a full hash would confirm a guess of that part."""
+_MAX_FILTER_BITS = 24
+_MAX_CANDIDATES = 1 << 20
+"""Bounds the memory if many texts begin alike, and a document repeats that beginning."""
 _FINGERPRINT = re.compile(r"(exact|folded):([1-9]\d{0,4}):([0-9a-f]{16}):([0-9a-f]{32})")
 _UNDECODED = re.compile("[\udc80-\udcff]")
 _ID_BORDER = re.compile(r"/|#part=\d+$|$")
@@ -83,6 +93,22 @@ def fingerprint_text(text: str, *, is_exact: bool = False) -> str:
             fix="give one sentence of it",
         )
     return f"{mode}:{len(data)}:{int(_sum_prefixes(data)[-1]):016x}:{_digest(data)}"
+
+
+def anchor_text(text: str, *, is_exact: bool = False) -> int | None:
+    """Return the anchor that goes with ``fingerprint_text``; None if the text is too short for one."""
+    data = _encode(text, "exact" if is_exact else "folded")
+    width = _choose_width(len(data))
+    return int(_take_bits(_sum_prefixes(data[:width])[-1:], _ANCHOR_BITS)[0]) if width else None
+
+
+def _choose_width(length: int) -> int:
+    return next((width for width in _ANCHOR_WIDTHS if width <= length), 0)
+
+
+def _take_bits(hashes: NDArray[np.uint64], num_bits: int) -> NDArray[np.int64]:
+    """Return some bits of each hash; without the product, the first byte would not reach them."""
+    return (hashes * np.uint64(_BASE) >> np.uint64(64 - num_bits)).view(np.int64)
 
 
 def escape_undecoded(page: str) -> str:
@@ -146,6 +172,7 @@ class Rules:
         texts: Iterable[str] = (),
         ids: Iterable[str] = (),
         documents: Iterable[str] = (),
+        anchors: Mapping[str, int] | None = None,
     ) -> None:
         # They are in normal form. A second pass would cut the decoded C%23 down to C, another page.
         self._domains = frozenset(domains)
@@ -153,8 +180,7 @@ class Rules:
         self._patterns = list(map(compile_pattern, patterns))
         self._ids = frozenset(ids)
         self._documents = frozenset(documents)
-        self._texts: dict[str, dict[int, dict[int, set[str]]]] = {}
-        """Fingerprints by mode, length and rolling hash."""
+        by_mode: dict[str, dict[str, tuple[int, int]]] = {}
         for text in texts:
             parts = _FINGERPRINT.fullmatch(text)
             if not parts or int(parts[2]) > MAX_TEXT_BYTES:
@@ -164,8 +190,8 @@ class Rules:
                     got=f"{text!r:.100}",
                     fix="restore the file in RUN/removals/ from a backup",
                 )
-            by_hash = self._texts.setdefault(parts[1], {}).setdefault(int(parts[2]), {})
-            by_hash.setdefault(int(parts[3], 16), set()).add(text)
+            by_mode.setdefault(parts[1], {})[text] = int(parts[2]), int(parts[3], 16)
+        self._texts = {mode: _TextIndex(each, anchors or {}) for mode, each in by_mode.items()}
 
     @property
     def reads_text(self) -> bool:
@@ -231,27 +257,86 @@ class Rules:
     def match_text(self, text: str) -> list[tuple[str, str]]:
         """Return the kind (``pattern`` or ``text``) and the stored form of each entry found in a text."""
         found = [("pattern", pattern.pattern) for pattern in self._patterns if pattern.search(text)]
-        for mode, by_length in self._texts.items():
-            found += [("text", name) for name in sorted(_find_texts(_encode(text, mode), by_length))]
+        for mode, index in self._texts.items():
+            found += [("text", name) for name in sorted(index.find(_encode(text, mode)))]
         return found
 
 
-def _find_texts(data: bytes, by_length: Mapping[int, Mapping[int, set[str]]]) -> set[str]:
-    """Return the fingerprints of the texts that occur in some bytes."""
-    found: set[str] = set()
-    inverses = _powers(_INVERSE)
-    for start in range(0, len(data), _WINDOW_BYTES):
-        window = data[start : start + _WINDOW_BYTES + max(by_length) - 1]
-        sums = _sum_prefixes(window)
-        for length, by_hash in by_length.items():
-            if length > len(window):
-                continue
-            hashes = (sums[length:] - sums[:-length]) * inverses[: len(sums) - length]
-            wanted = np.fromiter(by_hash, np.uint64)
-            is_candidate = (
-                hashes == wanted[0] if len(wanted) == 1 else np.isin(hashes, wanted)
-            )  # isin is slow
-            for place in np.flatnonzero(is_candidate).tolist():
-                digest = _digest(window[place : place + length])
-                found.update(name for name in by_hash[int(hashes[place])] if name.endswith(digest))
-    return found
+class _AnchorTable:
+    """The lengths of the texts with each anchor, from pairs of anchor and length."""
+
+    def __init__(self, pairs: Iterable[tuple[int, int]]) -> None:
+        anchors, self._lengths = np.array(sorted(pairs)).T
+        self._counts = np.bincount(anchors, minlength=1 << _ANCHOR_BITS)
+        self._is_used = self._counts > 0
+        self._ends = np.cumsum(self._counts)
+        self._step = _MAX_CANDIDATES // int(self._counts.max())
+
+    def list_spans(self, hashes: NDArray[np.uint64]) -> Iterator[tuple[NDArray[np.int64], NDArray[np.int64]]]:
+        """Yield the starts and ends at which texts may lie, given the hash of each position's beginning."""
+        anchors = _take_bits(hashes, _ANCHOR_BITS)
+        places = self._is_used.take(anchors).nonzero()[0]
+        for first in range(0, len(places), self._step):
+            some = places[first : first + self._step]
+            own = anchors[some]
+            counts = self._counts[own]
+            starts = some.repeat(counts)
+            rows = (self._ends[own] - counts.cumsum()).repeat(counts) + np.arange(len(starts))
+            yield starts, starts + self._lengths[rows]
+
+
+class _TextIndex:
+    """Finds texts, given the length and rolling hash of each fingerprint, and the anchors of some."""
+
+    def __init__(self, texts: Mapping[str, tuple[int, int]], anchors: Mapping[str, int]) -> None:
+        self._names: dict[tuple[int, int], list[str]] = {}
+        self._unanchored: dict[int, list[np.uint64]] = {}
+        """The rolling hashes of the texts without an anchor, by their length."""
+        pairs: dict[int, set[tuple[int, int]]] = {}
+        for name, (length, value) in texts.items():
+            self._names.setdefault((length, value), []).append(name)
+            if name in anchors:
+                pairs.setdefault(_choose_width(length), set()).add((anchors[name], length))
+            else:
+                self._unanchored.setdefault(length, []).append(np.uint64(value))
+        self._tables = {width: _AnchorTable(each) for width, each in pairs.items()}
+        self._max_length = max(length for length, _ in self._names)
+        # The filter is so sparse that few other hashes reach Python.
+        self._filter_bits = min(len(texts).bit_length() + 12, _MAX_FILTER_BITS)
+        self._filter = np.zeros(1 << self._filter_bits, bool)
+        hashes = np.array([value for _, value in self._names], np.uint64)
+        self._filter[_take_bits(hashes, self._filter_bits)] = True
+
+    def find(self, data: bytes) -> set[str]:
+        """Return the fingerprints of the texts that occur in some bytes."""
+        found: set[str] = set()
+        for offset in range(0, len(data), _WINDOW_BYTES):
+            window = data[offset : offset + _WINDOW_BYTES + self._max_length - 1]
+            for start, length, value in self._list_candidates(_sum_prefixes(window)):
+                names = [name for name in self._names.get((length, value), ()) if name not in found]
+                found.update(name for name in names if name.endswith(_digest(window[start : start + length])))
+        return found
+
+    def _list_candidates(self, sums: NDArray[np.uint64]) -> Iterator[tuple[int, int, int]]:
+        """Yield the start, the length and the rolling hash of each span that passes the filter."""
+        for length in (each for each in self._unanchored if each < len(sums)):
+            hashes = _roll(sums, length)
+            wanted = self._unanchored[length]
+            # One comparison is quicker than the filter.
+            places = (hashes == wanted[0]).nonzero()[0].tolist() if len(wanted) == 1 else self._select(hashes)
+            for start in places:
+                yield start, length, int(hashes[start])
+        for width in (each for each in self._tables if each < len(sums)):
+            for starts, ends in self._tables[width].list_spans(_roll(sums, width)):
+                # A span beyond the end is cut there, and so fails the test of its digest.
+                hashes = (sums.take(ends, mode="clip") - sums[starts]) * _powers(_INVERSE)[starts]
+                for row in self._select(hashes):
+                    yield int(starts[row]), int(ends[row] - starts[row]), int(hashes[row])
+
+    def _select(self, hashes: NDArray[np.uint64]) -> list[int]:
+        return list(self._filter.take(_take_bits(hashes, self._filter_bits)).nonzero()[0].tolist())
+
+
+def _roll(sums: NDArray[np.uint64], length: int) -> NDArray[np.uint64]:
+    """Return the rolling hash of the span of this length at each position."""
+    return (sums[length:] - sums[:-length]) * _powers(_INVERSE)[: len(sums) - length]
