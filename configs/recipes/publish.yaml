@@ -29,9 +29,23 @@ jobs:
       schema_input: schema
       split: train
     sharding: {over: documents}
-  publish:
-    entry: tokenmill.data.publishing.jobs.run_publish
+  # No data leaves before the destination and the card have been checked.
+  destination:
+    entry: tokenmill.data.publishing.jobs.run_destination
     inputs: {dataset: parquet.dataset, schema: schema.schema}
+    config: ${jobs.publish.config}
+    sharding: {mode: whole}
+    resources: {section: "${jobs.publish.resources.section:-''}"}
+  upload:
+    entry: tokenmill.data.publishing.jobs.run_upload
+    inputs: {dataset: parquet.dataset, schema: schema.schema, layout: destination.layout}
+    config: ${jobs.publish.config}
+    sharding: {over: dataset, split_files: false}
+    resources: {section: "${jobs.publish.resources.section:-''}"}
+  # One task makes the Hub's commits, removes stale files and writes the card.
+  publish:
+    entry: tokenmill.data.publishing.jobs.run_commit
+    inputs: {dataset: parquet.dataset, schema: schema.schema, receipts: upload.receipts}
     config:
       folder: ""   # required
       licence: ""  # of the collection, such as odc-by

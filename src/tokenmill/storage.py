@@ -378,18 +378,20 @@ def list_files(url: str) -> list[FileInfo]:
     writers. See ``paths`` for brackets.
     """
     for pattern in [url] if is_web(url) else paths.candidate_globs(url):
-        matches = _list_matches(pattern)
         root = str(local_path(url)) if is_local(url) else url
+        matches = _list_matches(pattern, root)
         if visible := [info for info in matches if not paths.is_hidden(info.url, root)]:
             return sorted(visible, key=lambda info: info.url)
     return []
 
 
-def _list_matches(url: str) -> list[FileInfo]:
+def _list_matches(url: str, root: str) -> list[FileInfo]:
     """Files below a folder, or matched by a glob, or the one file named, in any order."""
     if is_local(url):
         exists(url)  # so that an outage, or a name that this host has missed before, is no empty result
-        return [FileInfo(url=name, num_bytes=os.stat(name).st_size) for name in paths.files_at(_path_of(url))]
+        # The partial file of a live writer may be gone before its size is read.
+        names = (name for name in paths.files_at(_path_of(url)) if not paths.is_hidden(name, root))
+        return [FileInfo(url=name, num_bytes=os.stat(name).st_size) for name in names]
     if store := _s3(url) or _served(url):
         return store.find(url)
     filesystem, path = _filesystem(url)

@@ -17,11 +17,14 @@ from markdown_it import MarkdownIt
 from remote_inputs import invoke
 
 from tokenmill import recipes, storage
+from tokenmill.data.publishing import destination
 from tokenmill.data.publishing.columns import infer_type, merge_types
 from tokenmill.data.publishing.destination import list_data_files
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.errors import ConfigError, InputError, NetworkError
 from tokenmill.object_store import hub_upload
 from tokenmill.object_store.hub_upload import HubUpload
+from tokenmill.recipes.editions import file_of_edition
+from tokenmill.run_folder.reading import folders_of
 
 # huggingface_hub calls its HTTP client in a deprecated way.
 pytestmark = pytest.mark.filterwarnings("ignore:Use .content=:DeprecationWarning")
@@ -31,6 +34,7 @@ ROWS = [
     {"late": 2**60 + 1, "nothing": None, "licence": "a|b\n<img src=x> [c](d)", "opt_outs": ["tdm_meta"]},
 ]
 REPOSITORY = "datasets/team/corpus"
+SHARDED = "jobs.upload.sharding.target_bytes=1"
 LOAD = """
 import json, sys, datasets
 datasets.config.USE_PARQUET_EXPORT = False
@@ -318,3 +322,158 @@ def test_datasets_loads_and_streams_the_result(suffix, is_nested, monkeypatch, p
     command = [sys.executable, "-c", LOAD, card.partition("```python")[2].partition("```")[0]]
     output = subprocess.check_output(command, env=os.environ | settings, cwd=tmp_path)
     assert json.loads(output) == pq.read_table(tmp_path / "out/data").to_pylist()
+
+
+def read_tree(folder):
+    return {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--executor local",
+        "--executor local --set jobs.upload.sharding.split_files=true",
+        pytest.param(
+            "--executor processes --set jobs.upload.resources.tasks=16 "
+            "--set jobs.upload.entry=publishing_entries.run_killed",
+            marks=pytest.mark.slow,
+        ),
+    ],
+)
+def test_shards_publish_the_files_of_one_task(tmp_path, options):
+    (tmp_path / "in.jsonl").write_text("".join(f'{{"text": "Text {n:03}"}}\n' for n in range(160)))
+    earlier = file_of_edition(recipes.find_recipe("publish"), 4)
+    commands = {
+        "one": f"{earlier} --executor local",
+        "many": f"publish --set jobs.upload.sharding.target_bytes=600 {options}",
+    }
+    for name, command in commands.items():
+        result = invoke(
+            *("run", *command.split(), "--run-dir", tmp_path / name / "run"),
+            *("--set", f"documents={tmp_path}/in.jsonl", "--set", f"folder={tmp_path}/{name}/out"),
+            *("--set", "jobs.parquet.sharding.target_bytes=210"),
+        )
+        assert result.exit_code == 0, result.output
+    assert folders_of(str(tmp_path / "many/run"))["upload"].num_shards() >= 16
+    assert read_tree(tmp_path / "many/out") == read_tree(tmp_path / "one/out")
+
+
+@pytest.fixture
+def interrupt(publish, monkeypatch):
+    """Publishes all files but the last; returns the numbers of the files that are read from then on."""
+    copy = destination.copy_checked
+    copied = []
+
+    def fail(piece, url):
+        if piece.file_index == 2:
+            raise InputError("interrupted")
+        return copy(piece, url)
+
+    def count(piece, url):
+        copied.append(piece.file_index)
+        return copy(piece, url)
+
+    def run(folder):
+        monkeypatch.setattr(destination, "copy_checked", fail)
+        publish(folder, SHARDED, error="interrupted")
+        assert not storage.exists(f"{folder}/README.md")
+        monkeypatch.setattr(destination, "copy_checked", count)
+        return copied
+
+    return run
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("is_s3", [False, True])
+def test_a_resume_reads_only_what_is_missing_or_changed(interrupt, tmp_path, request, is_s3):
+    folder = request.getfixturevalue("s3_base") + "/out" if is_s3 else str(tmp_path / "out [1]")
+    copied = interrupt(folder)
+    url = f"{folder}/data/train-00000-of-00003.parquet"
+    data = storage.read_bytes(url)
+    storage.write_atomic(url, bytes(len(data)))
+    if not is_s3:
+        os.utime(url, (1, 1))  # the file system's clock may be coarse
+    assert invoke("resume", tmp_path / "run").exit_code == 0
+    assert (copied, storage.read_bytes(url)) == ([2, 0], data)
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("path", ["README.md", "data/train-00002-of-00003.parquet"])
+def test_a_resumed_shard_spares_data_that_has_arrived_meanwhile(interrupt, tmp_path, path):
+    copied = interrupt(tmp_path / "out")
+    (tmp_path / "out" / path).write_text("another data set")
+    assert "jobs.publish.config.overwrite=true" in invoke("resume", tmp_path / "run").output
+    assert copied == []
+
+
+@pytest.mark.not_quick
+def test_a_run_that_is_moved_during_its_upload_publishes_all_files(interrupt, tmp_path):
+    interrupt(tmp_path / "out")
+    (tmp_path / "out/data/train-00000-of-00003.parquet").rename(tmp_path / "out/data/.train-0.partial")
+    moved = tmp_path.rename(tmp_path.with_suffix(".moved"))
+    assert invoke("resume", moved / "run").exit_code == 0
+    assert sorted(os.listdir(moved / "out/data")) == [f"train-0000{n}-of-00003.parquet" for n in range(3)]
+    assert not tmp_path.exists()
+
+
+@pytest.mark.not_quick
+def test_a_repetition_publishes_only_on_request(interrupt, tmp_path):
+    copied = interrupt(tmp_path / "out")
+    repeat = ("repeat", tmp_path / "run", "--executor", "local", "--run-dir")
+    result = invoke(*repeat, tmp_path / "second")
+    assert (result.exit_code, copied) == (0, []), result.output
+    invoke("resume", tmp_path / "run")
+    (tmp_path / "out").rename(tmp_path / "first")
+    result = invoke(*repeat, tmp_path / "third", "--write-outside", "publish")
+    assert read_tree(tmp_path / "out") == read_tree(tmp_path / "first"), result.output
+
+
+def test_the_jobs_that_reach_the_destination_share_a_section():
+    recipe = recipes.load_recipe("publish", ["jobs.publish.resources.section=online"], need_inputs=False)
+    assert [job.name for job in recipe.jobs if job.resources.section] == ["destination", "upload", "publish"]
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_shards_add_no_commits_and_only_lost_files_are_sent_again(publish, writable, tmp_path, is_lost):
+    writable.fault = lambda path, first: Reply(403) if "/commit/" in path else None
+    publish(f"hf://{REPOSITORY}", SHARDED, error="403")
+    assert (len(writable.objects), writable.commits) == (3, [])
+    if is_lost:
+        writable.objects.clear()
+    requests = []
+    writable.fault = lambda path, first: requests.append(path)
+    assert invoke("resume", tmp_path / "run").exit_code == 0
+    assert any("/lfs/" in path for path in requests) == is_lost
+    assert [len(paths) for paths in writable.commits] == [2, 2]
+    publish(tmp_path / "out")
+    data = {path[5:]: data for path, data in writable.files(REPOSITORY).items() if path.startswith("data/")}
+    assert data == read_tree(tmp_path / "out/data")
+
+
+@pytest.mark.not_quick
+def test_no_shard_sends_a_byte_once_its_repository_is_public(publish, writable):
+    writable.fault = lambda path, first: (
+        writable.created.update({REPOSITORY: False}) if "/lfs/" in path else None
+    )
+    publish(f"hf://{REPOSITORY}", SHARDED, error="jobs.publish.config.private=false")
+    assert (len(writable.objects), writable.commits) == (1, [])
+
+
+@pytest.mark.not_quick
+def test_commits_keep_to_the_hourly_limit_and_wait_out_a_refusal(writable, tmp_path, monkeypatch):
+    pauses = []
+    monkeypatch.setattr(hub_upload, "time", SimpleNamespace(sleep=pauses.append, monotonic=lambda: 0))
+    monkeypatch.setattr(hub_upload, "MAX_COMMITS_PER_HOUR", 2)
+    (tmp_path / "file").write_text("12345")
+    target = HubUpload(f"hf://{REPOSITORY}", nullcontext)
+    target.create(private=True)
+    busy = Reply(429, {"Retry-After": "200"})
+    writable.fault = lambda path, first: busy if "/commit/" in path and not pauses else None
+    target.upload(dict.fromkeys("abcde", str(tmp_path / "file")), b"card", [], lambda done: None)
+    assert 200 <= pauses[0] <= 215
+    assert (pauses[1:], len(writable.commits)) == ([1800, 1800], 3)
+    writable.fault = lambda path, first: busy if "/commit/" in path else None
+    with pytest.raises(NetworkError, match="429"):
+        target.upload({}, b"another card", [], lambda done: None)

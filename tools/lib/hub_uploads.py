@@ -14,6 +14,8 @@ from lib.web_mock import HubMock, Reply
 _ACTION = re.compile(
     r"(?:/api)?/(?:models/)?((?:datasets/)?[^/]+/[^/]+?)(?:/(preupload|commit)/([^/]+)|\.git/info/lfs/objects/batch)"
 )
+_TREE = re.compile(r"(.+?)/tree/([^/]+)")
+_LARGE = (".parquet", ".safetensors", ".gguf")
 _LICENCES = ("apache-2.0", "mit", "cc-by-4.0", "odc-by", "other")
 
 
@@ -23,13 +25,14 @@ class WritableHub(HubMock):
     Attributes:
         created: repository -> whether it is private.
         commits: the paths that each commit has changed.
+        objects: the large files that have arrived, by their SHA-256.
     """
 
     def __init__(self, root: Path) -> None:
         super().__init__(root)
         self.created: dict[str, bool] = {}
         self.commits: list[list[str]] = []
-        self._objects: dict[str, bytes] = {}
+        self.objects: dict[str, bytes] = {}
 
     def files(self, repository: str, branch: str = "main") -> dict[str, bytes]:
         """Return the files of a branch's latest commit."""
@@ -37,18 +40,28 @@ class WritableHub(HubMock):
         return {str(path.relative_to(top)): path.read_bytes() for path in top.rglob("*") if path.is_file()}
 
     def route(self, target: str, headers: Mapping[str, str]) -> Reply:
-        """As ``HubMock``; the description of a repository says whether it is private."""
+        """As ``HubMock``, with the visibility of a repository and the checksums of its large files."""
         reply = super().route(target, headers)
         repository = target.partition("?")[0].removeprefix("/api/").removeprefix("models/")
         if reply.status == 200 and repository in self.created:
             return _json(json.loads(reply.body) | {"private": self.created[repository]})
+        tree = _TREE.match(repository)
+        if reply.status == 200 and tree and tree[1] in self.created:
+            entries = json.loads(reply.body)
+            is_branch = (self.root / tree[1] / tree[2]).is_file()
+            files = self.files(tree[1], unquote(tree[2])) if is_branch else {}
+            for entry in entries:
+                if entry["path"] in files and entry["path"].endswith(_LARGE):
+                    oid = hashlib.sha256(files[entry["path"]]).hexdigest()
+                    entry["lfs"] = {"oid": oid, "size": entry["size"], "pointerSize": 130}
+            return Reply(200, reply.headers, json.dumps(entries).encode())
         return reply
 
     def receive(self, target: str, headers: Mapping[str, str], body: bytes) -> Reply | None:
         """Return the response to an upload; None for other requests."""
         match = _ACTION.fullmatch(target)
         if target.startswith("/lfs/"):
-            self._objects[hashlib.sha256(body).hexdigest()] = body
+            self.objects[hashlib.sha256(body).hexdigest()] = body
             return _json({})
         if target == "/api/validate-yaml":
             return _validate_card(json.loads(body)["content"])
@@ -75,7 +88,7 @@ class WritableHub(HubMock):
         files = self.files(repository, branch)
         rows = []
         for path in (file["path"] for file in json.loads(body)["files"]):
-            mode = "lfs" if path.endswith((".parquet", ".safetensors", ".gguf")) else "regular"
+            mode = "lfs" if path.endswith(_LARGE) else "regular"
             data = files.get(path, b"")
             blob = hashlib.sha1(b"blob %d\0%s" % (len(data), data), usedforsecurity=False)
             oid = (hashlib.sha256(data) if mode == "lfs" else blob).hexdigest() if path in files else None
@@ -85,7 +98,7 @@ class WritableHub(HubMock):
     def _offer_uploads(self, repository: str, branch: str, body: bytes) -> Reply:
         objects = json.loads(body)["objects"]
         for item in objects:
-            if item["oid"] not in self._objects:
+            if item["oid"] not in self.objects:
                 item["actions"] = {"upload": {"href": f"{self.url}/lfs/{item['oid']}"}}
         return _json({"transfer": "basic", "objects": objects})
 
@@ -95,10 +108,12 @@ class WritableHub(HubMock):
         for kind, value in ((change["key"], change["value"]) for change in changes):
             if kind == "deletedFile":
                 del files[value["path"]]
+            elif kind == "lfsFile" and value["oid"] not in self.objects:
+                return _json({"error": "an LFS pointer pointed to a file that does not exist"}, 400)
             else:
                 is_large = kind == "lfsFile"
                 files[value["path"]] = (
-                    self._objects[value["oid"]] if is_large else base64.b64decode(value["content"])
+                    self.objects[value["oid"]] if is_large else base64.b64decode(value["content"])
                 )
         self.commits.append([change["value"]["path"] for change in changes])
         commit = self.commit(repository, files, branch=branch)

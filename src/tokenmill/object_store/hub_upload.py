@@ -1,26 +1,40 @@
 """Uploads to a data set or a model of the Hugging Face Hub, through ``huggingface_hub``.
 
-The Hub limits the commits of an hour, and a commit of very many files times out. Files that the repository
+The Hub limits the commits of an hour, and a commit of very many files times out. So any number of tasks may
+``preupload`` files, which changes no repository, and one task commits them. Files that the repository
 has already are neither sent nor committed again, so an interrupted upload continues. Every write to
-``hf://`` passes ``_Repository.check_visibility``. The limits are from
-huggingface.co/docs/hub/storage-limits.
+``hf://`` passes ``_Repository.check_visibility``. The limits of files are from
+huggingface.co/docs/hub/storage-limits, and those of rates from the Hub's responses with status 429.
 """
 
 import contextlib
+import functools
+import itertools
+import logging
 import os
+import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, NamedTuple, TypeVar
 
 from tokenmill.errors import ConfigError, InputError, NetworkError, TokenmillError
+from tokenmill.internals import has_internal
 from tokenmill.object_store.hub import HubPath, import_library
+from tokenmill.object_store.retries import Backoff, read_retry_after
 
 __all__ = ["FILES_PER_COMMIT", "HubUpload"]
 
 FILES_PER_COMMIT = 100
+MAX_COMMITS_PER_HOUR = 120
+"""The Hub allows 128; the rest is left to the repository's owner."""
+MAX_UPLOAD_SHARDS = 200
+"""A shard begins with three requests, and a free account may make 1,000 in five minutes."""
 MAX_FOLDER_ENTRIES = 10_000
 MAX_FILE_BYTES = 500_000_000_000
 _EARLY_TIMEOUT_SECONDS = 5.0
+_RATE_BACKOFF = Backoff(first_seconds=30, max_seconds=600, max_asked_seconds=3600)
+_MAX_RATE_WAIT_SECONDS = 3600
+"""The longest window of a rate limit."""
 _CARD = "README.md"
 _DATASET_FIXES = {
     "again": "tokenmill resume RUN",
@@ -44,6 +58,38 @@ _FILE_FIXES = _MODEL_FIXES | {
     "public": "name a private repository; or write to a local folder, and publish it with hf upload"
 }
 _KINDS = {"datasets": "dataset", "models": "model", "spaces": "space", "buckets": "bucket"}
+_Result = TypeVar("_Result")
+_log = logging.getLogger("tokenmill.task")
+
+
+class SentFile(NamedTuple):
+    """A file whose bytes have reached their destination."""
+
+    sha256: str
+    num_bytes: int
+    version: str = ""
+    """In a folder, a value that changes when the file is replaced."""
+
+
+def _read_status(error: BaseException | None) -> int:
+    return int(getattr(getattr(error, "response", None), "status_code", 0))
+
+
+def _wait_out_limits(request: Callable[[], _Result]) -> _Result:
+    """Return the result of a request, which is repeated while the Hub answers with a rate limit."""
+    waited_seconds = 0.0
+    failures = itertools.count(1)
+    while True:
+        try:
+            return request()
+        except NetworkError as error:
+            cause: Any = error.__cause__
+            if _read_status(cause) != 429 or waited_seconds > _MAX_RATE_WAIT_SECONDS:
+                raise
+        seconds = _RATE_BACKOFF.pause_seconds(next(failures), read_retry_after(cause.response.headers))
+        _log.warning("a rate limit of the Hub is reached; the upload continues in %.0f s", seconds)
+        time.sleep(seconds)
+        waited_seconds += seconds
 
 
 class _Repository:
@@ -99,10 +145,10 @@ class _Repository:
         except Exception as error:  # the errors of the library's HTTP clients have no common base
             # The library wraps the error of a file's upload.
             cause = error.__cause__ if isinstance(error, RuntimeError) else None
-            raise self._translate(cause or error) from error
+            raise self._translate(cause or error) from cause or error
 
     def _translate(self, error: BaseException) -> TokenmillError:
-        status = getattr(getattr(error, "response", None), "status_code", 0)
+        status = _read_status(error)
         if self._library.constants.HF_HUB_OFFLINE:
             fix = f"unset HF_HUB_OFFLINE; then {self._fixes['again']}"
         elif status in (401, 403):
@@ -138,6 +184,10 @@ def _find_fullest_folder(paths: Iterable[str]) -> tuple[str, int]:
     return Counter(folder for folder, _ in entries).most_common(1)[0]
 
 
+def _split_batches(paths: list[str]) -> list[list[str]]:
+    return [paths[start : start + FILES_PER_COMMIT] for start in range(0, len(paths), FILES_PER_COMMIT)]
+
+
 class HubUpload(_Repository):
     """A folder of a repository.
 
@@ -171,61 +221,138 @@ class HubUpload(_Repository):
         self._prefix = f"{self._place.path}/" if self._place.path else ""
         self._options = {"repo_type": kind, "revision": self._place.revision or None}
         self._private = True
-        self._present: list[str] = []
+        self._present: dict[str, str] = {}
+        """The SHA-256 of each file of the repository; empty for a small file, which Git itself holds."""
 
     def create(self, *, private: bool) -> list[str]:
         """Create the repository unless it exists, check its visibility, and return the folder's files."""
         self._private = private
-        self.prepare(private=private)
-        with self._explained():
-            self._present = self._api.list_repo_files(self.name, **self._options)
+        _wait_out_limits(lambda: self.prepare(private=private))
+        self._present = _wait_out_limits(self._list_files)
         return [path.removeprefix(self._prefix) for path in self._present if path.startswith(self._prefix)]
 
-    def upload(
-        self, files: Mapping[str, str], card: bytes, stale: Sequence[str], report: Callable[[int], None]
-    ) -> None:
-        """Commit files (path -> URL), remove the stale ones, and add the card in the last commit."""
-        removed = [self._prefix + path for path in stale]
-        together = {*self._present, *(self._prefix + path for path in (*files, _CARD))}
-        self._check_limits(files, together.difference(removed))
+    def _list_files(self) -> dict[str, str]:
+        with self._explained():
+            entries = self._api.list_repo_tree(self.name, recursive=True, **self._options)
+            files = [each for each in entries if isinstance(each, self._library.hf_api.RepoFile)]
+        return {file.path: file.lfs.sha256 if file.lfs else "" for file in files}
+
+    def check(self, files: Mapping[str, str], card: bytes, stale: Sequence[str]) -> None:
+        """Refuse now what the Hub would refuse after a part of ``upload``."""
+        self._check_limits(files, self._list_together(files) - {self._prefix + path for path in stale})
         if not self._prefix:  # the Hub reads no metadata from a card in a subfolder
-            self._validate_card(card)
+            _wait_out_limits(lambda: self._validate_card(card))
+
+    def _list_together(self, files: Iterable[str]) -> set[str]:
+        return {*self._present, *(self._prefix + path for path in (*files, _CARD))}
+
+    def preupload(
+        self, files: Mapping[str, str], report: Callable[[int], None], *, private: bool
+    ) -> dict[str, SentFile]:
+        """Send files (path -> URL) without a commit; returns those that the Hub has taken in this way."""
+        self._private = private
+        sent: dict[str, SentFile] = {}
+        for batch in _split_batches(list(files)):
+            sent |= _wait_out_limits(functools.partial(self._preupload, batch, files))
+            report(len(sent))
+        return sent
+
+    def _preupload(self, paths: Sequence[str], files: Mapping[str, str]) -> dict[str, SentFile]:
+        with self._open_changes(paths, files, {}) as changes:
+            self._api.preupload_lfs_files(self.name, changes, free_memory=True, **self._options)
+        return {
+            path: SentFile(change.upload_info.sha256.hex(), change.upload_info.size)
+            for path, change in zip(paths, changes, strict=True)
+            if change.path_or_fileobj == b""  # the library frees only what it has sent
+        }
+
+    def upload(
+        self,
+        files: Mapping[str, str],
+        card: bytes,
+        stale: Sequence[str],
+        report: Callable[[int], None],
+        sent: Mapping[str, SentFile] | None = None,
+    ) -> None:
+        """Commit files (path -> URL), remove the stale ones, and add the card in the last commit.
+
+        The files that ``preupload`` has ``sent`` are not read again.
+        """
+        sent = sent or {}
+        self.check(files, card, stale)
+        same = {path for path, file in sent.items() if self._present.get(self._prefix + path) == file.sha256}
+        new = [path for path in files if path not in same]
         # Old files go last, so that a failed upload loses nothing, unless the new ones need their room.
-        if _find_fullest_folder(together)[1] > MAX_FOLDER_ENTRIES:
-            paths = [*stale, *files]
+        if _find_fullest_folder(self._list_together(files))[1] > MAX_FOLDER_ENTRIES:
+            paths = [*stale, *new]
         else:
-            paths = [*files, *stale]
-        done = 0
-        for start in range(0, len(paths), FILES_PER_COMMIT):
-            batch = paths[start : start + FILES_PER_COMMIT]
-            end = start + len(batch)
-            message = f"Publish files {start + 1} to {end} of {len(paths)}"
-            self._commit(batch, files, card if end == len(paths) else None, message)
+            paths = [*new, *stale]
+        # The files of earlier attempts count too, since their commits may be of the same hour.
+        is_paced = len(files) + len(stale) > MAX_COMMITS_PER_HOUR * FILES_PER_COMMIT
+        done = len(files) - len(new)
+        batches = _split_batches(paths) or [[]]
+        for number, batch in enumerate(batches, 1):
+            began = time.monotonic()
+            is_last = number == len(batches)
+            message = f"Publish part {number} of {len(batches)}"
+            commit = functools.partial(self._commit, batch, files, sent, card if is_last else None, message)
+            _wait_out_limits(commit)
             done += sum(path in files for path in batch)
             report(done)
+            if is_paced and not is_last:
+                time.sleep(max(0.0, began + 3600 / MAX_COMMITS_PER_HOUR - time.monotonic()))
 
     def _commit(
-        self, paths: Sequence[str], files: Mapping[str, str], card: bytes | None, message: str
+        self,
+        paths: Sequence[str],
+        files: Mapping[str, str],
+        sent: Mapping[str, SentFile],
+        card: bytes | None,
+        message: str,
     ) -> None:
-        """Add those paths that are among the files, and remove the others."""
-        self.check_visibility(private=self._private)  # it may have changed during a long upload
-        add = self._library.CommitOperationAdd
-        changes: list[Any] = []
+        try:
+            with self._open_changes(paths, files, sent) as changes:
+                if card is not None:
+                    changes.append(self._library.CommitOperationAdd(self._prefix + _CARD, card))
+                self._api.create_commit(self.name, changes, commit_message=message, **self._options)
+        except InputError as error:
+            if _read_status(error.__cause__) not in (400, 404, 422) or sent.keys().isdisjoint(paths):
+                raise
+            # The Hub need not keep bytes that no commit names, and the repository may have been made anew.
+            _log.warning("the Hub refuses a commit of files that were sent before, so they are sent again")
+            self._commit(paths, files, {}, card, message)
+
+    @contextlib.contextmanager
+    def _open_changes(
+        self, paths: Sequence[str], files: Mapping[str, str], sent: Mapping[str, SentFile]
+    ) -> Iterator[list[Any]]:
+        """Yield the changes that add those paths that are among the files, and remove the others."""
+        changes = []
         with contextlib.ExitStack() as stack:
             for path in paths:
                 if path in files:
-                    changes.append(
-                        add(self._prefix + path, stack.enter_context(self._open_source(files[path])))
-                    )
+                    source = stack.enter_context(self._open_source(files[path]))
+                    changes.append(self._build_addition(self._prefix + path, source, sent.get(path)))
                 else:
                     changes.append(self._library.CommitOperationDelete(self._prefix + path))
-            if card is not None:
-                changes.append(add(self._prefix + _CARD, card))
+            self.check_visibility(private=self._private)  # it may have changed during a long upload
             with self._explained():
-                self._api.create_commit(self.name, changes, commit_message=message, **self._options)
+                yield changes
+
+    def _build_addition(self, path: str, source: str | BinaryIO, sent: SentFile | None) -> Any:
+        internals = ("CommitOperationAdd._is_uploaded", "lfs.UploadInfo")
+        if sent is None or not all(has_internal(f"huggingface_hub.{name}") for name in internals):
+            return self._library.CommitOperationAdd(path, source)
+        # The library keeps the state of a preupload only in memory, and its constructor may hash the source.
+        addition = self._library.CommitOperationAdd(path, b"")
+        addition.path_or_fileobj = source
+        digest = bytes.fromhex(sent.sha256)
+        addition.upload_info = self._library.lfs.UploadInfo(sha256=digest, size=sent.num_bytes, sample=b"")
+        addition._upload_mode = "lfs"
+        addition._is_uploaded = True
+        return addition
 
     def _check_limits(self, files: Mapping[str, str], final_paths: Iterable[str]) -> None:
-        """Refuse now what the Hub would refuse after a part of the upload."""
         folder, num_entries = _find_fullest_folder(final_paths)
         if num_entries > MAX_FOLDER_ENTRIES:
             raise InputError(

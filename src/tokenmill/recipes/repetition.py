@@ -217,9 +217,8 @@ def _hold_back_writers(
     for name in allowed:
         if name not in folders:
             raise config.unknown("job", name, list(folders), "--write-outside")
-    parents = {reference.partition(".")[0] for job in recipe.jobs for reference in job.inputs.values()}
-    reasons = {}
-    for job in recipe.jobs:
+    reasons: dict[str, str] = {}
+    for job in reversed(recipe.in_order()):  # a reader that is held back itself needs no result
         if job.name in reused or job.name in allowed:
             continue
         function, config_type = config.load_entry(job.entry)
@@ -228,6 +227,8 @@ def _hold_back_writers(
         if declared is None or not declared.writes_outside:
             continue
         option = f"--write-outside {shlex.quote(job.name)}"
+        readers = (each for each in recipe.jobs if each.name not in reasons)
+        parents = {reference.partition(".")[0] for each in readers for reference in each.inputs.values()}
         if job.name in parents and not has_manifest(folders[job.name].url):
             raise ConfigError(
                 "a job that writes outside the run has no stored result for its readers",

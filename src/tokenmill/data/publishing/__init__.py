@@ -1,8 +1,9 @@
 """Publishing of documents as a data set.
 
     documents ── jobs.run_survey ── jobs.run_schema ──> columns, counts of opt-outs and licences
-        └── dataset_folder.run ──> Parquet ── jobs.run_publish ──> destination: a folder, or the Hub
-    the folders of earlier jobs ── history ── card ──┘
+        └── dataset_folder.run ──> Parquet ── jobs.run_destination    checks the folder, or the Hub
+                                              jobs.run_upload         sends the files, in shards
+    earlier jobs ── history ── card ───────── jobs.run_commit         completes the data set
 
 ``layout`` has the paths of the Parquet files at the destination.
 

@@ -1,21 +1,24 @@
 """Jobs of the recipe ``publish``; ``dataset_folder.run`` writes its Parquet files."""
 
+import contextlib
 import hashlib
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, field
 
 from tokenmill import storage
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.publishing.card import CardFacts, find_warnings, write_card
 from tokenmill.data.publishing.destination import CARD, Destination, check_upload, list_data_files
 from tokenmill.data.publishing.history import read_history
-from tokenmill.data.publishing.layout import find_splits, place_files
+from tokenmill.data.publishing.layout import find_splits, nest_path, place_files
 from tokenmill.data.publishing.survey import Survey
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.errors import ConfigError, FixScope, InputError, TokenmillError
 from tokenmill.executors.planning.estimate import checker
 from tokenmill.html import units
+from tokenmill.listing.input_files import InputFile
 from tokenmill.object_store.hub import HubPath
+from tokenmill.object_store.hub_upload import MAX_UPLOAD_SHARDS, SentFile
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
@@ -111,6 +114,164 @@ def _merge(pieces: Sequence[Piece]) -> Survey:
     return survey
 
 
+@dataclass(frozen=True, kw_only=True)
+class _Publication:
+    """A data set that its destination may take."""
+
+    destination: Destination
+    files: Mapping[str, Piece]
+    checksums: Mapping[str, str]
+    """The SHA-256 of each of these files, from the manifest."""
+    present: Sequence[str]
+    """The files of the split that the destination has already."""
+    facts: CardFacts
+    card: bytes
+    is_pilot: bool
+
+    @property
+    def stale(self) -> list[str]:
+        return [path for path in self.present if path not in self.files]
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Layout:
+    """All that a shard of the upload must know of the others; its size does not grow with the data set."""
+
+    format: int = 1
+    num_files: int
+    is_nested: bool
+    is_pilot: bool
+    folder: str
+    """The destination that was checked."""
+    card_sha256: str
+    """Of the card that a folder had then; empty if it had none."""
+    has_files: bool
+    """Whether it had files of the split then."""
+
+
+@role("publication")
+@ports(lambda config: Ports(needs=("dataset", "schema"), gives=("layout",), writes_outside=True))
+@workload(lambda config: Workload(over="dataset", seconds_per_gb=0.001, outputs={"layout": 0}))
+def run_destination(config: DatasetPublishConfig, task: Task) -> None:
+    """Entry: check that the destination takes the data set, before any is sent (sharding mode whole).
+
+    Raises:
+        InputError: the destination holds another data set, or the Hub refuses.
+    """
+    with _scoping_fixes(task):
+        layout = _lay_out(config, task)
+    with task.output("layout/layout.json") as file:
+        file.write(storage.dump_json(asdict(layout)))
+
+
+@contextlib.contextmanager
+def _scoping_fixes(task: Task) -> Iterator[None]:
+    """Let a fix name the job that commits, since the jobs before it only copy its config."""
+    try:
+        yield
+    except TokenmillError as error:
+        for each in _list_publishers(task):
+            if "receipts" in each.job.inputs and each.job.config == task.job.config:
+                error.scope_fix(FixScope(job=each.job.name))
+        raise
+
+
+def _list_publishers(task: Task) -> list[JobFolder]:
+    """Return the jobs of the run that read the same Parquet files as this one, itself included."""
+    folders = folders_of(task.run_url).values()
+    return [each for each in folders if each.job.inputs.get("dataset") == task.job.inputs["dataset"]]
+
+
+def _lay_out(config: DatasetPublishConfig, task: Task) -> _Layout:
+    card_sha256 = "" if storage.is_hub(config.folder) else _digest_card(config.folder)
+    publication = _prepare(config, task)
+    if not publication.is_pilot:
+        publication.destination.check(publication.files, publication.card, publication.stale)
+    return _Layout(
+        num_files=len(publication.files),
+        is_nested=any(path.count("/") > 1 for path in publication.files),
+        is_pilot=publication.is_pilot,
+        folder=config.folder,
+        card_sha256=card_sha256,
+        has_files=bool(publication.present),
+    )
+
+
+def _digest_card(folder: str) -> str:
+    url = storage.join(folder, CARD)
+    return storage.sha256_of(url) if storage.exists(url) else ""
+
+
+def _describe_upload(config: DatasetPublishConfig) -> Workload:
+    return Workload(
+        seconds_per_gb=20,
+        max_shard_bytes=20_000_000_000,
+        max_shards=MAX_UPLOAD_SHARDS if storage.is_hub(config.folder) else Workload.max_shards,
+        memory_bytes=2_000_000_000,
+        outputs={"receipts": 0},
+    )
+
+
+@role("publication")
+@ports(lambda config: Ports(needs=("dataset", "schema", "layout"), gives=("receipts",), writes_outside=True))
+@workload(_describe_upload)
+def run_upload(config: DatasetPublishConfig, task: Task) -> None:
+    """Entry: copy the shard's Parquet files to a folder, or send them to the Hub without a commit.
+
+    Raises:
+        InputError: the destination holds another data set, or the Hub refuses.
+        StorageError: a file could not be written.
+    """
+    layout = _Layout(**storage.read_json(task.inputs("layout")[0].url))
+    sent = {}
+    if not layout.is_pilot:
+        with _scoping_fixes(task):
+            if _has_changed(config.folder, layout, task):
+                layout = _lay_out(config, task)
+            sent = Destination(config.folder).send(_place_shard(layout, task), task, private=config.private)
+    with task.output(f"receipts/{task.shard_name}.json") as file:
+        file.write(storage.dump_json({"format": 1, "files": sent}))
+
+
+def _place_shard(layout: _Layout, task: Task) -> dict[str, Piece]:
+    files = {}
+    for piece in task.inputs("dataset"):
+        if piece.start == 0:  # if a recipe lets files be cut, the first piece stands for its file
+            path = _name_file(piece, layout.num_files)
+            files[nest_path(path, piece.file_index) if layout.is_nested else path] = piece
+    return files
+
+
+def _has_changed(folder: str, layout: _Layout, task: Task) -> bool:
+    """Return whether a folder must be checked again, since days may lie between that job and a resume."""
+    if storage.is_hub(folder):  # only the commits replace anything there
+        return False
+    if (folder, _digest_card(folder)) != (layout.folder, layout.card_sha256):
+        return True
+    urls = (storage.join(folder, path) for path in _place_shard(layout, task))
+    return not layout.has_files and any(map(storage.exists, urls))
+
+
+def _describe_commit(config: DatasetPublishConfig) -> Workload:
+    # The Hub's pace of commits decides, for Parquet files of the default size.
+    seconds_per_gb = 0.6 if storage.is_hub(config.folder) else 0.002
+    return Workload(
+        over="dataset", seconds_per_gb=seconds_per_gb, memory_bytes=2_000_000_000, outputs={"card": 0}
+    )
+
+
+@role("publication")
+@checker(check_upload)
+@ports(lambda config: Ports(needs=("dataset", "schema", "receipts"), gives=("card",), writes_outside=True))
+@workload(_describe_commit)
+def run_commit(config: DatasetPublishConfig, task: Task) -> None:
+    """Entry: as ``run_publish``, without reading the files that ``run_upload`` has sent."""
+    sent: dict[str, SentFile] = {}
+    for piece in task.inputs("receipts"):
+        sent |= {path: SentFile(*row) for path, row in storage.read_json(piece.url)["files"].items()}
+    _publish(config, task, sent)
+
+
 @role("publication")
 @checker(check_upload)
 @ports(lambda config: Ports(needs=("dataset", "schema"), gives=("card",), writes_outside=True))
@@ -126,36 +287,73 @@ def run_publish(config: DatasetPublishConfig, task: Task) -> None:
         InputError: the destination holds another data set, or the Hub refuses.
         StorageError: a file could not be written.
     """
-    pieces = task.inputs("dataset")
-    split = pieces[0].name.rpartition("/")[2].partition("-")[0]
-    # Numbered anew, since a shard without documents has no file.
-    files = {
-        f"data/{split}-{index:05d}-of-{len(pieces):05d}.parquet": piece for index, piece in enumerate(pieces)
-    }
-    destination = Destination(config.folder)
-    is_pilot = any(each.job.sharding.sample for each in folders_of(JobFolder(task.job_url).run_url).values())
-    present = [] if is_pilot else destination.prepare(private=config.private)
-    files = place_files(files, present)
-    splits = find_splits(present)
-    others = [path for path, name in splits.items() if name != split and path.endswith(".parquet")]
-    facts = _gather_facts(config, task, destination.name, split, [*files, *others])
-    card = write_card(facts)
+    _publish(config, task, {})
+
+
+def _publish(config: DatasetPublishConfig, task: Task, sent: Mapping[str, SentFile]) -> None:
+    publication = _prepare(config, task)
     with task.output(f"card/{CARD}") as file:
-        file.write(card)
-    if is_pilot:
+        file.write(publication.card)
+    if publication.is_pilot:
         task.report.note("Warnings of the data set", "A sample is not published.", kind="warning")
         return
-    check_moved_destination(task.job_url, config.folder)
+    # A repair may have changed a Parquet file since it was sent.
+    sent = {path: each for path, each in sent.items() if each.sha256 == publication.checksums.get(path)}
+    publication.destination.write(publication.files, publication.card, task, publication.stale, sent)
+    _report(task, publication.facts, config.folder)
+
+
+def _find_split(piece: Piece) -> str:
+    return piece.name.rpartition("/")[2].partition("-")[0]
+
+
+def _name_file(piece: Piece, num_files: int) -> str:
+    # Numbered anew, since a shard without documents has no file.
+    return f"data/{_find_split(piece)}-{piece.file_index:05d}-of-{num_files:05d}.parquet"
+
+
+def _prepare(config: DatasetPublishConfig, task: Task) -> _Publication:
+    """Return the whole data set, whatever the task's shard is; raises ``InputError`` as ``run_publish``."""
+    listed = input_files(JobFolder(task.job_url).sources["dataset"], "dataset")
+    pieces = [
+        Piece(
+            url=file.url,
+            name=file.name,
+            file_index=index,
+            start=0,
+            end=file.num_bytes,
+            num_bytes=file.num_bytes,
+        )
+        for index, file in enumerate(listed)
+    ]
+    split = _find_split(pieces[0])
+    destination = Destination(config.folder)
+    is_pilot = any(each.job.sharding.sample for each in folders_of(task.run_url).values())
+    present = [] if is_pilot else destination.prepare(private=config.private)
+    files = place_files({_name_file(piece, len(pieces)): piece for piece in pieces}, present)
+    splits = find_splits(present)
     own = [path for path, name in splits.items() if name == split]
+    others = [path for path, name in splits.items() if name != split and path.endswith(".parquet")]
+    facts = _gather_facts(config, task, destination.name, split, [*files, *others], listed)
+    card = write_card(facts)
+    if not is_pilot:
+        check_moved_destination(task.job_url, config.folder)
     if not config.overwrite and not (CARD in present and _has_former_card(config.folder, task)):
         _refuse_other_data(config.folder, files, own, card if CARD in present else None)
-    destination.write(files, card, task, stale=[path for path in own if path not in files])
-    _report(task, facts, config.folder)
+    return _Publication(
+        destination=destination,
+        files=files,
+        checksums={path: listed[piece.file_index].sha256 for path, piece in files.items()},
+        present=own,
+        facts=facts,
+        card=card,
+        is_pilot=is_pilot,
+    )
 
 
 def _has_former_card(folder: str, task: Task) -> bool:
-    """Return whether the destination holds what this job had published before a removal."""
-    former = list_former_outputs(JobFolder(task.job_url))
+    """Return whether the destination holds what the run had published of these files before a removal."""
+    former = [digest for each in _list_publishers(task) for digest in list_former_outputs(each)]
     return bool(former) and storage.sha256_of(storage.join(folder, CARD)) in former
 
 
@@ -168,9 +366,13 @@ def _find_exporter(task: Task) -> JobFolder:
 
 
 def _gather_facts(
-    config: DatasetPublishConfig, task: Task, name: str, split: str, paths: Sequence[str]
+    config: DatasetPublishConfig,
+    task: Task,
+    name: str,
+    split: str,
+    paths: Sequence[str],
+    files: Sequence[InputFile],
 ) -> CardFacts:
-    files = input_files(JobFolder(task.job_url).sources["dataset"], "dataset")
     return CardFacts(
         name=name,
         hub_path=HubPath.of(config.folder) if storage.is_hub(config.folder) else None,

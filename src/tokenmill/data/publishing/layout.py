@@ -22,16 +22,18 @@ def find_splits(paths: Iterable[str]) -> dict[str, str]:
 
 def place_files(files: Mapping[str, Piece], present: Iterable[str]) -> dict[str, Piece]:
     """Return files of ``data`` by their paths, in subfolders if they do not fit beside other splits."""
-    limit = hub_upload.MAX_FOLDER_ENTRIES
     splits = find_splits(files)
     own = tuple({f"data/{split}-" for split in splits.values()})
     others = {path.split("/")[1] for path in present if path.startswith("data/") and not path.startswith(own)}
-    if len(files) + len(others) <= limit:
+    if len(files) + len(others) <= hub_upload.MAX_FOLDER_ENTRIES:
         return dict(files)
-    return {
-        f"data/{splits[path]}-{index // limit:05d}/{path.removeprefix('data/')}": piece
-        for index, (path, piece) in enumerate(files.items())
-    }
+    return {nest_path(path, index): piece for index, (path, piece) in enumerate(files.items())}
+
+
+def nest_path(path: str, index: int) -> str:
+    """Return the path in a subfolder, for the data file with this index."""
+    split = find_splits([path])[path]
+    return f"data/{split}-{index // hub_upload.MAX_FOLDER_ENTRIES:05d}/{path.removeprefix('data/')}"
 
 
 def build_glob(split: str, paths: Iterable[str]) -> str:
