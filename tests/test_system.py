@@ -16,7 +16,8 @@ MAY_ASSUME_LINUX = {
     "system.py",
     "alignment/reinforcement/vllm_sampler.py",  # it only compares a path with /dev/shm
     "evaluation/grading/sandbox_supervisor.py",  # the sandbox refuses other systems
-    "backends/slurm/packing/pool.py",  # it runs only on the nodes of SLURM
+    "backends/pool/preload.py",  # pools run only on the nodes of SLURM, or if CAN_FORK
+    "backends/pool/workers.py",
     "executors/frozen/loader.py",  # it cannot import tokenmill, and tries /dev/shm only after TMPDIR
     "native/compiling.py",  # it forks only if CAN_FORK
 }

@@ -10,10 +10,12 @@ from pathlib import Path
 from pool_jobs import wait_for
 
 HAD_NUMPY = "numpy.random" in sys.modules
+HAD_OTHER = "iniconfig" in sys.modules
 IMPORTED_BY = os.getpid()
 if os.environ.get("SETS_VARIABLE"):
     os.environ["OPENBLAS_NUM_THREADS"] = "3"
 
+import iniconfig  # noqa: E402, F401 - any library that is not known to be safe
 import numpy.random  # noqa: E402 - after the variable that it reads
 
 
@@ -40,7 +42,7 @@ def run(config: Config, task) -> None:
     wait_for(lambda: opened.count("/proc/self/status") >= config.heartbeats)
     seen = {
         "had_numpy": HAD_NUMPY,
-        "has_imported": os.getpid() == IMPORTED_BY,
+        "has_imported": os.getpid() == IMPORTED_BY and not HAD_OTHER,
         "random": numpy.random.random(),
         "in_run": [path for path in opened if path.startswith(task.run_url)],
         "parent": os.getppid(),

@@ -1,7 +1,7 @@
 """Traces real processes for ``bench/file_system`` against the written records of a job of 20,000 workers.
 
-The job is where it costs most: every worker has its last shard, so no thousand of commit records is folded
-yet.
+The job has no failure or straggler, and the most files to list: every worker has its last shard, so no
+thousand of commit records is folded yet.
 """
 
 import json

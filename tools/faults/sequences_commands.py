@@ -104,7 +104,10 @@ class Terminal:
                 self._follow(f"tokenmill {line.partition(' --set ')[0]}", fix)
             else:
                 self._follow(alternative.partition(". ")[0].replace("=OTHER", f"={_OTHER_SEED}"), fix)
-                require(fix not in self.attempt(line).output, f"the refusal stays after: {alternative}")
+                again = self.attempt(line)
+                require(fix not in again.output, f"the refusal stays after: {alternative}")
+                if again.exit_code:
+                    self.give(line)
         self.fixes["of these, further alternatives"] += 1
 
     def _follow(self, fix: str, output: str) -> None:

@@ -43,7 +43,7 @@ from tokenmill.executors.worker import (
     watch_parent,
     work,
 )
-from tokenmill.run_folder.files.heartbeats import Sender
+from tokenmill.run_folder.files.heartbeats import HeartbeatSender
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.leases import is_running
 from tokenmill.run_folder.ledger import JobFolder
@@ -119,7 +119,7 @@ class ProcessesExecutor:
         launch = self._pools.get(token)
         if launch is None or not alive:
             return alive
-        heartbeats = launch.folder.heartbeat_files.read(token, [Sender(0, is_pool=True)])
+        heartbeats = launch.folder.heartbeat_files.read(token, [HeartbeatSender(0, is_pool=True)])
         if not heartbeats:
             return set(range(launch.num_tasks))
         return {
@@ -220,7 +220,7 @@ def process_main(job_url: str, place: TaskPosition, output: str, parent: int, gp
 def _pool_main(job_url: str, first: TaskPosition, gpus: Sequence[GpuIds]) -> None:
     def run(folder: JobFolder, place: TaskPosition, stop: Stop) -> int:
         check_version(folder)
-        return WorkerPool(folder, place, stop, gpus).run()
+        return WorkerPool(folder, place, stop, gpus).run(time.monotonic())
 
     _run_process(job_url, first, locate_output(JobFolder(job_url), first), run)
 

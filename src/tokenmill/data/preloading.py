@@ -1,4 +1,4 @@
-"""What the blocks of a pipeline load at their first document, which a pool loads once for all its workers."""
+"""The modules and tables that blocks need at their first document, which a pool loads for all its workers."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any

@@ -14,7 +14,7 @@ from tokenmill.executors.waiting.reasons import find_wait_cause
 from tokenmill.executors.waiting.submissions import QueueAnswer, QueuedJob, is_open
 from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.files.events import warn_once
-from tokenmill.run_folder.files.heartbeats import Sender
+from tokenmill.run_folder.files.heartbeats import HeartbeatSender
 from tokenmill.run_folder.ledger import JobFolder
 
 __all__ = ["Activity", "activity_of", "resume_hint", "running_seconds", "unseen_launches"]
@@ -95,7 +95,7 @@ def _is_recent(folder: JobFolder, url: str) -> bool:
 
 
 def _heartbeats(
-    folder: JobFolder, launch: str, senders: Sequence[Sender]
+    folder: JobFolder, launch: str, senders: Sequence[HeartbeatSender]
 ) -> Literal["none", "fresh", "ended", "expired"]:
     """fresh: a task lives; ended: all have exited by themselves; expired: some have just stopped."""
     num_ended = 0

@@ -1,9 +1,9 @@
-"""How a task alone, or a pool for its workers, gets the plan and the shards of an array."""
+"""Gets the plan and the shards of an array, for a task alone or for the workers of a pool."""
 
 import logging
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.stop import Stop
@@ -65,7 +65,7 @@ class ShardLeases:
     def __init__(self, folder: JobFolder, place: TaskPosition) -> None:
         self._folder = folder
         self._place = place
-        self._num_passed = 0
+        self._num_passed = self._num_conflicts = 0
         self._group = -1
         self._taken: set[int] = set()
         """The shards of that thousand which were not free when it was listed."""
@@ -76,40 +76,41 @@ class ShardLeases:
 
     def lease_next(self, holder: Mapping[str, int]) -> int | None:
         """Lease the next free shard; None once every shard has been considered."""
-        folder = self._folder
-        launch = self._place.launch
-        num_shards = folder.num_shards() or 0
+        num_shards = self._folder.num_shards() or 0
         # Tasks start at different indices, so leases seldom collide and the first needs no listing.
         first = self._place.index * num_shards // max(1, self._place.num_tasks)
-        num_conflicts = 0
         while self._num_passed < num_shards:
             index = (first + self._num_passed) % num_shards
-            self._num_passed += 1
-            if self._num_passed == 1:
-                if not folder.is_settled(index) and folder.lease(launch, index, holder):
-                    return index
-                continue
-            if index // PER_GROUP != self._group or num_conflicts >= MAX_LEASE_CONFLICTS:
-                self._list_taken(index)
-                num_conflicts = 0
-            if index in self._taken:
-                continue
-            # Folding removes the leases of shards that are done.
-            is_folded = folds_early(folder.url, num_shards) and folder.seems_done(index)
-            if not is_folded and folder.lease(launch, index, holder):
+            is_leased = self._lease_if_free(index, holder)
+            self._num_passed += 1  # after an error, the next call tries this shard again
+            if is_leased:
                 return index
-            num_conflicts += 1
         return None
 
-    def _list_taken(self, index: int) -> None:
-        """List the thousand of a shard, unless someone has marked it as one without a free shard.
+    def _lease_if_free(self, index: int, holder: Mapping[str, int]) -> bool:
+        folder = self._folder
+        if not self._num_passed:
+            return not folder.is_settled(index) and folder.lease(self._place.launch, index, holder)
+        if index // PER_GROUP != self._group or self._num_conflicts >= MAX_LEASE_CONFLICTS:
+            self._list_taken(index // PER_GROUP)
+            self._group = index // PER_GROUP
+            self._num_conflicts = 0
+        if index in self._taken:
+            return False
+        # Folding removes the leases of shards that are done.
+        is_folded = folds_early(folder.url, folder.num_shards() or 0) and folder.seems_done(index)
+        is_leased = not is_folded and folder.lease(self._place.launch, index, holder)
+        self._num_conflicts = 0 if is_leased else self._num_conflicts + 1
+        return is_leased
+
+    def _list_taken(self, group: int) -> None:
+        """List a thousand, unless someone has marked it as one without a free shard.
 
         Without these marks, every node would list every thousand at the end of a job.
         """
         folder = self._folder
         marks = f"{self._place.launch}.full"
         num_shards = folder.num_shards() or 0
-        group = self._group = index // PER_GROUP
         is_large = num_shards > PER_GROUP
         if is_large and group not in self._full_groups:
             self._full_groups = set(folder.leased(marks))
@@ -142,14 +143,18 @@ class ShardLeases:
             self._attempted[group] = self._folder.attempt_files.attempted_shards(group)
         return shard in self._attempted[group]
 
-    def take_slot(self, num_slots: int) -> bool:
-        """Take one of the places for standing by; False if others have them all."""
-        newest = self._folder.leased(f"{self._place.launch}.hands")
+    def take_slot(self, num_slots: int, is_lost: Callable[[int], bool] | None = None) -> bool:
+        """Take a free place for standing by, or that of a task which ``is_lost``; False without one."""
+        slots = f"{self._place.launch}.hands"
+        newest = self._folder.leased(slots)
         for slot in range(num_slots):
-            generation = newest.get(slot, -1) + 1
-            if generation % 2 == 0 and self._lease_slot(slot, generation):
-                self._slot = slot, generation
-                return True
+            last = newest.get(slot, -1)
+            is_free = last % 2 == 1
+            if is_free or (is_lost and is_lost(self._folder.holder(slots, slot, last)["task"])):
+                generation = last + (1 if is_free else 2)
+                if self._lease_slot(slot, generation):
+                    self._slot = slot, generation
+                    return True
         return False
 
     def free_slot(self) -> None:

@@ -25,7 +25,7 @@ from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
 from tokenmill.operations.new_attempts import read_new_attempts
 from tokenmill.run_folder.evidence.records import AttemptRecord
-from tokenmill.run_folder.files.heartbeats import Sender
+from tokenmill.run_folder.files.heartbeats import HeartbeatSender
 from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.quota.folding import folded_heartbeats
@@ -174,7 +174,7 @@ class UsageTracker:
         """Result of the last poll."""
         self._prices = prices or Prices()
         self._counted: set[str] = set()
-        self._ended_senders: set[tuple[str, Sender]] = set()
+        self._ended_senders: set[tuple[str, HeartbeatSender]] = set()
         self._journals = JournalReader(folder.url)
         self._tally = _Tally()
         self._num_polls = 0

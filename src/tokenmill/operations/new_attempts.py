@@ -1,10 +1,11 @@
 """Reads the attempts of a large array for its usage: from the journals of its pools."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from tokenmill import storage
 from tokenmill.executors.control.postmortem import is_classified
+from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.quota.journals import JournalReader
@@ -17,7 +18,7 @@ _FINAL = ("done", "late", "stopped")
 
 def read_new_attempts(
     folder: JobFolder, journals: JournalReader, ended: set[str]
-) -> Iterator[dict[str, Any]]:
+) -> Iterator[Mapping[str, Any]]:
     """As ``AttemptFiles.read_new``; a record from a journal has only the times and sizes."""
     files = folder.attempt_files
     has_journals = journals.update()
@@ -29,12 +30,14 @@ def read_new_attempts(
     open_launches = {each for each in launches if not (is_complete or is_classified(folder, each))}
     running: set[str] = set()
     for (shard, name), line in list(journals.records.items()):
-        path = files.record_path(shard, name, line["rank"])
+        path = files.record_path(shard, name, line.rank)
         if path not in ended:
-            is_current = line["outcome"] == "running" and line["launch"] in open_launches
-            record = line if is_current or line["outcome"] in _FINAL else files.read_one(path) or line
-            yield record
-            if record["outcome"] == "running":
+            record = line
+            is_current = line.outcome == "running" and line.launch in open_launches
+            if not is_current and line.outcome not in _FINAL:
+                record = AttemptRecord(files.read_one(path) or line.stored)
+            yield record.stored
+            if record.outcome == "running":
                 running.add(path)
                 continue
         ended.add(path)

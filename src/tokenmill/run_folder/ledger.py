@@ -54,7 +54,7 @@ from tokenmill.run_folder.evidence.records import (
     read_records,
 )
 from tokenmill.run_folder.files.commits import Commits, merge_commits
-from tokenmill.run_folder.files.heartbeats import HeartbeatFiles, Sender
+from tokenmill.run_folder.files.heartbeats import HeartbeatFiles, HeartbeatSender
 from tokenmill.run_folder.files.latest import hide_latest, show_latest
 from tokenmill.run_folder.files.layout import PER_GROUP, FileLayout, is_reference, number_of, resolve
 from tokenmill.run_folder.files.marks import end_restoring, refuse_released
@@ -419,7 +419,7 @@ class JobFolder:
 
     def write_heartbeat(self, launch: str, beat: Mapping[str, Any]) -> None:
         """Write a task's heartbeat."""
-        url = self.heartbeat_files.locate(launch, Sender(beat["task"]))
+        url = self.heartbeat_files.locate(launch, HeartbeatSender(beat["task"]))
         storage.write_atomic(url, storage.dump_json(dict(beat)), durable=False)
 
     def heartbeats(self, launch: str) -> dict[int, dict[str, Any]]:

@@ -4,7 +4,7 @@ import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
-from tokenmill.backends.slurm.packing.pool import MAX_REPLACEMENTS
+from tokenmill.backends.pool.workers import MAX_REPLACEMENTS
 from tokenmill.backends.slurm.scripts.arithmetic import NodeSize, PackingRules
 from tokenmill.backends.slurm.scripts.script import chunks_of
 from tokenmill.errors import ConfigError

@@ -12,7 +12,7 @@ from tokenmill.run_folder.evidence.records import (
     AttemptFailure,
 )
 from tokenmill.run_folder.files.commits import PER_SEGMENT
-from tokenmill.run_folder.files.heartbeats import HeartbeatFiles, Sender
+from tokenmill.run_folder.files.heartbeats import HeartbeatFiles, HeartbeatSender
 from tokenmill.run_folder.files.layout import FileLayout
 from tokenmill.run_folder.jobs.plan import Plan
 from tokenmill.run_folder.ledger import FORMAT, JobFolder
@@ -29,10 +29,10 @@ class _SimulatedHeartbeats(HeartbeatFiles):
         super().__init__(FileLayout(folder.url, lambda: False))
         self._folder = folder
 
-    def list_senders(self, launch: str) -> list[Sender]:
-        return list(map(Sender, self._folder.started_tasks(launch)))
+    def list_senders(self, launch: str) -> list[HeartbeatSender]:
+        return list(map(HeartbeatSender, self._folder.started_tasks(launch)))
 
-    def read(self, launch: str, senders: Iterable[Sender]) -> dict[int, dict[str, Any]]:
+    def read(self, launch: str, senders: Iterable[HeartbeatSender]) -> dict[int, dict[str, Any]]:
         found = (self._folder.heartbeat(launch, each.first_task) for each in senders)
         return {each["task"]: each for each in found if each}
 

@@ -8,7 +8,7 @@ from tokenmill import storage
 from tokenmill.backends.pool.standby import ShardWatch
 from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.leasing import ShardLeases
-from tokenmill.run_folder.files.heartbeats import Sender
+from tokenmill.run_folder.files.heartbeats import HeartbeatSender
 from tokenmill.run_folder.jobs.job import Job, Sharding
 from tokenmill.run_folder.leases import Observer
 from tokenmill.run_folder.ledger import JobFolder
@@ -52,7 +52,7 @@ def test_a_round_reads_one_file_for_each_node_and_finds_a_frozen_worker(folder, 
 
 
 def test_a_pool_that_leaves_finds_the_shards_of_a_dead_node(folder):
-    os.utime(folder.heartbeat_files.locate("one", Sender(300, is_pool=True)), (0, 0))
+    os.utime(folder.heartbeat_files.locate("one", HeartbeatSender(300, is_pool=True)), (0, 0))
     watch = ShardWatch(folder, PLACE, dict)
     watch.find_abandoned()
     assert sorted(each.shard for each in watch.candidates) == list(range(300, 400))
@@ -77,4 +77,15 @@ def test_attempts_at_two_shards_may_have_one_name(tmp_path):
         writer.append({"shard": shard, "attempt": "one-abc123", "error": "a secret"})
     reader = JournalReader(str(tmp_path))
     assert reader.update() == {"one": True}
-    assert list(reader.records.values()) == [{"shard": shard, "attempt": "one-abc123"} for shard in (3, 4)]
+    assert [each.stored for each in reader.records.values()] == [
+        {"shard": shard, "attempt": "one-abc123"} for shard in (3, 4)
+    ]
+
+
+def test_a_shard_whose_lease_has_failed_is_tried_again(folder, monkeypatch):
+    leases = ShardLeases(folder, TaskPosition(launch="two"))
+    with monkeypatch.context() as patch:
+        patch.setattr(folder, "lease", lambda *_: os.close(-1))
+        with pytest.raises(OSError, match="Bad file"):
+            leases.lease_next({"task": 0})
+    assert leases.lease_next({"task": 0}) == 0

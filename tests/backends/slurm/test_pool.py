@@ -238,13 +238,15 @@ def test_workers_share_libraries_but_no_module_of_the_user(tmp_path, start_pool,
 
 @pytest.mark.not_quick
 def test_a_library_with_a_thread_is_left_to_the_workers(tmp_path, start_pool, capfd):
-    library = tmp_path / "site-packages/busy.py"
+    library = tmp_path / "site-packages/regex.py"
     library.parent.mkdir()
     library.write_text(
         "import threading, time\nthread = threading.Thread(target=time.sleep, args=[600], daemon=True)\n"
         "thread.start()"
     )
-    (tmp_path / "mine.py").write_text("import busy\nfrom pool_jobs import run\nassert busy.thread.is_alive()")
+    (tmp_path / "mine.py").write_text(
+        "import regex\nfrom pool_jobs import run\nassert regex.thread.is_alive()"
+    )
     folder = record_launch(tmp_path, 2, entry="mine.run")
     path = f"{SUPPORT}:{tmp_path}:{library.parent}"
     assert start_pool(folder, "--workers 2 --num-tasks 2", PYTHONPATH=path).wait(120) == 0
@@ -306,3 +308,24 @@ def test_the_journal_gives_the_usage_of_the_records(tmp_path, start_pool, monkey
         assert (usage.attempts, usage.failures, usage.tasks) == (expected.attempts, {"killed": 1}, 3)
         assert usage.used_core_hours == pytest.approx(expected.used_core_hours)
         assert usage.core_hours == pytest.approx(expected.core_hours)
+
+
+@pytest.mark.parametrize("holder", [0, 5])
+def test_a_requeued_pool_does_the_shard_of_its_first_life(tmp_path, start_pool, holder):
+    folder = record_launch(tmp_path, 4)
+    folder.ensure_plan()
+    folder.lease(TOKEN, 0, {"task": 0})
+    for slot in (0, 1):
+        folder.lease(f"{TOKEN}.hands", slot, {"task": holder})
+    assert start_pool(folder, "--workers 2 --num-tasks 6").wait(120) == 0
+    assert folder.done() == {0, 1, 2, 3}
+
+
+def test_no_shard_begins_after_a_cancellation(tmp_path, start_pool):
+    folder = record_launch(tmp_path, 9, together=2)
+    process = start_pool(folder, "--workers 1 --num-tasks 1")
+    wait_for((tmp_path / "marks/0").exists)
+    storage.write_atomic(folder.at("cancelled.json"), b"{}")
+    (tmp_path / "marks/go").touch()
+    process.wait(120)
+    assert folder.done() == {0}

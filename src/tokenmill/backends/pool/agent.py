@@ -25,6 +25,7 @@ from tokenmill.executors.leasing import (
 )
 from tokenmill.executors.stop import Stop
 from tokenmill.object_store.names import MANIFEST_JSON
+from tokenmill.run_folder.files.heartbeats import HeartbeatSender
 from tokenmill.run_folder.files.layout import PER_GROUP
 from tokenmill.run_folder.leases import HEARTBEATS_PER_LEASE, HeldShard, is_suspect
 from tokenmill.run_folder.ledger import JobFolder
@@ -72,16 +73,21 @@ class PoolAgent:
     def run(self, stop: Stop) -> int:
         """Serve until the workers have exited; return an exit code as a task does."""
         system.set_process_name("tokenmill-agent")
+        threading.Thread(target=self._count_on, name="alive", daemon=True).start()
         self._send()
         threading.Thread(target=self._send_regularly, name="heartbeat", daemon=True).start()
         has_failed = False
         while not self._state.is_over.value and self._list_active():
             try:
                 self._serve()
-            except (TokenmillError, OSError) as error:  # the workers that have a shard go on with it
+            except (TokenmillError, OSError) as error:
+                # Each error costs one waiting worker, so a brief one leaves the node at work.
                 has_failed = True
                 worker.report_error(error)
-                _dismiss(self._list_active(Order.WANTS_SHARD, Order.STANDS_BY, Order.RESERVED))
+                waiting = self._list_active(Order.WANTS_SHARD) or self._list_active(
+                    Order.STANDS_BY, Order.RESERVED
+                )
+                _dismiss(waiting[:1])
             self._wait()
         self._send()
         self._leases.free_slot()
@@ -112,9 +118,13 @@ class PoolAgent:
 
     def _serve(self) -> None:
         self._check_requests()
+        asking = self._list_active(Order.WANTS_SHARD)
+        if asking and not self._is_large:  # short shards would outrun that check
+            self._is_cancelled = self._folder.is_cancelled()
         if self._is_cancelled or self._state.is_complete.value:
             _dismiss(self._list_active(Order.WANTS_SHARD, Order.STANDS_BY))
-        for link in self._list_active(Order.WANTS_SHARD):
+            return
+        for link in asking:
             self._hand_out(link)
         states = [link.state for link in self._state.list_links()]
         if states != self._states and (not self._is_large or "working" not in states):
@@ -144,6 +154,12 @@ class PoolAgent:
             self._send()
             if journal := self._folder.attempt_files.journal:
                 journal.flush()
+
+    def _count_on(self) -> None:
+        """Show the pool that this process runs, also while the file system stalls."""
+        while True:
+            self._state.agent_count.value += 1
+            time.sleep(self._period)
 
     def _check_requests(self) -> None:
         """Notice the job's end, and mark the workers whose shards need no more work."""
@@ -205,7 +221,7 @@ class PoolAgent:
         watch = self._watch
         if not self._is_watching and now >= self._ask_for_slot_at:
             self._ask_for_slot_at = now + self._lease_seconds
-            self._is_watching = self._leases.take_slot(MAX_STANDBY_POOLS)
+            self._is_watching = self._leases.take_slot(MAX_STANDBY_POOLS, self._is_lost)
         if not self._is_watching:
             watch.find_abandoned()
         elif now >= self._poll_at:
@@ -221,6 +237,14 @@ class PoolAgent:
             _dismiss(idle[MAX_STANDBY_TASKS:])
             if watch.num_awaited is not None:
                 _dismiss(idle[watch.num_awaited :])
+
+    def _is_lost(self, first_task: int) -> bool:
+        """Return whether the holder of a slot is dead, or is this pool in an earlier life."""
+        url = self._folder.heartbeat_files.locate(
+            self._first.launch, HeartbeatSender(first_task, is_pool=True)
+        )
+        age = storage.age_seconds(url, self._folder.url)
+        return first_task == self._first.index or age is None or age > self._lease_seconds
 
     def _employ(self, idle: list[WorkerLink]) -> bool:
         """Take over the candidates, and remove their workers from ``idle``; return whether there was any."""

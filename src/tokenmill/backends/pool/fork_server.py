@@ -125,10 +125,11 @@ class ForkServer:
             self._connection.send((self._num_requests, function, arguments))
             # Short waits are counted, so that the time for which Ctrl-Z has stopped both is not.
             for _ in range(int(_ANSWER_SECONDS)):
-                if self._connection.poll(1.0):
-                    number, result = self._connection.recv()
-                    if number == self._num_requests:  # else Ctrl-C has interrupted that call
-                        return result
+                if not self._connection.poll(1.0):
+                    continue
+                number, result = self._connection.recv()
+                if number == self._num_requests:  # else Ctrl-C has interrupted that call
+                    return result
         self.close()
         return None
 
@@ -178,17 +179,21 @@ def _serve(connection: Connection, driver: int, job_url: str, defaults: Mapping[
         load_secrets(job_url)
     use_node_caches()
     try:
-        with contextlib.suppress(EOFError, ConnectionError):
-            while os.getppid() == driver:  # a fork of the driver would keep the connection open
-                if connection.poll(0.5):
-                    number, function, arguments = connection.recv()
-                    connection.send((number, function(*arguments)))
+        _answer(connection, driver)
         return
     except _InFork as request:
         function, arguments = request.args
     connection.close()
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _TASK_SIGNALS)
     function(*arguments)
+
+
+def _answer(connection: Connection, driver: int) -> None:
+    with contextlib.suppress(EOFError, ConnectionError):
+        while os.getppid() == driver:  # a fork of the driver would keep the connection open
+            if connection.poll(0.5):
+                number, function, arguments = connection.recv()
+                connection.send((number, function(*arguments)))
 
 
 def _preload(job_url: str, has_gpus: bool) -> bool:

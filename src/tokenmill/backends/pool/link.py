@@ -84,6 +84,7 @@ class PoolState:
     Attributes:
         is_complete: whether the agent has found the job complete.
         is_over: whether all workers have exited, so that the agent ends too.
+        agent_count: grows while the agent is not frozen.
     """
 
     def __init__(self, max_links: int) -> None:
@@ -91,6 +92,7 @@ class PoolState:
         self._num_links = ctypes.c_int64.from_buffer(flags, 0)
         self.is_complete = ctypes.c_bool.from_buffer(flags, 8)
         self.is_over = ctypes.c_bool.from_buffer(flags, 9)
+        self.agent_count = ctypes.c_int64.from_buffer(flags, 16)
         size = ctypes.sizeof(WorkerLink)
         memory = mmap.mmap(-1, max(1, max_links) * size)
         self._links = [WorkerLink.from_buffer(memory, number * size) for number in range(max_links)]

@@ -24,6 +24,11 @@ from tokenmill.run_folder.jobs.preloads import Preloads
 __all__: list[str] = []
 
 _OF_ALL_WORKERS = ("ctypes", "encodings.utf_8_sig", "encodings.utf_32_le", "encodings.cp437")
+_SHARED_PACKAGES = frozenset(
+    {"tokenmill", "numpy", "scipy", "pandas", "pyarrow", "sklearn", "numba", "lxml", "regex"}
+    | {"torch", "safetensors", "tokenizers", "transformers"}
+)
+"""Libraries that are made to be forked. Any other may hold a generator or a connection from its import."""
 _FORK_SAFE_THREADS = ("jemalloc_bg_thd",)
 """Arrow's allocator has handlers for a fork, and works without its thread."""
 _GPU_DEVICES = ("/dev/nvidia", "/dev/kfd", "/dev/dxg")
@@ -91,7 +96,7 @@ def preload(job: Job, *, has_gpus: bool, with_tables: bool = False) -> None:
 
 
 def preload_libraries(job: Job) -> None:
-    """Import the installed libraries that a job's custom code imports, as a trial in a child shows them."""
+    """Import the well-known libraries that a job's custom code imports, as a trial in a child shows them."""
     named = {name.partition(".")[0] for name in list_code_names(job)} - {"tokenmill", "__main__"}
     if not any(map(importlib.util.find_spec, named)):
         return
@@ -113,22 +118,16 @@ def preload_libraries(job: Job) -> None:
 
 
 def _try_imports(job: Job, named: set[str]) -> list[str]:
-    """Import a job's code, and return the installed modules that came with it, outside its own packages."""
+    """Import a job's code, and return those of the modules that came with it which workers can share."""
     before = (variables(), list(sys.path))
     known = set(sys.modules)
     _, config_type = values.load_entry(job.entry)
     values.build(config_type, job.config, where=job.name)
     if (variables(), sys.path) != before:
-        _log.info("each worker imports its libraries itself, since the job's code sets variables for them")
+        _log.info("each worker imports the libraries of the custom code, since that sets variables for them")
         return []
-    installed = []
-    for name, module in list(sys.modules.items()):
-        package = name.partition(".")[0]
-        if name not in known and package not in named:
-            is_library = "-packages/" in str(getattr(module, "__dict__", {}).get("__file__"))
-            if is_library or package == "tokenmill" or package in sys.stdlib_module_names:
-                installed.append(name)
-    return installed
+    shared = (_SHARED_PACKAGES | sys.stdlib_module_names) - named
+    return [name for name in list(sys.modules) if name not in known and name.partition(".")[0] in shared]
 
 
 def _import_all(names: Iterable[str]) -> None:

@@ -38,6 +38,7 @@ __all__: list[str] = []
 MAX_REPLACEMENTS = 4
 """Replacements of one worker; what ends more than these needs another node or more memory."""
 _POLL_SECONDS = 0.1
+_MIN_FROZEN_SECONDS = 20.0
 _log = logging.getLogger("tokenmill.worker")
 
 
@@ -50,6 +51,7 @@ def locate_output(folder: JobFolder, first: TaskPosition) -> str:
 class _PoolWorker:
     gpus: GpuIds
     link: WorkerLink
+    replaced: WorkerLink | None = None
 
 
 class WorkerPool:
@@ -87,21 +89,28 @@ class WorkerPool:
         """By process id."""
         self._agent = 0
         """Its process id; 0 once it has ended for good."""
-        self._num_agents = 0
+        self._num_agents = self._num_frozen_polls = 0
+        self._agent_seen = 0, 0
         self._exit_codes: set[int] = set()
         self._lost_shards: set[int] = set()
         self._kill_at = float("inf")
 
-    def run(self) -> int:
-        """Run workers until all have ended; return an exit code as a worker does."""
+    def run(self, started_at: float) -> int:
+        """Run workers until all have ended; return an exit code as a worker does.
+
+        Their time counts from ``started_at``, by the monotonic clock, since their cores were held since then.
+        """
         system.set_process_name("tokenmill-pool")
         # The loop waits for these two. A worker has a handler for the second only while it takes shards.
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGCHLD, signal.SIGUSR2])
         signal.signal(signal.SIGUSR2, signal.SIG_IGN)
-        if not self._prepare():
-            return worker.EXIT_FAILED
+        if not self._folder.has_plan() and (code := self._await_planner()):
+            return code
+        self._prepare()
         for number, gpus in enumerate(self._gpus):
-            self._start(_PoolWorker(gpus, self._state.add_link(self._first.index + number)))
+            link = self._state.add_link(self._first.index + number)
+            link.started_at = started_at
+            self._start(_PoolWorker(gpus, link))
         self._start_agent()
         is_stopping = False
         while self._workers or self._agent:
@@ -116,13 +125,25 @@ class WorkerPool:
             self._check_agent()
         return self._choose_exit_code()
 
-    def _prepare(self) -> bool:
-        """Read what the workers inherit; return False if the plan could not be made."""
+    def _await_planner(self) -> int:
+        """Let a child make the plan, since listing a store starts threads; return an exit code."""
+        pid = self._fork(self._make_plan)
+        while not self._stop.requested():  # else the child ends with this process
+            signal.sigtimedwait([signal.SIGCHLD], _POLL_SECONDS)
+            has_ended, status = os.waitpid(pid, os.WNOHANG)
+            if has_ended and status:
+                _log.warning(
+                    "making the plan ended with %s", _describe_end(os.waitstatus_to_exitcode(status))
+                )
+                return worker.EXIT_FAILED
+            if has_ended:
+                return 0
+        return worker.EXIT_STOPPED
+
+    def _prepare(self) -> None:
+        """Read what the workers inherit."""
         folder = self._folder
         use_node_caches()
-        # A child makes the plan, since listing a store starts threads.
-        if not folder.has_plan() and os.waitpid(self._fork(self._make_plan), 0)[1]:
-            return False
         self._plan = folder.ensure_plan()
         _ = folder.referable, folder.intent(self._first.launch)
         if folder.job.release:
@@ -130,7 +151,6 @@ class WorkerPool:
         if folds_early(folder.url, len(self._plan)):
             folder.attempt_files.journal = JournalWriter(folder.url, self._first.launch, self._first.index)
         gc.freeze()  # a collection in a worker would copy all these pages
-        return True
 
     def _make_plan(self) -> int:
         # Under the launch's own name, the heartbeats would pass for those of a worker.
@@ -188,6 +208,7 @@ class WorkerPool:
             self._state.wake_agent()
         has_ended, status = os.waitpid(self._agent, os.WNOHANG) if self._agent else (0, 0)
         if not has_ended:
+            self._kill_frozen_agent()
             return
         self._agent = 0
         code = os.waitstatus_to_exitcode(status)
@@ -201,6 +222,15 @@ class WorkerPool:
             self._exit_codes.add(worker.EXIT_FAILED)
             self._stop.request()
 
+    def _kill_frozen_agent(self) -> None:
+        seen = self._agent, self._state.agent_count.value
+        self._num_frozen_polls = self._num_frozen_polls + 1 if seen == self._agent_seen else 0
+        self._agent_seen = seen
+        # Polls are counted, since the clock goes on while SLURM suspends the whole pool.
+        limit = max(self._folder.job.resources.lease_seconds, _MIN_FROZEN_SECONDS)
+        if self._agent and self._num_frozen_polls * _POLL_SECONDS > limit:
+            os.kill(self._agent, signal.SIGKILL)
+
     def _send(self, number: int) -> None:
         for pid in self._workers:
             os.kill(pid, number)
@@ -212,6 +242,8 @@ class WorkerPool:
                 continue
             member = self._workers.pop(pid)
             code = os.waitstatus_to_exitcode(status)
+            if member.replaced:  # it may not have got as far as recording that death
+                member.replaced.has_ended = True
             if member.link.has_returned:
                 self._exit_codes.add(code)
                 continue
@@ -257,6 +289,8 @@ class WorkerPool:
                 self._record_death(dead, "oom" if is_oom else "killed")
             except (TokenmillError, OSError) as error:  # the driver does it when the launch ends
                 _log.warning("the end of task %d cannot be recorded: %s", dead.task, error)
+            dead.has_ended = True  # its leases expire at once
+            self._state.wake_agent()
 
         num_tasks = self._first.num_tasks
         if dead.task // num_tasks >= MAX_REPLACEMENTS or not self._stop.leaves(0.0):
@@ -271,9 +305,7 @@ class WorkerPool:
             if not is_oom:
                 link.inherited_shard = dead.shard
                 link.generation = dead.generation
-            self._start(_PoolWorker(member.gpus, link), record)
-        dead.has_ended = True  # its leases expire at once
-        self._state.wake_agent()
+            self._start(_PoolWorker(member.gpus, link, dead), record)
 
     def _record_death(self, dead: WorkerLink, kind: str) -> None:
         """Classify the attempt of a dead worker."""

@@ -126,10 +126,7 @@ def run_recipe(
         def should_leave() -> bool:
             return (detach and driver.is_queued) or (relay is not None and relay())
 
-        try:
-            poll_until_done(driver, run_url, on_change, should_leave)
-        finally:
-            ExecutorAdapter(executor).end_helpers()
+        poll_until_done(driver, run_url, on_change, should_leave)
         for name in nodes.keys() - complete:  # attempts that have just ended may have left files
             show_latest(nodes[name].folder.url)
     excused = excused_jobs(run_url)

@@ -8,6 +8,7 @@ from typing import Protocol
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
+from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.control.background_reports import with_reports
 from tokenmill.executors.control.code_updates import with_source_checks
 from tokenmill.executors.control.outage import Outage
@@ -68,6 +69,8 @@ def poll_until_done(
         with contextlib.suppress(OSError, TokenmillError):  # it must not hide the first error
             on_change(driver.statuses())
         raise
+    finally:
+        ExecutorAdapter(driver.executor).end_helpers()
     on_change(driver.statuses())
 
 

@@ -13,10 +13,10 @@ from tokenmill.run_folder.files.layout import FileLayout, number_of
 
 __all__: list[str] = []
 
-_POOL_ENDING = ".pool.json"
+POOL_ENDING = ".pool.json"
 
 
-class Sender(NamedTuple):
+class HeartbeatSender(NamedTuple):
     """The writer of one file of heartbeats."""
 
     first_task: int
@@ -35,27 +35,27 @@ class HeartbeatFiles:
 
     def __init__(self, layout: FileLayout) -> None:
         self._layout = layout
-        self._pools: dict[tuple[str, int], Sender] = {}
+        self._pools: dict[tuple[str, int], HeartbeatSender] = {}
         """Launch and task -> its pool, for the files that have been read."""
 
-    def locate(self, launch: str, sender: Sender) -> str:
+    def locate(self, launch: str, sender: HeartbeatSender) -> str:
         """Return the URL of a sender's file."""
         folder = f"heartbeats/{launch}"
         if sender.is_pool:
-            return storage.join(self._layout.url, folder, f"{sender.first_task}{_POOL_ENDING}")
+            return storage.join(self._layout.url, folder, f"{sender.first_task}{POOL_ENDING}")
         return storage.join(self._layout.url, self._layout.path(folder, f"{sender.first_task}.json"))
 
     def write_pool(self, launch: str, node: Mapping[str, Any], workers: Sequence[Mapping[str, Any]]) -> None:
         """Write the heartbeats of a pool's workers; ``node`` has the keys that they share."""
-        url = self.locate(launch, Sender(workers[0]["task"], is_pool=True))
+        url = self.locate(launch, HeartbeatSender(workers[0]["task"], is_pool=True))
         storage.write_atomic(url, storage.dump_json({"node": node, "workers": workers}), durable=False)
 
-    def list_senders(self, launch: str) -> list[Sender]:
+    def list_senders(self, launch: str) -> list[HeartbeatSender]:
         """Return the senders of a launch, in order of their tasks."""
         paths = self._layout.paths(f"heartbeats/{launch}")
-        return sorted(Sender(number_of(path), path.endswith(_POOL_ENDING)) for path in paths)
+        return sorted(HeartbeatSender(number_of(path), path.endswith(POOL_ENDING)) for path in paths)
 
-    def read(self, launch: str, senders: Iterable[Sender]) -> dict[int, dict[str, Any]]:
+    def read(self, launch: str, senders: Iterable[HeartbeatSender]) -> dict[int, dict[str, Any]]:
         """Return the last heartbeats of some senders, by task."""
         found = {}
         for sender in senders:
@@ -72,9 +72,9 @@ class HeartbeatFiles:
             found = self.read(launch, [each for each in self.list_senders(launch) if each.is_pool])
         return found.get(task)
 
-    def find_sender(self, launch: str, task: int) -> Sender:
+    def find_sender(self, launch: str, task: int) -> HeartbeatSender:
         """Return the sender of a task whose heartbeat has been read."""
-        return self._pools.get((launch, task), Sender(task))
+        return self._pools.get((launch, task), HeartbeatSender(task))
 
     def _read_file(self, url: str) -> list[dict[str, Any]]:
         try:

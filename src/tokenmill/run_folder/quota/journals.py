@@ -3,7 +3,8 @@
     heartbeats/<launch>/128.journal.jsonl   a line whenever a worker of that pool begins or ends an attempt
 
 A journal is only a copy of the times and sizes in ``attempts/``, and no decision depends on it. The record
-of a failure is always read itself, since the driver and ``resume`` rewrite it.
+of a failure is always read itself, since the driver and ``resume`` rewrite it. A node that crashes may lose
+the attempts that began since its last heartbeat.
 """
 
 import contextlib
@@ -15,7 +16,9 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import InputError
 from tokenmill.object_store import local
+from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.files.archives import TASKS, Archives, members
+from tokenmill.run_folder.files.heartbeats import POOL_ENDING
 
 __all__: list[str] = []
 
@@ -33,7 +36,8 @@ class JournalWriter:
         self._path = str(storage.local_path(job_url) / "heartbeats" / launch / f"{first_task}{ENDING}")
         self._descriptor: int | None = None
         with contextlib.suppress(OSError):  # without a journal, the records are read
-            with contextlib.suppress(FileExistsError):  # SLURM has requeued the pool
+            # A pool that SLURM has requeued continues its journal, unless it has abandoned that.
+            if not any(map(os.path.exists, (self._path, self._path.removesuffix(ENDING) + POOL_ENDING))):
                 os.close(local.create(self._path))
             self._descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW)
 
@@ -77,7 +81,7 @@ class JournalReader:
         self._folded: dict[str, set[str]] = {}
         """The names of each launch's folded heartbeats and journals."""
         self._is_damaged = False
-        self.records: dict[tuple[int, str], dict[str, Any]] = {}
+        self.records: dict[tuple[int, str], AttemptRecord] = {}
 
     def update(self) -> dict[str, bool]:
         """Read the new lines; return for each launch with heartbeats whether all its tasks have a journal."""
@@ -114,7 +118,8 @@ class JournalReader:
         whole_lines = data[: data.rfind(b"\n") + 1]
         self._offsets[path] = self._offsets.get(path, 0) + len(whole_lines)
         try:
-            for record in map(json.loads, whole_lines.splitlines()):
-                self.records[record["shard"], record["attempt"]] = record
+            for line in whole_lines.splitlines():
+                record = AttemptRecord(dict(json.loads(line)))
+                self.records[record.shard, record.attempt] = record
         except (ValueError, KeyError, TypeError):  # a node that crashes may leave zeros
             self._is_damaged = True

@@ -3,13 +3,16 @@
 import argparse
 import logging
 import os
+import signal
 import sys
+import time
 from collections.abc import Sequence
 
 from tokenmill.backends.pool.memory import MemoryWatch
 from tokenmill.backends.pool.preload import find_fork_hazard, preload, preload_libraries
 from tokenmill.backends.pool.workers import WorkerPool
 from tokenmill.backends.slurm.scripts.arithmetic import read_packing
+from tokenmill.child_python import python_command
 from tokenmill.environment import set_defaults, variable
 from tokenmill.errors import TokenmillError
 from tokenmill.executors import worker
@@ -21,6 +24,7 @@ from tokenmill.run_folder.jobs.job import Job
 
 __all__: list[str] = []
 
+_NOTICES = (signal.SIGTERM, signal.SIGUSR1, signal.SIGWINCH)
 _NO_PRELOAD = "--no-preload"
 _THREAD_VARIABLES = ("OMP_NUM_THREADS", "NUMBA_NUM_THREADS", "RAYON_NUM_THREADS")
 """Libraries would start a thread for each core of the node. BLAS, torch and Arrow follow the first."""
@@ -38,6 +42,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = parser.parse_args(arguments)
     try:
         folder, stop = worker.prepare_process(options)
+        started_at = time.monotonic()
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, _NOTICES)
         worker.check_version(folder)
         first = _find_first_position(options)
         num_workers = max(0, min(options.workers, options.num_tasks - first.index))
@@ -53,7 +59,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         memory = MemoryWatch(options.memory_bytes or _read_memory_bytes(), intent["memory_bytes"])
         # The nodes of a launch's only job are billed until its last shard is done, so they stand by for free.
         leaves_when_idle = packing is not None and packing.num_jobs > 1
-        return WorkerPool(folder, first, stop, gpus, memory, leaves_when_idle=leaves_when_idle).run()
+        return WorkerPool(folder, first, stop, gpus, memory, leaves_when_idle=leaves_when_idle).run(
+            started_at
+        )
     except TokenmillError as error:
         return worker.report_error(error)
 
@@ -79,7 +87,8 @@ def _preload_or_restart(job: Job, stop: Stop, *, has_gpus: bool) -> None:
         sys.exit(worker.EXIT_STOPPED)
     if hazard:
         _log.warning("each worker imports the entry itself, since an import has started %s", hazard)
-        os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:], _NO_PRELOAD])  # noqa: S606
+        signal.pthread_sigmask(signal.SIG_BLOCK, _NOTICES)  # until the new program has its handlers
+        os.execv(sys.executable, python_command(*sys.orig_argv[1:], _NO_PRELOAD))  # noqa: S606
 
 
 def _find_first_position(options: argparse.Namespace) -> TaskPosition:
