@@ -14,9 +14,9 @@ from tokenmill import storage
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.backends.processes import ProcessesExecutor
 from tokenmill.errors import StorageError
-from tokenmill.executors.array import MAX_PLANNERS
 from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.control.driver import run_recipe
+from tokenmill.executors.leasing import MAX_PLANNERS
 from tokenmill.executors.stop import Stop
 from tokenmill.executors.worker import work
 from tokenmill.operations.cost import UsageTracker

@@ -32,6 +32,7 @@ from tokenmill.run_folder.leases import Heartbeat
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.quota.folding import folds_early
 from tokenmill.run_folder.quota.journals import JournalWriter
+from tokenmill.run_folder.task.clock import AwakeClock
 
 __all__: list[str] = []
 
@@ -89,7 +90,9 @@ class WorkerPool:
         """By process id."""
         self._agent = 0
         """Its process id; 0 once it has ended for good."""
-        self._num_agents = self._num_frozen_polls = 0
+        self._num_agents = 0
+        self._awake_clock = AwakeClock()
+        self._agent_seen_at = 0.0
         self._agent_seen = 0, 0
         self._exit_codes: set[int] = set()
         self._lost_shards: set[int] = set()
@@ -224,11 +227,12 @@ class WorkerPool:
 
     def _kill_frozen_agent(self) -> None:
         seen = self._agent, self._state.agent_count.value
-        self._num_frozen_polls = self._num_frozen_polls + 1 if seen == self._agent_seen else 0
-        self._agent_seen = seen
-        # Polls are counted, since the clock goes on while SLURM suspends the whole pool.
+        now = self._awake_clock()
+        if seen != self._agent_seen:
+            self._agent_seen = seen
+            self._agent_seen_at = now
         limit = max(self._folder.job.resources.lease_seconds, _MIN_FROZEN_SECONDS)
-        if self._agent and self._num_frozen_polls * _POLL_SECONDS > limit:
+        if self._agent and now - self._agent_seen_at > limit:
             os.kill(self._agent, signal.SIGKILL)
 
     def _send(self, number: int) -> None:
