@@ -25,6 +25,8 @@ setup:                    # shell lines before the worker
 python: /scratch/my_group/tokenmill/.venv/bin/python  # the submitting one if left out; same version there
 container: null           # workers in an image: see example_apptainer.yaml and example_pyxis.yaml
 
+scratch_bytes_per_node: 0 # room in TMPDIR of a node, which `plan` checks; 0: unknown
+scratch_in_memory: false  # true if TMPDIR is a tmpfs
 max_array_size: 0         # 0: ask `scontrol show config`
 max_tasks: 500            # most workers in one launch of a job; leave it out to fill many whole nodes
 flags:                    # sbatch flags without dashes, which replace ours; "" removes one

@@ -3,6 +3,7 @@
 # Its GPUs are AMD's: they need the ROCm build of torch, with which tokenmill has not been tested.
 account: project
 poll_seconds: 30
+scratch_in_memory: true     # /tmp counts against a job's memory
 cpu_jobs:
   partition: standard
   max_time_seconds: 172_800

@@ -50,7 +50,7 @@ jobs:
     sharding: {over: source}
 
   # A paragraph is cut out, and a document dropped, if more than 80 % of its 13-grams were seen. The Bloom filter is
-  # sized for the words that pass the filters, at 1.2 bytes each; every task of ngrams and dedup holds all of it.
+  # sized for the words that pass the filters, at 1.2 bytes each; each shard of bits holds a range of it.
   count:
     entry: tokenmill.data.dedup.bloom_size.run_count
     inputs: {documents: filter.documents}
@@ -59,13 +59,20 @@ jobs:
     inputs: {documents: filter.documents, counts: count.counts}
     config:
       bloom: {unit: paragraphs, ngram_words: 13, duplicate_threshold: 0.8, false_positive_rate: 0.01, expected_items: 0}
+      sparse: true
     sharding: {over: documents}
+  bits:
+    entry: tokenmill.data.dedup.bloom.merge.run_merge
+    inputs: {filters: ngrams.filters, counts: count.counts}
+    config: {bloom: "${jobs.ngrams.config.bloom}"}
+    sharding: {mode: count}
   dedup:
     entry: tokenmill.data.dedup.bloom.run_filter
-    inputs: {documents: filter.documents, filters: ngrams.filters, counts: count.counts}
+    inputs: {documents: filter.documents, filters: ngrams.filters, answers: bits.answers, counts: count.counts}
     config:
       bloom: "${jobs.ngrams.config.bloom}"
       filters: filters
+      answers: answers
     sharding: {over: documents}
 
   # The threshold keeps the best tenth of DCLM's pool, with its classifier. For the best tenth of another corpus or by

@@ -44,7 +44,7 @@ jobs:
     config: *lines
     sharding: {over: documents}
 
-  # Deduplication by URL, then by text: a Bloom filter that each shard passes on to the next. For a crawl it needs 29
+  # Deduplication by URL, then by text: a Bloom filter that is divided over the shards of content_bits. It needs 29
   # bits of memory per counted document. Dolma uses one for URLs as well, and expects 30,000,000,000 documents.
   urls:
     entry: tokenmill.data.dedup.exact.run_hashes
@@ -70,13 +70,20 @@ jobs:
     inputs: {documents: by_url.documents, counts: content_count.counts}
     config:
       bloom: &contents {unit: document, expected_items: 0, false_positive_rate: 1.0e-6}
+      sparse: true
     sharding: {over: documents}
+  content_bits:
+    entry: tokenmill.data.dedup.bloom.merge.run_merge
+    inputs: {filters: contents.filters, counts: content_count.counts}
+    config: {bloom: "${jobs.contents.config.bloom}"}
+    sharding: {mode: count}
   by_content:
     entry: tokenmill.data.dedup.bloom.run_filter
-    inputs: {documents: by_url.documents, filters: contents.filters, counts: content_count.counts}
+    inputs: {documents: by_url.documents, filters: contents.filters, answers: content_bits.answers, counts: content_count.counts}
     config:
       bloom: *contents
       filters: filters
+      answers: answers
     sharding: {over: documents}
 
   # Quality: all of Gopher's rules, as the configuration has them (0.3 for characters of duplicate lines, where Gopher
@@ -125,13 +132,20 @@ jobs:
     inputs: {documents: content.documents, counts: line_count.counts}
     config:
       bloom: &last_lines {unit: lines, expected_items: 0, false_positive_rate: 1.0e-6}
+      sparse: true
     sharding: {over: documents}
+  line_bits:
+    entry: tokenmill.data.dedup.bloom.merge.run_merge
+    inputs: {filters: last_lines.filters, counts: line_count.counts}
+    config: {bloom: "${jobs.last_lines.config.bloom}"}
+    sharding: {mode: count}
   documents:
     entry: tokenmill.data.dedup.bloom.run_filter
-    inputs: {documents: content.documents, filters: last_lines.filters, counts: line_count.counts}
+    inputs: {documents: content.documents, filters: last_lines.filters, answers: line_bits.answers, counts: line_count.counts}
     config:
       bloom: *last_lines
       filters: filters
+      answers: answers
     sharding: {over: documents}
 
   # C4: its line and page rules, and removal of repeated three-sentence spans except the first. fastText's English at

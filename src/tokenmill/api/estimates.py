@@ -184,7 +184,7 @@ def _refuse_shortages(recipe: Recipe, run_dir: str, executor: Executor) -> None:
     forecast = Forecast(lay_out(recipe, storage.absolute(run_dir)))
     lines = []
     for job in recipe.in_order():
-        if job.workload is not None:
+        if job.workload is not None or job.resources.scratch_bytes:
             with contextlib.suppress(InputError):  # the driver reports a missing input, with its job
                 lines += describe_refusals(job, forecast.size(job.name), executor)
     if lines:

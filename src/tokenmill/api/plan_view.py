@@ -28,7 +28,7 @@ from tokenmill.executors.control.partners import find_partner_refusal
 from tokenmill.executors.control.preview import JobPreview, preview_recipe
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.estimate import problem_text
-from tokenmill.executors.planning.shortages import describe_shortages
+from tokenmill.executors.planning.shortages import describe_shortages, describe_unchecked_scratch
 from tokenmill.executors.sites.fabric_settings import warn_of_sockets
 from tokenmill.html import units
 from tokenmill.inputs.edits import follow_edits
@@ -150,6 +150,9 @@ def show_plan(
     sizes = {preview.name: preview.size for preview in previews if preview.name not in skipped}
     to_do = [job for job in recipe.jobs if job.name in sizes]
     shortages = [line for job in to_do for line in describe_shortages(job, sizes[job.name], executor)]
+    slowdowns += [
+        line for job in to_do for line in describe_unchecked_scratch(job, sizes[job.name], executor)
+    ]
     limits = _list_limits(executor, slowdowns, shortages)
     estimates = estimate_imports(recipe, skipped) | predicted
     summary = summarize_plan(recipe, previews, estimates, executor, storage.absolute(run_dir))

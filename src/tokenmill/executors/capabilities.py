@@ -66,6 +66,10 @@ class TaskCeiling:
     seconds: float = math.inf
     time_source: str = ""
     """The limit behind ``seconds``, such as "partition cpu"."""
+    node_cores: int = 0
+    """Cores of its node; 0: unknown."""
+    node_tasks: int = 0
+    """Tasks like it that its node holds; 0: unknown."""
 
 
 class LimitPolicy(Protocol):

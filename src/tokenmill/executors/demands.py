@@ -28,6 +28,13 @@ class JobSize:
     """Port -> bytes, for the output ports that the workload lists."""
     is_final: bool = False
     """Whether that input exists already, so that ``input_bytes`` will not change."""
+    bytes_by_input: Mapping[str, float] = field(default_factory=dict)
+    """Stored bytes of that input, and of the ``other_inputs`` of the job's workload."""
+
+    @property
+    def shard_bytes(self) -> float:
+        """The mean share of a shard in ``input_bytes``."""
+        return self.input_bytes / max(1, self.num_shards)
 
     def shards_to_queue(self, job: Job) -> int:
         """Return the number of shards for which to request tasks.

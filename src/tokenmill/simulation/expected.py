@@ -7,7 +7,7 @@ from tokenmill.errors import InputError
 from tokenmill.executors.planning.forecast import Forecast, JobSize
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe
-from tokenmill.run_folder.jobs.sizes import sized_resources
+from tokenmill.run_folder.jobs.sizes import sized_resources, with_other_inputs
 from tokenmill.simulation.scenario import Scenario
 
 __all__ = ["expected_sizes", "with_sizes"]
@@ -46,4 +46,5 @@ def with_sizes(recipe: Recipe, scenario: Scenario, sizes: Mapping[str, JobSize])
 
 def _placed(job: Job, size: JobSize, scenario: Scenario) -> Job:
     tasks = min(job.resources.tasks_for(size.num_shards), scenario.machines.max_tasks)
-    return replace(job, resources=sized_resources(job, size.input_bytes, size.num_shards, tasks))
+    full = with_other_inputs(job, size.bytes_by_input)
+    return replace(job, resources=sized_resources(full, size.input_bytes, size.num_shards, tasks))

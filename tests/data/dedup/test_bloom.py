@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tokenmill.data.dedup import bloom_size
+from tokenmill.data.dedup import bloom_size, workloads
 from tokenmill.data.dedup.bloom import (
     Bloom,
     BloomConfig,
@@ -21,14 +21,16 @@ from tokenmill.data.dedup.bloom import (
     read_header,
     run_fill,
     run_filter,
+    sparse,
 )
+from tokenmill.data.dedup.bloom.merge import BloomMergeConfig, run_merge
 from tokenmill.data.dedup.compared import compared_words
 from tokenmill.data.document import Document
 from tokenmill.data.readers import read_documents
 from tokenmill.data.words import normalise
 from tokenmill.data.words.chunks import letters_of
-from tokenmill.errors import ConfigError, FormatError, VersionError
-from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.errors import ConfigError, FormatError, InputError, VersionError
+from tokenmill.run_folder.jobs.job import Piece, Sharding, Task
 
 Whole = Callable[..., tuple[Piece, ...]]
 Cut = Callable[[Piece, Sequence[int]], list[Piece]]
@@ -89,13 +91,26 @@ class Chain:
         self._make_task, self._port_files, self._whole = make_task, port_files, whole
         self.runs = 0
 
-    def fill(self, shards: Sequence[Sequence[Piece]], config: BloomConfig) -> list[Path]:
+    def fill(self, shards: Sequence[Sequence[Piece]], config: BloomConfig, **options: bool) -> list[Path]:
         self.runs += 1
         found: list[Path] = []
         for index, pieces in enumerate(shards):
             task = self._make_task(f"fill{self.runs}", shard=index, num_shards=len(shards), documents=pieces)
-            run_fill(FillConfig(bloom=config), task)
+            run_fill(FillConfig(bloom=config, **options), task)
             found += self._port_files(task, "filters")
+        return found
+
+    def merge(
+        self, filters: Sequence[Path], config: BloomConfig, count: int, earlier: Sequence[Path] = ()
+    ) -> list[Path]:
+        self.runs += 1
+        found: list[Path] = []
+        inputs = {"filters": self._whole(*filters), "earlier": self._whole(*earlier)}
+        for index in range(count):
+            task = self._make_task(f"merge{self.runs}", shard=index, num_shards=count, **inputs)
+            task.job = replace(task.job, sharding=Sharding(mode="count", count=count))
+            run_merge(BloomMergeConfig(bloom=config, earlier="earlier"), task)
+            found += self._port_files(task, "answers")
         return found
 
     def filter(
@@ -104,14 +119,14 @@ class Chain:
         config: BloomConfig,
         filters: Sequence[Path] = (),
         earlier: Sequence[Path] = (),
+        answers: Sequence[Path] = (),
     ) -> tuple[list[Document], Task]:
         self.runs += 1
         kept: list[Path] = []
         more = {"filters": self._whole(*filters)} if filters else {}
         more |= {"earlier": self._whole(*earlier)} if earlier else {}
-        job = BloomFilterConfig(
-            bloom=config, filters="filters" if filters else "", earlier="earlier" if earlier else ""
-        )
+        more |= {"answers": self._whole(*answers)} if answers else {}
+        job = BloomFilterConfig(bloom=config, **{name: name for name in more})
         for index, pieces in enumerate(shards):
             name = f"filter{self.runs}"
             task = self._make_task(name, shard=index, num_shards=len(shards), documents=pieces, **more)
@@ -355,3 +370,88 @@ def test_bits_are_those_of_the_formula_in_exact_integers(expected_items: int) ->
         bloom = Bloom(config)
         bloom.add(np.array([item], np.uint64), 0)
         assert np.array_equal(bloom.bits, wanted)
+
+
+@pytest.mark.parametrize("unit", ["ngrams", "paragraphs", "lines", "document"])
+@pytest.mark.parametrize(("num_ranges", "batch_positions"), [(1, 10**6), (3, 50)])
+def test_sparse_filters_make_the_errors_of_one_whole_filter(
+    chain, files, whole, cut, monkeypatch, unit, num_ranges, batch_positions
+):
+    monkeypatch.setattr(sparse, "_BATCH_POSITIONS", batch_positions)
+    monkeypatch.setattr(workloads, "find_bloom_range_bytes", lambda _: 8)
+    for module in ("sparse", "merge"):  # else so small a filter would lie in the first range
+        monkeypatch.setattr(f"tokenmill.data.dedup.bloom.{module}.NUM_CELLS", 7)
+    config = replace(SMALL, unit=unit, expected_items=600 if unit in ("ngrams", "paragraphs") else 150)
+    pieces = whole(*files)
+    one, whole_task = chain.filter([pieces], config)
+    exact, _ = chain.filter([pieces], replace(EXACT, unit=unit))
+    # No document begins in the second part of a file.
+    shards = [[part] for piece in pieces for part in cut(piece, [2, 4, piece.num_bytes // 2])]
+    filters = chain.fill(shards, config, sparse=True)
+    many, task = chain.filter(shards, config, filters, answers=chain.merge(filters, config, num_ranges))
+    assert [d.text for d in many] == [d.text for d in one] != [d.text for d in exact]
+    rate = "bloom/false_positive_rate_max"
+    assert task.counters.values[rate] == whole_task.counters.values[rate]
+
+
+@pytest.mark.parametrize("is_sparse", [False, True])
+def test_earlier_filters_of_both_kinds_join_both_kinds(chain, files, whole, is_sparse):
+    first, second = whole(files[0]), whole(*files)
+    earlier = chain.fill([first], EXACT, sparse=is_sparse)
+    filters = chain.fill([second], EXACT, sparse=True)
+    divided, _ = chain.filter([second], EXACT, filters, answers=chain.merge(filters, EXACT, 9, earlier))
+    one, _ = chain.filter([second], EXACT, earlier=earlier)
+    is_kept = plain([*texts(0), *texts(1)], EXACT)[len(texts(0)) :]
+    wanted = [text for text, keep in zip(texts(1), is_kept, strict=True) if keep]
+    assert [d.text for d in divided] == [d.text for d in one] == wanted
+
+
+def test_golden_sparse_files_of_a_filter_that_no_node_holds(chain, tmp_path, whole):
+    path = tmp_path / "a.jsonl"
+    path.write_text(json.dumps({"text": "a\na"}) + "\n")
+    config = BloomConfig(unit="lines", expected_items=10**14, false_positive_rate=0.5)
+    data = chain.fill([whole(path)], config, sparse=True)[0].read_bytes()
+    position = int(line_hashes(letters_of("a"))[0]) % config.num_bits
+    assert data[:48] == b"TMSPARS\0\1" + bytes(7) + config.sha256
+    assert sum((byte & 127) << 7 * place for place, byte in enumerate(data[80:87])) == position
+    numbers = np.frombuffer(data[87:], "<u8").tolist()
+    assert numbers[:2] + numbers[4096:] == [80, 0, 87, position, 0, 1, 0, len(data)]
+    small = replace(config, expected_items=1000)
+    data = chain.merge(chain.fill([whole(path)] * 2, small, sparse=True), small, 1)[0].read_bytes()
+    assert data[:80] == b"TMANSWR\0\1" + bytes(7) + small.sha256 + bytes(32)
+    assert data[80:98] == b"\1" + bytes(8) + b"\1" + bytes(7) + b"\x80"
+    assert np.frombuffer(data[98:], "<u8").tolist() == [80, 89, 98, 2, 1, len(data)]
+
+
+def test_sparse_filters_that_do_not_fit_are_refused(chain, files, whole):
+    shards = [[piece] for piece in whole(*files)]
+    filters = chain.fill(shards, EXACT, sparse=True)
+    answers = chain.merge(filters, EXACT, 2)
+    with pytest.raises(ConfigError, match="same sharding"):
+        chain.filter([whole(*files)], EXACT, filters, answers=answers)
+    with pytest.raises(ConfigError, match="need answers"):
+        chain.filter(shards, EXACT, filters)
+    with pytest.raises(ConfigError, match="job of run_merge instead"):
+        chain.filter(shards, EXACT, filters, earlier=filters, answers=answers)
+    for wrong in (answers[:1], chain.merge(filters[:1], EXACT, 1)):
+        with pytest.raises(FormatError, match="do not belong"):
+            chain.filter(shards, EXACT, filters, answers=wrong)
+    with pytest.raises(FormatError, match="other settings"):
+        chain.merge(filters, SMALL, 1)
+    with pytest.raises(ConfigError, match="sparse=true"):
+        chain.merge(chain.fill(shards, EXACT), EXACT, 1)
+    files[0].write_text(files[0].read_text().replace("new", "old"))
+    with pytest.raises(InputError, match="has read another text"):
+        chain.filter(shards, EXACT, filters, answers=answers)
+    data = filters[0].read_bytes()
+    for content, message in ((data[:-8], "cut off"), (data[:80] + b"\xff" * 5 + data[85:], "damaged")):
+        filters[0].write_bytes(content)
+        with pytest.raises(FormatError, match=message):
+            chain.merge(filters, EXACT, 1)
+
+
+def test_an_overfull_sparse_filter_is_an_error(chain, files, whole):
+    config = replace(EXACT, expected_items=20)
+    filters = chain.fill([whole(*files)], config, sparse=True)
+    with pytest.raises(ConfigError, match="overfull"):
+        chain.filter([whole(*files)], config, filters, answers=chain.merge(filters, config, 2))

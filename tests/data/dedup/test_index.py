@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -10,7 +9,7 @@ import numpy as np
 import pytest
 
 from tokenmill import storage
-from tokenmill.data.dedup.buckets import BucketsConfig, ranges
+from tokenmill.data.dedup.buckets import BucketsConfig, merge_sorted
 from tokenmill.data.dedup.index import DedupIndexConfig, run_index
 from tokenmill.data.dedup.minhash import SignaturesConfig
 from tokenmill.data.dedup.order import PriorityConfig
@@ -172,11 +171,12 @@ def test_a_gang_compares_to_an_index_too(chain: Any, dumps: tuple[Path, Path], w
 
 
 def test_a_step_of_a_small_dump_holds_no_more_of_a_large_index_than_fits():
-    files = SimpleNamespace(num_bands=14, rows=14 * 10)
-    memory_bytes = 64 * 1000
-    assert len(list(ranges(files, 0, 1, memory_bytes))) == 14
-    steps = list(ranges(files, 0, 1, memory_bytes, num_earlier=14 * 50_000))
-    assert max(last - first for _, first, last in steps) / 2**64 * 50_010 <= 1000
+    hashes = np.random.default_rng(0).integers(0, 2**64, 50_000, np.uint64)
+    parts = [Band(hashes=part, checks=part, numbers=part[:0]) for part in map(np.sort, (hashes, hashes[:10]))]
+    steps = [rows.hashes for rows in merge_sorted(parts, 0, 2**64, 64 * 1000)]
+    assert 50_010 / len(steps) <= 1000
+    assert max(map(len, steps)) < 1100  # steps are equal ranges of random hashes
+    assert np.array_equal(np.concatenate(steps), np.sort(hashes))
 
 
 def write_hashes(path, rows):
@@ -210,4 +210,20 @@ def test_each_further_crawl_adds_as_many_opens_and_all_its_copies_are_found(chai
         earlier = set(map(tuple, np.concatenate(crawls[:count]).tolist()))
         copies = [number for number, row in enumerate(new.tolist()) if tuple(row) in earlier]
         assert pairs[pairs[:, 0] == pairs[:, 1], 0].tolist() == copies
+    assert opens[10] - opens[1] == 9 * (opens[2] - opens[1])
+
+
+def test_each_further_crawl_adds_as_many_opens_to_the_merge_of_an_index(chain, tmp_path, monkeypatch):
+    crawls = np.random.default_rng(0).integers(0, 2**64, (11, 5000, 2), np.uint64)
+    new, *earlier = (write_hashes(tmp_path / f"{n}.table", rows) for n, rows in enumerate(crawls))
+    open_input = mock.Mock(wraps=storage.open_input)
+    monkeypatch.setattr(storage, "open_input", open_input)
+    opens = {}
+    for count in (1, 2, 10):
+        open_input.reset_mock()
+        [table] = index_of(chain, [new], [], earlier=earlier[:count], scope="all", memory_bytes=64 * 2000)
+        opens[count] = open_input.call_count
+        with table.open("rb") as file:
+            hashes = SignatureFile(file, str(table)).band(0, 0, 2**64).hashes
+        assert np.array_equal(hashes, np.unique(crawls[: count + 1, :, 0]))
     assert opens[10] - opens[1] == 9 * (opens[2] - opens[1])

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from tokenmill.data.dedup import bloom, minhash
+from tokenmill.data.dedup.bloom.merge import BloomMergeConfig, run_merge
 from tokenmill.run_folder.jobs.workload import Workload, workload_of
 
 DUMP_BYTES = 2.8e12
@@ -50,3 +51,22 @@ def test_the_memory_for_a_counted_bloom_filter_follows_the_whole_input(total: fl
     needed = bloom.BloomConfig(expected_items=int(total / 2)).num_bits / 8
     assert first.shard_bytes(total) == second.shard_bytes(total)
     assert needed < second.memory(second.shard_bytes(total)) < 2 * needed
+
+
+@pytest.mark.parametrize("total", [1e6, DUMP_BYTES, 10 * DUMP_BYTES])
+def test_no_task_of_a_sparse_bloom_filter_outgrows_a_node(total: float) -> None:
+    first = declared(bloom.run_fill, bloom.FillConfig(sparse=True))
+    second = declared(bloom.run_filter, bloom.BloomFilterConfig(filters="filters", answers="answers"))
+    merge = declared(run_merge, BloomMergeConfig())
+    assert first.shard_bytes(total) == second.shard_bytes(total)
+    for each, size in ((first, total), (merge, total * first.outputs["filters"]), (second, total)):
+        assert each.memory(each.shard_bytes(size)) < 64e9
+        assert each.seconds(each.shard_bytes(size)) < 6 * 3600
+
+
+def test_the_shards_of_a_small_crawl_follow_a_large_index() -> None:
+    search = declared(minhash.run_buckets, minhash.BucketsConfig(index="index")).including({"index": 1e5})
+    assert search.seconds(search.shard_bytes(1e7)) < 900 < search.seconds(1e7)
+    merge = declared(minhash.run_index, minhash.DedupIndexConfig(index="index")).including({"index": 1e5})
+    assert merge.memory(merge.shard_bytes(1e7)) < 5e9
+    assert merge.outputs["index"] * 1e7 > 1e12

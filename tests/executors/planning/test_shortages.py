@@ -14,7 +14,8 @@ from tokenmill.run_folder.jobs.job import Resources
 
 def warnings(num_bytes, executor):
     sizes = {"ngrams": JobSize(input_bytes=num_bytes, num_shards=16)}
-    return describe_memory_shortages(recipes.load_recipe("dclm", need_inputs=False), sizes, executor)
+    whole = recipes.load_recipe("dclm", ["jobs.ngrams.config.sparse=false"], need_inputs=False)
+    return describe_memory_shortages(whole, sizes, executor)
 
 
 def test_a_bloom_filter_beyond_this_machine_is_named():

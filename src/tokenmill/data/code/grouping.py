@@ -65,6 +65,7 @@ def _declare_workload(over: str, port: str) -> Workload:
         max_shards=2000,
         memory_per_byte=0.5,
         outputs={port: 1},
+        scratch_per_byte=5.0,  # the spool holds the shard without compression
     )
 
 

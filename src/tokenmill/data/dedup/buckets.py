@@ -50,7 +50,7 @@ class BucketsConfig:
 
 @role("dedup_buckets")
 @ports(lambda config: Ports(needs=(config.signatures, *filter(None, [config.index])), gives=("pairs",)))
-@workload(lambda config: workloads.buckets(config.signatures, config.memory_bytes))
+@workload(lambda config: workloads.buckets(config.signatures, config.memory_bytes, config.index))
 def run_buckets(config: BucketsConfig, task: Task) -> None:
     """Entry: pairs of documents that agree in a band, for one part of all bands' hashes.
 
@@ -81,15 +81,12 @@ def run_buckets(config: BucketsConfig, task: Task) -> None:
 
 
 def ranges(
-    files: SignatureFiles, part: int, num_parts: int, memory_bytes: int, num_earlier: int = 0
+    files: SignatureFiles, part: int, num_parts: int, memory_bytes: int
 ) -> Iterator[tuple[int, int, int]]:
-    """Bands and hash ranges [first, last) of one part, none larger than the memory allows.
-
-    ``num_earlier`` counts the rows of an index, which are in memory too, and may be far more.
-    """
+    """Bands and hash ranges [first, last) of one part, none larger than the memory allows."""
     total = files.num_bands << 64
     low, high = total * part // num_parts, total * (part + 1) // num_parts
-    rows_per_hash = (files.rows + num_earlier) / total
+    rows_per_hash = files.rows / total
     max_width = max(1, int(memory_bytes / _ROW_BYTES / rows_per_hash)) if rows_per_hash else total
     for band in range(low >> 64, -(-high >> 64)):
         first, last = max(low - (band << 64), 0), min(high - (band << 64), 1 << 64)
@@ -197,24 +194,34 @@ def sort_distinct(rows: Band) -> Band:
     return Band(hashes=hashes[is_new], checks=checks[is_new], numbers=np.empty(0, rows.numbers.dtype))
 
 
+def merge_sorted(parts: Sequence[Band], first: int, last: int, memory_bytes: int) -> Iterator[Band]:
+    """Yield ``sort_distinct`` of ascending parts with hashes in [first, last), in steps that fit memory."""
+    num_steps = 1 + sum(len(part.hashes) for part in parts) * _ROW_BYTES // max(_ROW_BYTES, memory_bytes)
+    edges = np.array([first + (last - first) * step // num_steps for step in range(num_steps)], np.uint64)
+    cuts = [[*np.searchsorted(part.hashes, edges), len(part.hashes)] for part in parts]
+    for step in range(num_steps):
+        inside = [(part, slice(cut[step], cut[step + 1])) for part, cut in zip(parts, cuts, strict=True)]
+        rows = [
+            Band(hashes=part.hashes[at], checks=part.checks[at], numbers=part.numbers[:0])
+            for part, at in inside
+        ]
+        yield sort_distinct(concatenate_bands(rows, has_checks=True))
+
+
+def read_index(index: Sequence[Piece], band: int, first: int, last: int) -> Iterator[Band]:
+    """Yield the rows of each file of an index that has any in a range of hashes."""
+    for piece in index:
+        with storage.open_input(piece.url) as file:
+            rows = SignatureFile(file, piece.url).band(band, first, last)
+        if len(rows.hashes):
+            yield rows
+
+
 def index_rows(index: tuple[Piece, ...], band: int, first: int, last: int) -> Band:
     """Rows of an index in a range of hashes, ascending; of all its files."""
-    parts = []
-    for piece in index:
-        with storage.open_input(piece.url) as file:
-            parts.append(SignatureFile(file, piece.url).band(band, first, last))
-    rows = concatenate_bands(parts, has_checks=True)
+    rows = concatenate_bands(list(read_index(index, band, first, last)), has_checks=True)
     order = np.lexsort((rows.checks, rows.hashes))
     return Band(hashes=rows.hashes[order], checks=rows.checks[order], numbers=rows.numbers)
-
-
-def count_rows(index: tuple[Piece, ...]) -> int:
-    """Return the rows of all bands and files of an index."""
-    total = 0
-    for piece in index:
-        with storage.open_input(piece.url) as file:
-            total += sum(SignatureFile(file, piece.url).counts)
-    return total
 
 
 def settings_of(piece: Piece) -> int:

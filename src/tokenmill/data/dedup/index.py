@@ -9,8 +9,9 @@ survivors count, so a document that resembles only a dropped one of A is kept. I
 a joint run would keep one of them; here both remain.
 """
 
+import sys
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 import numpy as np
@@ -21,9 +22,9 @@ from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.buckets import (
     check_index,
     concatenate_bands,
-    count_rows,
-    index_rows,
+    merge_sorted,
     ranges,
+    read_index,
     rows_of,
     sort_distinct,
 )
@@ -65,7 +66,9 @@ def _ports(config: DedupIndexConfig) -> Ports:
 
 @role("dedup_tables")
 @ports(_ports)
-@workload(lambda config: workloads.index(config.signatures or config.index, config.memory_bytes))
+@workload(
+    lambda config: workloads.index(config.signatures or config.index, config.memory_bytes, config.index)
+)
 def run_index(config: DedupIndexConfig, task: Task) -> None:
     """Entry: an index, or a part of it if the job has several shards.
 
@@ -82,14 +85,16 @@ def run_index(config: DedupIndexConfig, task: Task) -> None:
     leaving = pieces_of(task, config.leaving) if signatures and config.scope == "survivors" else ()
     dropped = _dropped_bits(leaving, source.numbering.total)
     per_band: list[list[Band]] = [[] for _ in range(source.num_bands)]
-    num_earlier = count_rows(index) if signatures else 0
-    for band, first, last in ranges(
-        source, task.shard.index, task.num_shards, config.memory_bytes, num_earlier
-    ):
-        parts = [index_rows(index, band, first, last)]
+    # Every step opens all files, so only the new signatures make steps: else the files opened would grow with
+    # the square of the crawls. The rows of the earlier index are held until the output is written anyway.
+    step_bytes = config.memory_bytes if signatures else sys.maxsize
+    for band, first, last in ranges(source, task.shard.index, task.num_shards, step_bytes):
+        parts = list(read_index(index, band, first, last))
         if signatures:
-            parts.append(_kept_rows(rows_of(source, band, first, last), dropped))
-        per_band[band].append(sort_distinct(concatenate_bands(parts, has_checks=True)))
+            parts.append(sort_distinct(_kept_rows(rows_of(source, band, first, last), dropped)))
+        for rows in merge_sorted(parts, first, last, config.memory_bytes) if index else parts:
+            per_band[band].append(rows if source.has_checks else replace(rows, checks=rows.hashes))
+        del parts  # before the next are read
     bands = [concatenate_bands(parts, has_checks=source.has_checks) for parts in per_band]
     none = np.empty((0, 4), np.uint64)
     signed = Signatures(settings=source.settings, bands=bands, documents=none, runs=none[:, :3])

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Literal
 
 from tokenmill.data.writers import WriterConfig
-from tokenmill.run_folder.jobs.workload import Workload
+from tokenmill.run_folder.jobs.workload import InputCost, Workload
 
 __all__ = [
     "Method",
@@ -43,6 +43,18 @@ _MAX_EXCHANGING_SHARDS = 10_000
 _MAX_BLOOM_BYTES = 500_000_000_000
 """Filter files of all shards together; the last shard of the second pass reads them all."""
 _FEW_BLOOM_SHARDS = 16
+_MAX_SPARSE_SHARDS = 4000
+_MAX_BLOOM_RANGES = 500
+"""Each range reads from the file of each shard, and each shard from that of each range."""
+_MIN_RANGE_BYTES = 1_000_000_000
+_GAP_BYTES = 3.0
+"""Stored bytes of a bit of a sparse filter for a dump; 1 for a small corpus, and 4 for ten dumps."""
+_RANGE_SHARE = 0.07
+"""Bytes of a filter for each byte of its sparse filters: 1 / (8 ln 2) for each gap, and a margin."""
+_BATCH_BYTES = 500_000_000
+"""Two batches of a sparse filter, while one replaces the other."""
+_MAX_INDEX_SHARDS = 1000
+"""Each opens all files of an earlier index, so their number must not grow with it for ever."""
 _BLOOM_OVERHEAD = 1.125
 """Counting the set bits takes a byte for each word of the filter."""
 _ITEM_BYTES = {"document": _DOCUMENT_BYTES, "lines": 30.0, "ngrams": 2.0, "paragraphs": 2.0}
@@ -106,14 +118,22 @@ def exact_hashes(over: str) -> Workload:
     return _signatures(over, 55.0, 20)
 
 
-def buckets(over: str, memory_bytes: int) -> Workload:
+def buckets(over: str, memory_bytes: int, earlier: str = "") -> Workload:
     """Workload of the search for pairs: the rows of one step, and the pairs of all steps."""
-    return _in_memory(over, "pairs", (10.0, 1.5, 0.12), memory_bytes)
+    own = _in_memory(over, "pairs", (10.0, 1.5, 0.12), memory_bytes)
+    return replace(own, other_inputs={earlier: InputCost(seconds_per_gb=10.0)}) if earlier else own
 
 
-def index(over: str, memory_bytes: int) -> Workload:
-    """Workload of an index of signatures."""
-    return _in_memory(over, "index", (25.0, 1.5, 0.4), memory_bytes)
+def index(over: str, memory_bytes: int, earlier: str = "") -> Workload:
+    """Workload of an index of signatures, which takes in the index ``earlier``."""
+    own = _in_memory(over, "index", (25.0, 1.5, 0.4), memory_bytes)
+    if not earlier:
+        return own
+    # A shard holds its part of the earlier index, the merged steps, and their concatenation.
+    cost = InputCost(seconds_per_gb=25.0, memory_per_byte=3.0, outputs={"index": 1.0})
+    if earlier == over:
+        own = _in_memory(over, "index", (cost.seconds_per_gb, cost.memory_per_byte, 1.0), memory_bytes)
+    return replace(own, max_shards=_MAX_INDEX_SHARDS, other_inputs={} if earlier == over else {earlier: cost})
 
 
 def clusters(over: str, memory_bytes: int) -> Workload:
@@ -162,7 +182,7 @@ def bloom_filter(over: str, num_bits: int, writer: WriterConfig) -> Workload:
 
 def bloom_count(over: str) -> Workload:
     """Workload of counting the items for a Bloom filter; every shard of both passes reads all its files."""
-    return Workload(over=over, seconds_per_gb=100.0, max_shards=1000, outputs={"counts": 0.0})
+    return Workload(over=over, seconds_per_gb=100.0, max_shards=500, outputs={"counts": 0.0})
 
 
 def with_counted_bloom(workload: Workload, unit: str, rate: float, *, is_whole: bool = False) -> Workload:
@@ -178,3 +198,39 @@ def bloom_fill(over: str, num_bits: int) -> Workload:
     """Workload of the first pass; its shards must be those of the second."""
     second = bloom_filter(over, num_bits, WriterConfig())
     return replace(second, outputs={"filters": 0.0}, drops_duplicates=False)
+
+
+def sparse_bloom_filter(over: str, writer: WriterConfig) -> Workload:
+    """Workload of the second pass with sparse filters, which holds a batch and the answers of its shard."""
+    return replace(
+        removal(over, "bloom", writer),
+        max_shards=_MAX_SPARSE_SHARDS,
+        memory_bytes=_PROCESS_BYTES + _BATCH_BYTES,
+        memory_per_byte=0.5,
+    )
+
+
+def sparse_bloom_fill(over: str, unit: str, rate: float) -> Workload:
+    """Workload of writing sparse filters; its shards must be those of the second pass."""
+    written = -math.log2(rate) * _GAP_BYTES / _ITEM_BYTES[unit]
+    second = sparse_bloom_filter(over, WriterConfig())
+    return replace(second, memory_per_byte=0.0, outputs={"filters": written}, drops_duplicates=False)
+
+
+def find_bloom_range_bytes(shard_bytes: float) -> int:
+    """Return the most bytes of a filter that a shard of the merge holds, given its share of the input."""
+    return int(_MIN_RANGE_BYTES + _RANGE_SHARE * shard_bytes)
+
+
+def bloom_merge(over: str, earlier: str) -> Workload:
+    """Workload of merging sparse filters."""
+    cost = InputCost(seconds_per_gb=10.0)
+    return Workload(
+        over=over,
+        seconds_per_gb=cost.seconds_per_gb,
+        max_shards=_MAX_BLOOM_RANGES,
+        memory_bytes=_PROCESS_BYTES + int(_BLOOM_OVERHEAD * _MIN_RANGE_BYTES),
+        memory_per_byte=_BLOOM_OVERHEAD * _RANGE_SHARE,
+        outputs={"answers": 1 / (8 * _GAP_BYTES)},
+        other_inputs={earlier: cost} if earlier else {},
+    )

@@ -3,7 +3,8 @@
 forecast   predicts the inputs of jobs whose parents have not run yet
 widths     chooses the tasks, time and memory of a launch
 groups     chooses the jobs that share an allocation
-shortages  warns of tasks that will need more memory than any node has
+scratch    finds the room of a node for temporary files
+shortages  warns of tasks that will need more memory, scratch space or time than any node has
 estimate   the protocol by which an entry predicts its time and memory, and checks its inputs
 """
 

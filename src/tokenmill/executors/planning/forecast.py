@@ -6,10 +6,18 @@ from dataclasses import replace
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.demands import JobSize
 from tokenmill.executors.launch import Executor
+from tokenmill.executors.planning.scratch import is_scratch_in_memory
 from tokenmill.run_folder.graph import Node
 from tokenmill.run_folder.jobs.job import Job, Resources
 from tokenmill.run_folder.jobs.plan import count_shards, load_header
-from tokenmill.run_folder.jobs.sizes import expected_shards, measured_input, sized_resources
+from tokenmill.run_folder.jobs.sizes import (
+    estimate_scratch,
+    expected_shards,
+    list_other_inputs,
+    measured_input,
+    sized_resources,
+    with_other_inputs,
+)
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder, input_files
 
@@ -43,26 +51,26 @@ class Forecast:
 
     def _size(self, node: Node) -> JobSize:
         job = node.job
-        over = measured_input(job)
+        measured = {measured_input(job), *list_other_inputs(job)} & node.sources.keys()
+        sizes: dict[str, float]
         if (num_shards := node.folder.num_shards()) is not None:  # the job has planned its shards
-            listed = load_header(node.folder.at("plan.jsonl"))["files"].get(over, ())
-            return _job_size(job, sum(row[2] for row in listed), num_shards, is_final=True)
-        needed = {over, job.sharding.each if job.layout == "array" else ""} & node.sources.keys()
+            listed = load_header(node.folder.at("plan.jsonl"))["files"]
+            sizes = {key: sum(row[2] for row in listed.get(key, ())) for key in sorted(measured)}
+            return _job_size(job, sizes, num_shards, is_final=True)
+        needed = {*measured, job.sharding.each if job.layout == "array" else ""} & node.sources.keys()
         files = {
             key: input_files(node.sources[key], key, node.folder.run_url)
             for key in needed
             if _exists(node.sources[key])
         }
-        if over in needed - files.keys():
-            num_bytes = self._expected_bytes(node.sources[over])
-        else:
-            num_bytes = sum(file.num_bytes for file in files.get(over, ()))
-        is_final = over not in needed - files.keys()
+        sizes = {key: self._expected_bytes(node.sources[key]) for key in sorted(measured - files.keys())}
+        is_final = not sizes
+        sizes |= {key: sum(file.num_bytes for file in files[key]) for key in sorted(measured & files.keys())}
         is_counted = job.sharding.mode == "count" and job.sharding.count > 0
         is_fixed = is_counted or job.layout == "gang" or job.sharding.mode == "whole"
         # A fixed number of shards is certain even while the measured input is missing.
-        is_exact = needed - files.keys() <= ({over} if is_fixed else set())
-        return _job_size(job, num_bytes, count_shards(job, files) if is_exact else None, is_final=is_final)
+        is_exact = needed - files.keys() <= (measured if is_fixed else set())
+        return _job_size(job, sizes, count_shards(job, files) if is_exact else None, is_final=is_final)
 
     def _expected_bytes(self, source: Source) -> float:
         parent = self.size(self._names[source.folder])
@@ -75,7 +83,9 @@ def _exists(source: Source) -> bool:
     return not source.folder or JobFolder(source.folder).manifest() is not None
 
 
-def _job_size(job: Job, num_bytes: float, exact_shards: int | None, *, is_final: bool) -> JobSize:
+def _job_size(job: Job, sizes: Mapping[str, float], exact_shards: int | None, *, is_final: bool) -> JobSize:
+    job = with_other_inputs(job, sizes)
+    num_bytes = sizes.get(measured_input(job), 0)
     num_shards = exact_shards or expected_shards(job, num_bytes)
     workload = job.workload
     return JobSize(
@@ -85,7 +95,19 @@ def _job_size(job: Job, num_bytes: float, exact_shards: int | None, *, is_final:
         seconds=num_shards * workload.seconds(num_bytes / num_shards) if workload else 0.0,
         outputs={port: share * num_bytes for port, share in workload.outputs.items()} if workload else {},
         is_final=is_final,
+        bytes_by_input=sizes,
     )
+
+
+def with_full_workload(job: Job, size: JobSize, executor: Executor) -> Job:
+    """Return the job with a workload that includes its other inputs, and scratch space that is in memory."""
+    job = with_other_inputs(job, size.bytes_by_input)
+    scratch_bytes = estimate_scratch(job, size.shard_bytes)
+    if job.workload and scratch_bytes and is_scratch_in_memory(job, executor):
+        return replace(
+            job, workload=replace(job.workload, memory_bytes=job.workload.memory_bytes + scratch_bytes)
+        )
+    return job
 
 
 def num_tasks_of(job: Job, num_shards: int, executor: Executor) -> int:
@@ -101,6 +123,7 @@ def granted_resources(job: Job, size: JobSize, executor: Executor, partners: Seq
     Its ``partners`` are the trainer or the samplers that must run at the same time.
     """
     adapter = ExecutorAdapter(executor)
+    job = with_full_workload(job, size, executor)
     if "cpus" in job.sized:
         job = replace(job, resources=replace(job.resources, cpus=adapter.choose_cores(job, partners)))
     if adapter.limit_policy:

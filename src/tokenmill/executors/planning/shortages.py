@@ -1,17 +1,23 @@
-"""Finds the jobs whose tasks are expected to need more memory or time than they can get."""
+"""Finds the jobs whose tasks are expected to need more memory, scratch space or time than they can get."""
 
 import math
 import os
 from collections.abc import Mapping
 from dataclasses import replace
 
+from tokenmill import system
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.planning.forecast import JobSize
+from tokenmill.executors.planning.forecast import JobSize, granted_resources, num_tasks_of, with_full_workload
+from tokenmill.executors.planning.scratch import find_scratch_bytes, is_scratch_in_memory
 from tokenmill.html import units
 from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.jobs.sizes import estimate_scratch
 
 __all__ = ["describe_memory_shortages"]
+
+_MAX_QUIET_SCRATCH_BYTES = 10**10
+"""Nearly every node has this much, so a smaller need is not worth a warning."""
 
 
 def describe_memory_shortages(recipe: Recipe, sizes: Mapping[str, JobSize], executor: Executor) -> list[str]:
@@ -21,8 +27,9 @@ def describe_memory_shortages(recipe: Recipe, sizes: Mapping[str, JobSize], exec
 
 
 def describe_shortages(job: Job, size: JobSize, executor: Executor) -> list[str]:
-    """Return a sentence with a fix for each of memory and time that one shard of a job cannot get."""
+    """Return a sentence with a fix for each of memory, time and scratch space that a job cannot get."""
     lines = [_describe_memory(job, size, executor), _describe_time(job, size, executor, num_cores=1)]
+    lines.append(_describe_scratch(job, size, executor))
     return [line for line in lines if line]
 
 
@@ -30,9 +37,64 @@ def describe_refusals(job: Job, size: JobSize, executor: Executor) -> list[str]:
     """Return those of ``describe_shortages`` that are certain enough to refuse a run."""
     # Workloads count CPU seconds, and an entry may use all cores of its task.
     lines = [_describe_time(job, size, executor, num_cores=max(1, job.resources.cpus))]
+    lines.append(_describe_scratch(job, size, executor))
     if not _is_memory_fixed(job, executor):  # an estimate does not overrule a site's flag
         lines.insert(0, _describe_memory(job, size, executor))
     return [line for line in lines if line]
+
+
+def describe_unchecked_scratch(job: Job, size: JobSize, executor: Executor) -> list[str]:
+    """Return a warning if a job needs much scratch space, and the site does not say how much a node has."""
+    needed = estimate_scratch(job, size.shard_bytes)
+    if not needed or find_scratch_bytes(job, executor) is not None or is_scratch_in_memory(job, executor):
+        return []
+    needed *= _count_node_tasks(job, size, executor)
+    if needed <= _MAX_QUIET_SCRATCH_BYTES:
+        return []
+    return [
+        f"{job.name} is expected to need {units.size(needed)} in TMPDIR of a node, which was not checked; "
+        "write scratch_bytes_per_node: BYTES, or scratch_in_memory: true, in the site's file"
+    ]
+
+
+def _count_node_tasks(job: Job, size: JobSize, executor: Executor) -> int:
+    """Return the tasks of a job that may run on one node at once; one if the nodes are unknown."""
+    job = replace(job, resources=granted_resources(job, size, executor))
+    room = job.resources.tasks_per_node or ExecutorAdapter(executor).find_ceiling(job).node_tasks
+    if not room:
+        room = 1 if executor.queues else system.count_cores()
+    return min(room, num_tasks_of(job, size.num_shards, executor))
+
+
+def _describe_scratch(job: Job, size: JobSize, executor: Executor) -> str:
+    needed = estimate_scratch(job, size.shard_bytes)
+    if not needed:
+        return ""
+    text = f"each task of {job.name} is expected to need {units.size(needed)} in TMPDIR"
+    setting = f"--set jobs.{job.name}.resources"
+    memory_bytes = job.resources.memory_bytes
+    if "memory_bytes" not in job.sized and needed >= memory_bytes and is_scratch_in_memory(job, executor):
+        return (
+            f"{text}, which is in memory, and has {units.size(memory_bytes)} of memory; "
+            f"{setting}.memory_bytes={memory_bytes + needed}, or set TMPDIR to a disk"
+        )
+    room = find_scratch_bytes(job, executor)
+    num_tasks = _count_node_tasks(job, size, executor)
+    if room is None or needed * num_tasks <= room:
+        return ""
+    cores = ExecutorAdapter(executor).find_ceiling(job).node_cores
+    if needed > room:
+        fix = "choose smaller shards"
+    elif job.layout == "gang":
+        fix = "spread the ranks over more nodes"
+    elif cores:
+        fix = f"{setting}.cpus={math.ceil(cores / (room // needed))} puts fewer on a node"
+    else:
+        fix = f"{setting}.tasks={room // needed}"
+    return (
+        f"{text}, and a node has {units.size(room)} for {num_tasks:,} of them; {fix}, or set TMPDIR to a "
+        f"larger disk; to try anyway, {setting}.scratch_bytes={max(1, room // num_tasks)}"
+    )
 
 
 def _is_memory_fixed(job: Job, executor: Executor) -> bool:
@@ -40,9 +102,10 @@ def _is_memory_fixed(job: Job, executor: Executor) -> bool:
 
 
 def _describe_memory(job: Job, size: JobSize, executor: Executor) -> str:
+    job = with_full_workload(job, size, executor)
     if job.workload is None or "memory_bytes" not in job.sized:
         return ""
-    needed = job.workload.memory(size.input_bytes / max(1, size.num_shards))
+    needed = job.workload.memory(size.shard_bytes)
     limit = _find_limit(job, needed, executor)
     if needed <= limit:
         return ""
@@ -50,6 +113,9 @@ def _describe_memory(job: Job, size: JobSize, executor: Executor) -> str:
         f"each task of {job.name} is expected to need {units.size(needed)} of memory, and "
         f"can get at most {units.size(limit)}"
     )
+    scratch_bytes = estimate_scratch(job, size.shard_bytes)
+    if scratch_bytes and is_scratch_in_memory(job, executor):
+        text += f" ({units.size(scratch_bytes)} of the need are files in TMPDIR, which is in memory)"
     if _is_memory_fixed(job, executor):
         return f"{text}; raise or remove the flag for memory or cores in the site's file"
     text += "; run the input in parts, or on larger nodes"

@@ -12,7 +12,14 @@ from tokenmill.values import added, check_range
 
 __all__: list[str] = []
 
-NUMBERS = ("cores_per_node", "gpus_per_node", "memory_bytes_per_node", "max_jobs", "max_time_seconds")
+NUMBERS = (
+    "cores_per_node",
+    "gpus_per_node",
+    "memory_bytes_per_node",
+    "max_jobs",
+    "max_time_seconds",
+    "scratch_bytes_per_node",
+)
 """Keys of a site and of its sections that cannot be negative."""
 
 
@@ -74,6 +81,10 @@ class SiteSection:
     """GPUs of a node; 0: ask SLURM."""
     memory_bytes_per_node: int | None = added(None)
     """Memory of a node that jobs can use, in bytes; 0: ask SLURM."""
+    scratch_bytes_per_node: int | None = added(None)
+    """Room for temporary files in ``TMPDIR`` of a node, in bytes; 0: unknown."""
+    scratch_in_memory: bool | None = added(None)
+    """Whether ``TMPDIR`` of a node is in its memory."""
     whole_nodes: bool | None = added(None)
     """Whether these jobs get whole nodes, whatever they ask for."""
     max_jobs: int | None = added(None)

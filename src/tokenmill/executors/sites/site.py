@@ -106,6 +106,10 @@ class Site:
     """GPUs of a node; 0: ask SLURM."""
     memory_bytes_per_node: int = added(0)
     """Memory of a node that jobs can use, in bytes; 0: ask SLURM."""
+    scratch_bytes_per_node: int = added(0)
+    """Room for temporary files in ``TMPDIR`` of a node, in bytes; 0: unknown."""
+    scratch_in_memory: bool = added(False)
+    """Whether ``TMPDIR`` of a node is in its memory, so that tasks ask for their scratch space as memory."""
     whole_nodes: bool | None = added(None)
     """Whether jobs get whole nodes, whatever they ask for; null: ask SLURM."""
     max_jobs: int = added(0)
@@ -265,6 +269,7 @@ class Site:
         if len(places) == 1:
             return moved
         blank = replace(self, cores_per_node=0, gpus_per_node=0, memory_bytes_per_node=0, whole_nodes=None)
+        blank = replace(blank, scratch_bytes_per_node=0)
         return replace(blank, max_time_seconds=0, max_time_by_nodes=())._apply(section)
 
     def _apply(self, section: SiteSection) -> "Site":

@@ -15,7 +15,7 @@ from tokenmill.operations.planning.critical_path import longest_chain_seconds
 from tokenmill.operations.planning.pilot import Measurement
 from tokenmill.run_folder.graph import Node
 from tokenmill.run_folder.jobs.job import Job, Recipe
-from tokenmill.run_folder.jobs.sizes import expected_shards, measured_input
+from tokenmill.run_folder.jobs.sizes import expected_shards, measured_input, with_other_inputs
 from tokenmill.run_folder.jobs.workload import Workload
 from tokenmill.run_folder.quota.intermediates import releases, with_release
 
@@ -161,7 +161,8 @@ def _predict_jobs(
         clusters = sum(measured[other].clusters for other in node.parents)
         kept = _dedup_factor(job.workload or Workload(), sample, scale.expected, clusters, num_windows)
         num_bytes = scale.expected * sample.input_bytes
-        num_shards = size.num_shards if size.is_exact else expected_shards(job, num_bytes)
+        full = with_other_inputs(job, size.bytes_by_input)
+        num_shards = size.num_shards if size.is_exact else expected_shards(full, num_bytes)
         size = replace(size, input_bytes=num_bytes, num_shards=num_shards)
         tasks = num_tasks_of(job, num_shards, executor)
         predicted = _predict_job(job, sample, size, scale, spread.times(kept), tasks)

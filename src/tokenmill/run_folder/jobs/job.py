@@ -163,6 +163,8 @@ class Resources:
     threads: int = added(0)
     """CPU threads per rank of a fine-tuning whose ``num_threads`` is 1; 0: on this machine its share of the
     cores, and on a cluster one."""
+    scratch_bytes: int = added(0)
+    """Temporary files of a task in ``TMPDIR``, in bytes; 0: as the workload says for its shard."""
 
     def __post_init__(self) -> None:
         check_range(self, "tasks", "cpus", "gpus", "memory_bytes", "time_seconds", at_least=0)
@@ -180,7 +182,7 @@ class Resources:
                 "of ranks is part of its identity",
             )
         check_range(self, "segments", at_least=1)
-        check_range(self, "tasks_per_node", "spare_nodes", "threads", at_least=0)
+        check_range(self, "tasks_per_node", "spare_nodes", "threads", "scratch_bytes", at_least=0)
         check_range(self, "gpu_check_seconds", at_least=0, at_most=3600)
         check_range(self, "node_groups", at_least=1)
         object.__setattr__(self, "node_groups", tuple(self.node_groups))
@@ -313,9 +315,12 @@ class Job:
         """Return the values for a run folder, without the empty ones that earlier releases would refuse."""
         values = {key: value for key, value in asdict(self).items() if value or key != "allow_modules"}
         del values["declared_kind"]  # it is stored beside the job, where earlier releases ignore it
-        for key in ("section", "gpu_check_seconds", "threads"):
+        for key in ("section", "gpu_check_seconds", "threads", "scratch_bytes"):
             if getattr(self.resources, key) == getattr(Resources, key):
                 del values["resources"][key]
+        for key in ("scratch_per_byte", "other_inputs"):
+            if self.workload and not values["workload"][key]:
+                del values["workload"][key]
         return values
 
 

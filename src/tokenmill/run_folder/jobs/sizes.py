@@ -1,7 +1,7 @@
 """Chooses a job's shards, time and memory from its workload and input, where the recipe names none."""
 
 import math
-from collections.abc import Set
+from collections.abc import Mapping, Set
 from dataclasses import replace
 
 from tokenmill.run_folder.jobs.job import Job, Resources, Sharding
@@ -44,6 +44,28 @@ def measured_input(job: Job) -> str:
     declared = job.workload.over if job.workload and job.sharding.mode != "pieces" else ""
     others = (name for name in job.inputs if name != job.sharding.each)
     return declared or job.sharding.over or next(others, "")
+
+
+def list_other_inputs(job: Job) -> list[str]:
+    """Return the inputs beside the measured one whose sizes add to a job's work."""
+    return list(job.workload.other_inputs) if job.workload and job.sharding.mode != "pieces" else []
+
+
+def with_other_inputs(job: Job, sizes: Mapping[str, float]) -> Job:
+    """Return the job with a workload that includes those inputs, given the bytes of its inputs by name."""
+    names = list_other_inputs(job)
+    if job.workload is None or not names:
+        return job
+    own_bytes = max(1.0, sizes.get(measured_input(job), 0))
+    return replace(
+        job, workload=job.workload.including({name: sizes.get(name, 0) / own_bytes for name in names})
+    )
+
+
+def estimate_scratch(job: Job, shard_bytes: float) -> int:
+    """Return the bytes of temporary files that a task needs for a shard."""
+    workload = job.workload or _UNDECLARED
+    return job.resources.scratch_bytes or int(workload.scratch_per_byte * workload.read_bytes(shard_bytes))
 
 
 def target_bytes(job: Job, total_bytes: float) -> int:

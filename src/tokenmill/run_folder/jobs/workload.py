@@ -10,10 +10,10 @@ factor of two or three: ``tokenmill plan --pilot`` measures the real ones.
 
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
-from tokenmill.values import check_range
+from tokenmill.values import added, added_mapping, check_range
 
 __all__ = ["Workload", "workload", "workload_of"]
 
@@ -23,6 +23,21 @@ _MAX_SHARD_SECONDS = 900.0
 """A preemption loses the running shard, so this bounds the work that is repeated."""
 
 _Function = TypeVar("_Function", bound=Callable[..., None])
+
+
+@dataclass(frozen=True, kw_only=True)
+class InputCost:
+    """Cost of a further input, of which each shard reads its part."""
+
+    seconds_per_gb: float = 0.0
+    """CPU seconds per 10^9 bytes."""
+    memory_per_byte: float = 0.0
+    """Memory per byte of a shard's part."""
+    outputs: Mapping[str, float] = field(default_factory=dict)
+    """Port of the workload -> further bytes written per byte read."""
+
+    def __post_init__(self) -> None:
+        check_range(self, "seconds_per_gb", "memory_per_byte", at_least=0)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,10 +62,42 @@ class Workload:
     """Port -> bytes written per byte read; 0: the size does not grow with the input; 1 if not listed."""
     drops_duplicates: bool = False
     """Whether the share that is kept falls as the input grows, so that a sample overstates it."""
+    scratch_per_byte: float = added(0.0)
+    """Bytes of temporary files in ``TMPDIR`` per byte of a shard."""
+    other_inputs: Mapping[str, InputCost] = added_mapping()
+    """Input -> its cost, for a job in mode count or whole whose work grows with more inputs than ``over``."""
 
     def __post_init__(self) -> None:
         check_range(self, "max_shard_bytes", "max_shards", at_least=1)
         check_range(self, "seconds_per_gb", "max_read_bytes", "memory_bytes", "memory_per_byte", at_least=0)
+        check_range(self, "scratch_per_byte", at_least=0)
+        recorded: Mapping[str, Any] = self.other_inputs  # records hold plain values
+        costs = {
+            name: InputCost(**each) if isinstance(each, Mapping) else each for name, each in recorded.items()
+        }
+        object.__setattr__(self, "other_inputs", costs)
+
+    def including(self, ratios: Mapping[str, float]) -> "Workload":
+        """Return the workload whose figures include ``other_inputs``, given their bytes per byte of ``over``.
+
+        >>> search = Workload(seconds_per_gb=10, other_inputs={"index": InputCost(seconds_per_gb=2)})
+        >>> search.including({"index": 9}).seconds(1e9)
+        28.0
+        """
+        costs = [(ratios.get(name, 0.0), cost) for name, cost in self.other_inputs.items()]
+        memory = self.memory_per_byte + sum(ratio * cost.memory_per_byte for ratio, cost in costs)
+        shrinking = self.memory_per_byte / memory if self.memory_per_byte else 1.0
+        return replace(
+            self,
+            seconds_per_gb=self.seconds_per_gb + sum(ratio * cost.seconds_per_gb for ratio, cost in costs),
+            max_shard_bytes=math.ceil(shrinking * self.max_shard_bytes),  # so a shard needs no more memory
+            memory_per_byte=memory,
+            outputs={
+                port: share + sum(ratio * cost.outputs.get(port, 0.0) for ratio, cost in costs)
+                for port, share in self.outputs.items()
+            },
+            other_inputs={},
+        )
 
     def read_bytes(self, num_bytes: float) -> float:
         """Return the bytes that a shard of ``num_bytes`` reads."""

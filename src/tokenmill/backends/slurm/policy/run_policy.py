@@ -139,6 +139,11 @@ class RunPolicy:
         with on_cluster(find_route(job, self._site)), contextlib.suppress(SubmissionError):
             facts = self._facts()
             ceiling = replace(ceiling, memory_bytes=find_max_memory(self._site, facts, job.resources))
+            node = node_size(self._site, facts, job.resources)
+            if node.cores:
+                ceiling = replace(
+                    ceiling, node_cores=node.cores, node_tasks=node.count_workers(job.resources)
+                )
             if share := find_fixed_share(parts_of(job.resources)[0], site, facts):
                 ceiling = replace(ceiling, memory_bytes=share, is_memory_fixed=True)
             limit = find_time_limit(job, self._site, facts)

@@ -19,7 +19,14 @@ joined. Joined filters hold the same bits as one that saw everything, so the res
          └──────────────────────────> run_filter ──> documents
 
 Filters of older documents (input ``earlier``) join the same way. A shard holds one filter in memory; each
-filter file is as large, so two passes work best with few, large shards.
+filter file is as large, so this works only for few shards, and for a filter that fits a node.
+
+With ``sparse: true`` no task holds the filter. The first pass lists the bits that each batch of documents
+sets. Each shard of ``merge`` holds a range of bits, sets those of all batches in order, and answers which
+were set already. The second pass then knows every bit that a batch reads, and so decides as one shard does::
+
+    documents ──> run_fill ──> filters ──> run_merge ──> answers ──┐
+         └────────────────────────┴───────────────────────────> run_filter ──> documents
 
 Bloom 1970, "Space/time trade-offs in hash coding with allowable errors", CACM 13(7); hashes by Dillinger and
 Manolios 2004, "Bloom filters in probabilistic verification", FMCAD, section 5.
@@ -32,7 +39,7 @@ there are none), SHA-256 of the settings (32 bytes), zeros up to 128; then the b
 import hashlib
 import math
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
@@ -41,7 +48,19 @@ import numpy.typing as npt
 
 from tokenmill import storage, values
 from tokenmill.data.dedup import workloads
-from tokenmill.data.dedup.bloom.kernels import Bits, insert, insert_lines, line_hashes, line_ngrams, look_up
+from tokenmill.data.dedup.bloom import sparse
+from tokenmill.data.dedup.bloom.kernels import (
+    Bits,
+    Positions,
+    find_positions,
+    find_ranks,
+    index_positions,
+    insert,
+    insert_lines,
+    line_hashes,
+    line_ngrams,
+    look_up,
+)
 from tokenmill.data.dedup.bloom_size import COUNTS, read_num_items
 from tokenmill.data.dedup.compared import compared_words
 from tokenmill.data.document import ByteSink, Document
@@ -69,6 +88,8 @@ _FORMAT = BinaryFormat(name="a Bloom filter", magic=b"TMBLOOM\0", version=VERSIO
 _NO_KEY = (1 << 64) - 1
 _MAX_SHOWN, _SHOWN_CHARACTERS = 20, 300
 _BLOCK_WORDS = 1 << 20
+_QUIET_RATE_FACTOR = 1.2
+"""A filter that is just full may exceed its rate by chance, and since its hashes are a whole number."""
 _MAX_RATE, _MAX_RATE_FACTOR = 0.01, 10
 """A false positive rate above this one, and this many times the configured one, is an error."""
 
@@ -124,6 +145,8 @@ class FillConfig:
     """Reader options."""
     bloom: BloomConfig = field(default_factory=BloomConfig)
     """The filter."""
+    sparse: bool = values.added(False)
+    """Write only the positions of the shard's bits, for ``merge.run_merge``: no task holds the filter."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -140,6 +163,16 @@ class BloomFilterConfig:
     """Name of an input with filters of documents that came before all of these; empty: there are none."""
     writer: WriterConfig = field(default_factory=WriterConfig)
     """Output ports and format."""
+    answers: str = values.added("")
+    """Name of the input with the answers of ``merge.run_merge``, which sparse filters need."""
+
+    def __post_init__(self) -> None:
+        if self.answers and not self.filters:
+            fix = "--set jobs.JOB.config.filters=filters, with that input from the job of run_fill"
+            raise ConfigError("answers need the sparse filters that they are for", where="filters", fix=fix)
+        if self.answers and self.earlier:
+            fix = "give the option and the input earlier to the job of run_merge instead"
+            raise ConfigError("with answers, this job joins no filters", where="earlier", fix=fix)
 
 
 class Bloom:
@@ -153,24 +186,35 @@ class Bloom:
         last_key: largest key.
     """
 
-    def __init__(self, config: BloomConfig) -> None:
+    def __init__(self, config: BloomConfig, bits: Bits | None = None) -> None:
         self.config = config
-        self.bits: Bits = np.zeros(config.num_bits // 64, np.uint64)
+        self.bits = np.zeros(config.num_bits // 64, np.uint64) if bits is None else bits
         self.num_items, self.num_joined, self.first_key, self.last_key = 0, 0, _NO_KEY, 0
+
+    def advance(self, key: int) -> None:
+        """Prepare for the document with this key; a whole filter is always prepared."""
+
+    def locate(self, items: Hashes) -> Positions:
+        """Return where the bits of each item are in ``bits``."""
+        return find_positions(items, np.uint64(self.config.num_bits), self.config.num_hashes)
+
+    def count_set(self) -> int:
+        """Return the number of set bits."""
+        return int(np.bitwise_count(self.bits).sum())
 
     def has(self, items: Hashes) -> npt.NDArray[np.bool_]:
         """Whether each item was seen."""
-        return look_up(self.bits, items, self.config.num_hashes)
+        return look_up(self.bits, self.locate(items))
 
     def add(self, items: Hashes, key: int) -> npt.NDArray[np.bool_]:
         """Add a document's items one by one; whether each was seen before, in this document or another."""
-        seen = insert(self.bits, items, self.config.num_hashes)
+        seen = insert(self.bits, self.locate(items))
         self._note_added(int((~seen).sum()), key)
         return seen
 
     def add_lines(self, items: Hashes, counts: Offsets, key: int) -> Offsets:
         """Add a document's items, ``counts`` of them a line; how many of each line were seen before it."""
-        num_seen, num_new = insert_lines(self.bits, items, counts, self.config.num_hashes)
+        num_seen, num_new = insert_lines(self.bits, self.locate(items), counts)
         self._note_added(num_new, key)
         return num_seen
 
@@ -180,18 +224,14 @@ class Bloom:
 
     def false_positive_rate(self) -> float:
         """Current false positive rate."""
-        share = float(np.bitwise_count(self.bits).sum()) / self.config.num_bits
+        share = self.count_set() / self.config.num_bits
         return float(share**self.config.num_hashes)
 
     def join(self, url: str) -> None:
         """Add all that a stored filter has seen; raises what ``read_header`` raises."""
-        header = read_header(url, self.config)
-        with storage.open_input(url) as file:
-            file.seek(_HEADER.size)
-            for start in range(0, len(self.bits), _BLOCK_WORDS):
-                self.bits[start : start + _BLOCK_WORDS] |= np.frombuffer(file.read(8 * _BLOCK_WORDS), "<u8")
-        self.num_items += header.num_items
-        self.num_joined += header.num_items
+        num_items = join_stored(url, self.config, self.bits, range(sparse.NUM_CELLS))
+        self.num_items += num_items
+        self.num_joined += num_items
 
     def write(self, sink: ByteSink) -> None:
         """Write the filter."""
@@ -200,6 +240,62 @@ class Bloom:
         sink.write(_HEADER.pack(_FORMAT.magic, VERSION, *counts, config.sha256))
         for start in range(0, len(self.bits), _BLOCK_WORDS):
             sink.write(self.bits[start : start + _BLOCK_WORDS].astype("<u8", copy=False).tobytes())
+
+
+class _SparseBloom(Bloom):
+    """Those bits of a filter that the current batch of a shard's documents reads."""
+
+    def __init__(self, config: BloomFilterConfig, task: Task) -> None:
+        super().__init__(with_size(config.bloom, task), np.empty(0, np.uint64))
+        filters = pieces_of(task, config.filters)
+        answers = sparse.ShardAnswers(
+            filters, pieces_of(task, config.answers), self.config.sha256, task.shard.index
+        )
+        self._num_set = answers.num_set
+        self._batches = answers.read_batches(pieces_of(task, config.reader.input), self.config.num_bits)
+        self._load(*next(self._batches))
+
+    def _load(self, last_key: int, listed: Positions, bits: Bits) -> None:
+        self._batch_key = last_key
+        self._listed = listed
+        self.bits = bits
+        shift = (self.config.num_bits // max(1, len(listed))).bit_length()  # one or two positions a bucket
+        self._shift = np.uint64(shift)
+        self._starts = index_positions(listed, self._shift, (self.config.num_bits >> shift) + 1)
+
+    def advance(self, key: int) -> None:
+        while key > self._batch_key:
+            batch = next(self._batches, None)
+            if batch is None:
+                return
+            self._load(*batch)
+
+    def locate(self, items: Hashes) -> Positions:
+        positions = super().locate(items)
+        if not find_ranks(positions.reshape(-1), self._listed, self._starts, self._shift):
+            # This is no error of the whole shard: the guard drops the document, and names it.
+            raise LookupError("the first pass has skipped this document, or has read another text")
+        return positions
+
+    def count_set(self) -> int:
+        return self._num_set
+
+
+def join_stored(url: str, config: BloomConfig, bits: Bits, cells: range) -> int:
+    """Add some cells of a stored filter to ``bits``; return its items, or 0 for a sparse one."""
+    if url.endswith(sparse.SUFFIX):
+        for _ in sparse.insert_sparse(url, config.sha256, config.num_bits, bits, cells):
+            pass
+        return 0
+    header = read_header(url, config)
+    first = min(config.num_bits // 64, cells.start * sparse.count_cell_words(config.num_bits))
+    inside = bits[: config.num_bits // 64 - first]
+    with storage.open_input(url) as file:
+        file.seek(_HEADER.size + 8 * first)
+        for start in range(0, len(inside), _BLOCK_WORDS):
+            block = inside[start : start + _BLOCK_WORDS]
+            block |= np.frombuffer(file.read(block.nbytes), "<u8")
+    return header.num_items
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -230,8 +326,7 @@ def read_header(url: str, config: BloomConfig) -> Header:
             where=url,
             expected=f"{config.num_bits} bits, {config.num_hashes} hashes, of {config.unit}",
             got=f"{num_bits} bits, {num_hashes} hashes",
-            fix="give all jobs the same bloom settings, and with earlier filters their expected_items "
-            "(counter bloom/expected_items_max); one of the first release needs numbers_alike: true",
+            fix=sparse.SETTINGS_FIX,
         )
     if stored.num_bytes != _HEADER.size + num_bits // 8:
         raise FormatError("a Bloom filter is cut off", where=url, got=f"{stored.num_bytes} bytes")
@@ -280,7 +375,9 @@ def _line_items(line: Document, config: BloomConfig) -> Hashes:
     return ngram_hashes(compared_words(line, numbers=not config.numbers_alike), config.ngram_words)
 
 
-def _ports(bloom: BloomConfig, needs: Sequence[str], gives: tuple[str, ...]) -> Ports:
+def declare_ports(bloom: BloomConfig, needs: Sequence[str], gives: tuple[str, ...]) -> Ports:
+    """Return the ports of a job with this filter; of ``needs`` after the first, empty names are left out."""
+    needs = [needs[0], *filter(None, needs[1:])]
     if bloom.expected_items:
         return Ports(needs=tuple(needs), takes=(COUNTS,), gives=gives)
     return Ports(needs=(*needs, COUNTS), gives=gives)
@@ -288,6 +385,8 @@ def _ports(bloom: BloomConfig, needs: Sequence[str], gives: tuple[str, ...]) -> 
 
 def _filter_workload(config: BloomFilterConfig) -> Workload:
     bloom = config.bloom
+    if config.answers:
+        return workloads.sparse_bloom_filter(config.reader.input, config.writer)
     fixed = workloads.bloom_filter(config.reader.input, bloom.num_bits, config.writer)
     if bloom.expected_items:
         return fixed
@@ -298,6 +397,8 @@ def _filter_workload(config: BloomFilterConfig) -> Workload:
 
 def _fill_workload(config: FillConfig) -> Workload:
     bloom = config.bloom
+    if config.sparse:
+        return workloads.sparse_bloom_fill(config.reader.input, bloom.unit, bloom.false_positive_rate)
     fixed = workloads.bloom_fill(config.reader.input, bloom.num_bits)
     if bloom.expected_items:
         return fixed
@@ -305,28 +406,46 @@ def _fill_workload(config: FillConfig) -> Workload:
     return replace(counted, outputs={"filters": counted.memory_per_byte})
 
 
-def _new_filter(config: BloomConfig, task: Task) -> Bloom:
-    """Return an empty filter, sized from the counts unless the config names a size."""
+def with_size(config: BloomConfig, task: Task) -> BloomConfig:
+    """Return the config with a size from the counts, unless it names one."""
     num_items = config.expected_items or read_num_items(task, config.unit)
     task.counters.add("bloom/expected_items_max", num_items)
-    return Bloom(replace(config, expected_items=num_items))
+    return replace(config, expected_items=num_items)
 
 
 @role("dedup_tables")
-@ports(lambda config: _ports(config.bloom, needs=(config.reader.input,), gives=("filters",)))
+@ports(lambda config: declare_ports(config.bloom, needs=(config.reader.input,), gives=("filters",)))
 @workload(_fill_workload)
 def run_fill(config: FillConfig, task: Task) -> None:
     """Entry: a filter of the shard's documents."""
+    sized = with_size(config.bloom, task)
+    if config.sparse:
+        with task.output(f"filters/{task.shard_name}{sparse.SUFFIX}") as output:
+            writer = sparse.SparseWriter(
+                output, sized.sha256, sized.num_bits, pieces_of(task, config.reader.input)
+            )
+            for items, key in _read_items(config, task):
+                writer.add(find_positions(items, np.uint64(sized.num_bits), sized.num_hashes), key)
+            writer.finish()
+        return
+    bloom = Bloom(sized)
+    for items, key in _read_items(config, task):
+        bloom.add(items, key)
+    with task.output(f"filters/{task.shard_name}.bloom") as output:
+        bloom.write(output)
+    _report(task, bloom)
+
+
+def _read_items(config: FillConfig, task: Task) -> Iterator[tuple[Hashes, int]]:
+    """Yield the items and the key of each document of the shard."""
     account = account_of(task)
-    bloom = _new_filter(config.bloom, task)
+    if config.sparse:  # the second pass judges removed documents too, and only its writer leaves them out
+        account.is_removed = None
     documents = read_documents(pieces_of(task, config.reader.input), config.reader, account)
     guard = DocumentGuard(task, "hashing")
     for document, items in guard.each(documents, lambda document: items_of(document, config.bloom)):
-        bloom.add(items[items != 0] if config.bloom.unit == "lines" else items, document.key)
-    with task.output(f"filters/{task.shard_name}.bloom") as output:
-        bloom.write(output)
+        yield items[items != 0] if config.bloom.unit == "lines" else items, document.key
     report_reading(task, account)
-    _report(task, bloom)
 
 
 def _report(task: Task, bloom: Bloom) -> None:
@@ -340,7 +459,7 @@ def _report(task: Task, bloom: Bloom) -> None:
             expected=f"{bloom.config.expected_items:,} items, false positive rate "
             f"{bloom.config.false_positive_rate:.2g}",
             got=f"{bloom.num_items:,} items or more up to this shard, rate {rate:.2g}",
-            fix="--set jobs.JOB.config.bloom.expected_items=N, in the jobs of both passes, where N is the "
+            fix="--set jobs.JOB.config.bloom.expected_items=N, in all jobs of the filter, where N is the "
             "number of documents, lines or n-grams of the whole input",
         )
     if bloom.num_items > bloom.config.expected_items:
@@ -350,13 +469,17 @@ def _report(task: Task, bloom: Bloom) -> None:
             bloom.config.expected_items,
             rate,
         )
+    elif rate > _QUIET_RATE_FACTOR * bloom.config.false_positive_rate:  # sparse filters count no items
+        task.log.warning(
+            "the Bloom filter holds more items than expected: its false positive rate is %.2g", rate
+        )
 
 
 @role("dedup_filter")
 @ports(
-    lambda config: _ports(
+    lambda config: declare_ports(
         config.bloom,
-        needs=(config.reader.input, *filter(None, [config.filters, config.earlier])),
+        needs=(config.reader.input, config.filters, config.earlier, config.answers),
         gives=(config.writer.port, config.writer.rejected_port),
     )
 )
@@ -376,11 +499,14 @@ def run_filter(config: BloomFilterConfig, task: Task) -> None:
             got=f"{task.num_shards} shards",
             fix="--set jobs.JOB.sharding.mode=whole, or give the filters of run_fill as an input",
         )
-    bloom = _new_filter(config.bloom, task)
+    filters = [piece.url for piece in pieces_of(task, config.filters)] if config.filters else []
+    if not config.answers and any(url.endswith(sparse.SUFFIX) for url in filters):
+        fix = "--set jobs.JOB.config.answers=answers, with that input from a job of bloom.merge.run_merge"
+        raise ConfigError("sparse filters need answers", where=task.job.name, fix=fix)
+    bloom = _SparseBloom(config, task) if config.answers else Bloom(with_size(config.bloom, task))
     for piece in pieces_of(task, config.earlier) if config.earlier else ():
         bloom.join(piece.url)
-    filters = [piece.url for piece in pieces_of(task, config.filters)] if config.filters else []
-    block = DropSeen(bloom, filters)
+    block = DropSeen(bloom, () if config.answers else filters)
     run_blocks(task, [block], reader=config.reader, writer=config.writer)
     if block.shown:
         rows = [[line, count] for line, count in block.shown.items()]
@@ -401,10 +527,19 @@ class DropSeen(Filter):
         self._bloom, self._filters = bloom, filters
         self.shown: dict[str, int] = {}
 
-    def judge(self, document: Document) -> str | None:
-        """Look up the document's items, then add them."""
+    def process(self, documents: Iterator[Document]) -> Iterator[Document]:
+        """Keep or drop each document."""
+        return super().process(map(self._prepare, documents))
+
+    def _prepare(self, document: Document) -> Document:
+        """Read files outside ``judge``, where their time and their errors would be blamed on a document."""
         if self._filters:
             self._join_before(document.key)
+        self._bloom.advance(document.key)
+        return document
+
+    def judge(self, document: Document) -> str | None:
+        """Look up the document's items, then add them."""
         config = self._bloom.config
         if config.unit == "paragraphs":
             return self._judge_paragraphs(document)

@@ -13,6 +13,7 @@ from tokenmill.native import compiled, compiled_inline
 __all__: list[str] = []
 
 Bits = npt.NDArray[np.uint64]
+Positions = npt.NDArray[np.uint64]
 Flags = npt.NDArray[np.bool_]
 
 
@@ -41,39 +42,48 @@ def _add_modulo(left: np.uint64, right: np.uint64, size: np.uint64) -> np.uint64
 
 
 @compiled
-def look_up(bits: Bits, items: Hashes, num_hashes: int) -> Flags:
-    """Whether all bits of each item are set. No read depends on another, so their waits overlap."""
-    size, seen = np.uint64(len(bits) * 64), np.empty(len(items), np.bool_)
+def find_positions(items: Hashes, size: np.uint64, num_hashes: int) -> Positions:
+    """Return the bits of items in a filter of ``size`` bits, as [items, num_hashes]."""
+    positions = np.empty((len(items), num_hashes), np.uint64)
     for index in range(len(items)):
         position, step = _first_position(items[index], size)
-        found = ONE
         for number in range(num_hashes):
-            found &= bits[position >> np.uint64(6)] >> (position & np.uint64(63))
+            positions[index, number] = position
             position = _add_modulo(position, step, size)
             step = _add_modulo(step, np.uint64(number + 1), size)
+    return positions
+
+
+@compiled
+def look_up(bits: Bits, positions: Positions) -> Flags:
+    """Whether all bits of each item are set. No read depends on another, so their waits overlap."""
+    seen = np.empty(len(positions), np.bool_)
+    for index in range(len(positions)):
+        found = ONE
+        for number in range(positions.shape[1]):
+            position = positions[index, number]
+            found &= bits[position >> np.uint64(6)] >> (position & np.uint64(63))
         seen[index] = found == ONE
     return seen
 
 
 @compiled
-def insert(bits: Bits, items: Hashes, num_hashes: int) -> Flags:
+def insert(bits: Bits, positions: Positions) -> Flags:
     """Set all bits of each item; whether they were all set before, item by item."""
-    size, seen = np.uint64(len(bits) * 64), np.empty(len(items), np.bool_)
-    for index in range(len(items)):
-        position, step = _first_position(items[index], size)
+    seen = np.empty(len(positions), np.bool_)
+    for index in range(len(positions)):
         found = ONE
-        for number in range(num_hashes):
+        for number in range(positions.shape[1]):
+            position = positions[index, number]
             word, shift = position >> np.uint64(6), position & np.uint64(63)
             found &= bits[word] >> shift
             bits[word] |= ONE << shift
-            position = _add_modulo(position, step, size)
-            step = _add_modulo(step, np.uint64(number + 1), size)
         seen[index] = found == ONE
     return seen
 
 
 @compiled
-def insert_lines(bits: Bits, items: Hashes, counts: Offsets, num_hashes: int) -> tuple[Offsets, int]:
+def insert_lines(bits: Bits, positions: Positions, counts: Offsets) -> tuple[Offsets, int]:
     """Add items line by line, given their number in each line.
 
     Returns:
@@ -83,13 +93,94 @@ def insert_lines(bits: Bits, items: Hashes, counts: Offsets, num_hashes: int) ->
     start = num_new = 0
     for line in range(len(counts)):
         if counts[line]:
-            own = items[start : start + counts[line]]
-            for is_seen in look_up(bits, own, num_hashes):
+            own = positions[start : start + counts[line]]
+            for is_seen in look_up(bits, own):
                 num_seen[line] += is_seen
-            for is_seen in insert(bits, own, num_hashes):
+            for is_seen in insert(bits, own):
                 num_new += not is_seen
             start += counts[line]
     return num_seen, num_new
+
+
+@compiled_inline
+def _append_gap(data: Bytes, size: int, gap: np.uint64) -> int:
+    while gap >= np.uint64(128):
+        data[size] = (gap & np.uint64(127)) | np.uint64(128)
+        gap >>= np.uint64(7)
+        size += 1
+    data[size] = gap
+    return size + 1
+
+
+@compiled
+def encode_gaps(positions: Positions, cell_bits: np.uint64, num_cells: int) -> tuple[Bytes, Positions]:
+    """Return the gaps between the distinct ones of ascending positions as LEB128, and the borders of cells.
+
+    The borders are [num_cells + 1, 2]: the offset of the next gap, and the position before it.
+    """
+    data = np.empty(10 * len(positions), np.uint8)
+    borders = np.empty((num_cells + 1, 2), np.uint64)
+    size = index = 0
+    before = np.uint64(0)
+    for cell in range(num_cells + 1):
+        while index < len(positions) and positions[index] < np.uint64(cell) * cell_bits:
+            gap = positions[index] - before
+            if gap or index == 0:
+                size = _append_gap(data, size, gap)
+            before = positions[index]
+            index += 1
+        borders[cell, 0] = size
+        borders[cell, 1] = before
+    return data[:size], borders
+
+
+@compiled
+def decode_gaps(data: Bytes, position: np.uint64) -> Positions:
+    """Return the positions that follow a position at these gaps."""
+    positions = np.empty(len(data), np.uint64)
+    count = shift = np.uint64(0)
+    for byte in data:  # without a branch, since the lengths of gaps are random
+        position += np.uint64(byte & 127) << shift
+        positions[count] = position
+        goes_on = np.uint64(byte >> 7)
+        count += ONE - goes_on
+        shift = (shift + np.uint64(7)) * goes_on
+    return positions[: np.int64(count)]
+
+
+@compiled
+def index_positions(listed: Positions, shift: np.uint64, num_buckets: int) -> npt.NDArray[np.uint32]:
+    """Return for each value of ``position >> shift`` where it begins among ascending positions."""
+    starts = np.zeros(num_buckets + 1, np.uint32)
+    for position in listed:
+        starts[(position >> shift) + ONE] += 1
+    for bucket in range(num_buckets):
+        starts[bucket + 1] += starts[bucket]
+    return starts
+
+
+@compiled
+def find_ranks(
+    positions: Positions, listed: Positions, starts: npt.NDArray[np.uint32], shift: np.uint64
+) -> bool:
+    """Replace positions by their indices in ``listed``; return whether all are there."""
+    if not len(listed):
+        return not len(positions)
+    last = np.uint64(len(listed) - 1)
+    ranks = np.empty(len(positions), np.uint64)
+    # The first two loops have no branch, so their waits for memory overlap.
+    for index in range(len(positions)):
+        ranks[index] = min(last, np.uint64(starts[positions[index] >> shift]))
+    for index in range(len(positions)):
+        ranks[index] = min(last, ranks[index] + np.uint64(listed[ranks[index]] < positions[index]))
+    for index in range(len(positions)):
+        rank = ranks[index]
+        while rank < last and listed[rank] < positions[index]:
+            rank += ONE
+        if listed[rank] != positions[index]:
+            return False
+        positions[index] = rank
+    return True
 
 
 @compiled

@@ -1,0 +1,59 @@
+"""The job between the two passes of a sparse Bloom filter, each of whose shards holds a range of its bits."""
+
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from tokenmill.data.dedup import workloads
+from tokenmill.data.dedup.bloom import BloomConfig, declare_ports, join_stored, with_size
+from tokenmill.data.dedup.bloom.sparse import NUM_CELLS, SUFFIX, count_cell_words, write_answers
+from tokenmill.data.pipeline import pieces_of
+from tokenmill.errors import ConfigError
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import ports, role
+from tokenmill.run_folder.jobs.workload import workload
+
+__all__: list[str] = []
+
+
+@dataclass(frozen=True, kw_only=True)
+class BloomMergeConfig:
+    """Settings of the merge of sparse filters."""
+
+    bloom: BloomConfig = field(default_factory=BloomConfig)
+    """The filter."""
+    earlier: str = ""
+    """Name of an input with filters of documents that came before all of these; empty: there are none."""
+
+
+@role("dedup_tables")
+@ports(lambda config: declare_ports(config.bloom, needs=("filters", config.earlier), gives=("answers",)))
+@workload(lambda config: workloads.bloom_merge("filters", config.earlier))
+def run_merge(config: BloomMergeConfig, task: Task) -> None:
+    """Entry: tell each sparse filter which of its bits were set before, in a range (sharding mode count).
+
+    Raises:
+        ConfigError: the filters are not sparse, or are divided among the shards.
+        FormatError: a filter is damaged, or was made with other settings.
+    """
+    where = f"job {task.job.name}"
+    if task.job.sharding.mode == "pieces" and task.num_shards > 1:
+        fix = f"--set jobs.{task.job.name}.sharding.mode=count"
+        raise ConfigError("every shard needs all sparse filters", where=where, fix=fix)
+    filters = pieces_of(task, "filters")
+    if not filters[0].name.endswith(SUFFIX):
+        fix = "--set jobs.JOB_OF_RUN_FILL.config.sparse=true"
+        raise ConfigError("the filters are not sparse", where=where, got=filters[0].url, fix=fix)
+    bloom = with_size(config.bloom, task)
+    cell_words = count_cell_words(bloom.num_bits)
+    first, end = (NUM_CELLS * (task.shard.index + side) // task.num_shards for side in (0, 1))
+    # A filter that is sized for far more than this input takes several steps.
+    max_bytes = workloads.find_bloom_range_bytes(sum(piece.num_bytes for piece in filters) / task.num_shards)
+    step = max(1, max_bytes // (8 * cell_words))
+    for start in range(first, end, step):
+        cells = range(start, min(end, start + step))
+        bits = np.zeros(len(cells) * cell_words, np.uint64)
+        for piece in pieces_of(task, config.earlier) if config.earlier else ():
+            join_stored(piece.url, bloom, bits, cells)
+        with task.output(f"answers/{start:05d}.answers") as output:
+            write_answers(output, filters, bloom.sha256, bloom.num_bits, bits, cells)

@@ -1,0 +1,230 @@
+"""The files of a Bloom filter that no task holds whole.
+
+A *sparse filter* lists the bits that the documents of one shard set, batch by batch. A file of *answers* says
+for a range of bits which of those were set before their batch. Ranges consist of *cells*, equal parts of the
+filter, so that a sparse filter can be read by range without knowing how many ranges there will be.
+
+Both are of version 1 and little endian, and their numbers are uint64. They begin with magic (``TMSPARS`` or
+``TMANSWR``, and a zero), version (uint32), four zeros, SHA-256 of the settings, and SHA-256 of the pieces of
+the shard (zeros in answers). They end with three numbers::
+
+    sparse    for each batch the gaps between its ascending positions, as LEB128
+              for each border of cells and each batch: offset of the next gap, position before it
+              for each batch its last document key
+              batches, 0, size of the file
+    answers   for each shard and each batch: the number of answers, and a bit for each
+              for each shard its offset; the end of the last
+              shards, set bits of the range, size of the file
+"""
+
+import hashlib
+import io
+import struct
+from collections.abc import Iterator, Sequence
+from typing import BinaryIO
+
+import numpy as np
+
+from tokenmill import storage
+from tokenmill.data.dedup.bloom.kernels import Bits, Flags, Positions, decode_gaps, encode_gaps, insert
+from tokenmill.data.text.mapped import BinaryFormat, unpack_header
+from tokenmill.errors import ConfigError, FormatError
+from tokenmill.run_folder.jobs.job import Piece
+
+__all__: list[str] = []
+
+SUFFIX = ".sparse"
+NUM_CELLS = 2048
+SETTINGS_FIX = (
+    "give all jobs the same bloom settings, and with earlier filters their expected_items "
+    "(counter bloom/expected_items_max); one of the first release needs numbers_alike: true"
+)
+_BATCH_POSITIONS = 1 << 24
+"""Bounds the memory of both passes. Smaller batches have larger gaps, and are read in smaller parts."""
+_HEADER = struct.Struct("<8sI4x32s32s")
+_TRAILER = struct.Struct("<QQQ")
+_SPARSE = BinaryFormat(name="a sparse Bloom filter", magic=b"TMSPARS\0", version=1, header=_HEADER)
+_ANSWERS = BinaryFormat(name="a file of Bloom answers", magic=b"TMANSWR\0", version=1, header=_HEADER)
+
+
+def count_cell_words(num_bits: int) -> int:
+    """Return the 64-bit words of a cell; the last cells may lie beyond the filter."""
+    return -(-num_bits // (64 * NUM_CELLS))
+
+
+def _digest_pieces(pieces: Sequence[Piece]) -> bytes:
+    return hashlib.sha256(
+        np.array([(each.file_index, each.start, each.end) for each in pieces], "<u8")
+    ).digest()
+
+
+def _write_end(output: storage.OutputFile, numbers: Positions, count: int, num_set: int = 0) -> None:
+    output.write(numbers.astype("<u8").tobytes())
+    output.write(_TRAILER.pack(count, num_set, output.num_bytes + _TRAILER.size))
+
+
+class _File:
+    """An open file of either kind, with its header and trailer checked."""
+
+    def __init__(self, file: BinaryIO, url: str, kind: BinaryFormat, settings: bytes) -> None:
+        self._file = file
+        self.url = url
+        found, self.pieces = unpack_header(file.read(_HEADER.size), url, kind)
+        if found != settings:
+            raise FormatError(f"{kind.name} of other settings", where=url, fix=SETTINGS_FIX)
+        self._end = file.seek(0, 2) - _TRAILER.size
+        self.count, self.num_set, size = _TRAILER.unpack(self.read(self._end, self._end + _TRAILER.size))
+        if size != self._end + _TRAILER.size:
+            raise FormatError(f"{kind.name} is cut off", where=url, fix="tokenmill verify RUN --repair")
+
+    def read(self, start: int, end: int) -> bytes:
+        self._file.seek(start)
+        return self._file.read(end - start)
+
+    def read_numbers(self, back: int, count: int) -> list[int]:
+        """Return ``count`` numbers that begin ``back`` numbers before the trailer."""
+        start = self._end - 8 * back
+        return list(struct.unpack(f"<{count}Q", self.read(start, start + 8 * count)))
+
+    def read_batches(self, cells: range, num_bits: int) -> Iterator[Positions]:
+        """Yield for each batch of a sparse filter its positions in some cells, counted from the first."""
+        starts, ends = (
+            self.read_numbers((2 * (NUM_CELLS - border) + 3) * self.count, 2 * self.count)
+            for border in (cells.start, cells.stop)
+        )
+        cell_bits = 64 * count_cell_words(num_bits)
+        low = cells.start * cell_bits
+        for start, before, end in zip(starts[::2], starts[1::2], ends[::2], strict=True):
+            gaps = np.frombuffer(self.read(start, end), np.uint8)
+            positions = decode_gaps(gaps, np.uint64((before - low) % 2**64))
+            # The kernels check no bounds.
+            if len(positions) and low + int(positions.max()) >= min(num_bits, cells.stop * cell_bits):
+                fix = "tokenmill verify RUN --repair"
+                raise FormatError("a sparse Bloom filter is damaged", where=self.url, fix=fix)
+            yield positions
+
+
+class SparseWriter:
+    """Writes the sparse filter of a shard's pieces."""
+
+    def __init__(
+        self, output: storage.OutputFile, settings: bytes, num_bits: int, pieces: Sequence[Piece]
+    ) -> None:
+        self._output = output
+        self._cell_bits = np.uint64(64 * count_cell_words(num_bits))
+        self._batch = bytearray()
+        self._key = 0
+        self._borders = [np.empty((NUM_CELLS + 1, 0), np.uint64)]
+        self._last_keys: list[int] = []
+        output.write(_HEADER.pack(_SPARSE.magic, _SPARSE.version, settings, _digest_pieces(pieces)))
+
+    def add(self, positions: Positions, key: int) -> None:
+        """Add the bits of the next document."""
+        if len(self._batch) >= 8 * _BATCH_POSITIONS:
+            self._write_batch()
+        self._batch += positions.tobytes()
+        self._key = key
+
+    def finish(self) -> None:
+        """Write the last batch, and the end of the file."""
+        self._write_batch()
+        numbers = np.append(np.hstack(self._borders), np.array(self._last_keys, np.uint64))
+        _write_end(self._output, numbers, len(self._last_keys))
+
+    def _write_batch(self) -> None:
+        positions = np.frombuffer(self._batch, np.uint64)
+        positions.sort()
+        gaps, borders = encode_gaps(positions, self._cell_bits, NUM_CELLS)
+        borders[:, 0] += np.uint64(self._output.num_bytes)
+        self._output.write(gaps.tobytes())
+        self._borders.append(borders)
+        self._last_keys.append(self._key)
+        self._batch = bytearray()
+
+
+def insert_sparse(url: str, settings: bytes, num_bits: int, bits: Bits, cells: range) -> Iterator[Flags]:
+    """Set the bits of a sparse filter in ``bits``, which are some cells; yield the answers for each batch."""
+    with storage.open_input(url) as file:
+        for positions in _File(file, url, _SPARSE, settings).read_batches(cells, num_bits):
+            yield insert(bits, positions.reshape(-1, 1))
+
+
+def write_answers(
+    output: storage.OutputFile,
+    filters: Sequence[Piece],
+    settings: bytes,
+    num_bits: int,
+    bits: Bits,
+    cells: range,
+) -> None:
+    """Set the bits of all shards' sparse filters in ``bits``, which are some cells, and write the answers."""
+    output.write(_HEADER.pack(_ANSWERS.magic, _ANSWERS.version, settings, b""))
+    offsets = [output.num_bytes]
+    for piece in _in_order(filters):
+        for answers in insert_sparse(piece.url, settings, num_bits, bits, cells):
+            output.write(len(answers).to_bytes(8, "little") + np.packbits(answers).tobytes())
+        offsets.append(output.num_bytes)
+    _write_end(output, np.array(offsets, np.uint64), len(filters), int(np.bitwise_count(bits).sum()))
+
+
+def _in_order(files: Sequence[Piece]) -> list[Piece]:
+    """Return files by the numbers in their names, which outgrow their leading zeros in a very large job."""
+    return sorted(files, key=lambda piece: (len(piece.name), piece.name))
+
+
+class ShardAnswers:
+    """The answers of all ranges for one shard.
+
+    Attributes:
+        num_set: set bits of the whole filter, after the last shard.
+    """
+
+    def __init__(
+        self, filters: Sequence[Piece], answers: Sequence[Piece], settings: bytes, shard: int
+    ) -> None:
+        if shard >= len(filters):
+            raise _other_shards(filters[-1].url)
+        self._url = _in_order(filters)[shard].url
+        self._settings = settings
+        self._ranges: list[io.BytesIO] = []
+        self.num_set = 0
+        for piece in _in_order(answers):
+            with storage.open_input(piece.url) as file:
+                stored = _File(file, piece.url, _ANSWERS, settings)
+                if stored.count != len(filters):
+                    raise _other_answers(piece.url)
+                self._ranges.append(
+                    io.BytesIO(stored.read(*stored.read_numbers(stored.count + 1 - shard, 2)))
+                )
+                self.num_set += stored.num_set
+
+    def read_batches(self, pieces: Sequence[Piece], num_bits: int) -> Iterator[tuple[int, Positions, Bits]]:
+        """Yield for each batch its last key, its positions, and a bit for each: whether it was set before."""
+        with storage.open_input(self._url) as file:
+            stored = _File(file, self._url, _SPARSE, self._settings)
+            if stored.pieces != _digest_pieces(pieces):
+                raise _other_shards(self._url)
+            last_keys = stored.read_numbers(stored.count, stored.count)
+            for key, positions in zip(
+                last_keys, stored.read_batches(range(NUM_CELLS), num_bits), strict=True
+            ):
+                answers = np.concatenate([_read_answers(each) for each in self._ranges])
+                if len(answers) != len(positions):
+                    raise _other_answers(self._url)
+                padded = np.pad(answers, (0, -len(answers) % 64))
+                yield key, positions, np.packbits(padded, bitorder="little").view("<u8")
+
+
+def _read_answers(stream: BinaryIO) -> Flags:
+    count = int.from_bytes(stream.read(8), "little")
+    return np.unpackbits(np.frombuffer(stream.read(-(-count // 8)), np.uint8), count=count).view(np.bool_)
+
+
+def _other_shards(url: str) -> ConfigError:
+    fix = "give the jobs of run_fill and run_filter the same documents and the same sharding"
+    return ConfigError("the sparse filters are of other shards than this job's", where=url, fix=fix)
+
+
+def _other_answers(url: str) -> FormatError:
+    fix = "give this job the filters that the job of run_merge reads, and all its answers"
+    return FormatError("the answers do not belong to these sparse filters", where=url, fix=fix)
