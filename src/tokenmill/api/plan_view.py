@@ -146,13 +146,10 @@ def show_plan(
     hours = sum(preview.core_hours for preview in previews)
     site = site_of(executor)
     cost = hours * site.core_hour_cost + sum(preview.gpu_hours for preview in previews) * site.gpu_hour_cost
-    slowdowns = describe_task_limits(recipe) + describe_reading_times(recipe, previews)
+    slowdowns = _list_warnings(recipe, previews, executor)
     sizes = {preview.name: preview.size for preview in previews if preview.name not in skipped}
     to_do = [job for job in recipe.jobs if job.name in sizes]
     shortages = [line for job in to_do for line in describe_shortages(job, sizes[job.name], executor)]
-    slowdowns += [
-        line for job in to_do for line in describe_unchecked_scratch(job, sizes[job.name], executor)
-    ]
     limits = _list_limits(executor, slowdowns, shortages)
     estimates = estimate_imports(recipe, skipped) | predicted
     summary = summarize_plan(recipe, previews, estimates, executor, storage.absolute(run_dir))
@@ -185,6 +182,15 @@ def show_plan(
     return RunPlan(
         jobs=by_name, estimates=value["outlooks"], core_hours=hours, cost=cost, summary=value["summary"]
     )
+
+
+def _list_warnings(recipe: Recipe, previews: Sequence[JobPreview], executor: Executor) -> list[str]:
+    lines = describe_task_limits(recipe) + describe_reading_times(recipe, previews)
+    jobs = {job.name: job for job in recipe.jobs}
+    for preview in previews:
+        if preview.state != "complete":
+            lines += describe_unchecked_scratch(jobs[preview.name], preview.size, executor)
+    return lines
 
 
 def _list_limits(executor: Executor, slowdowns: Sequence[str], shortages: Sequence[str]) -> list[str]:

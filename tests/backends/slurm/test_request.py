@@ -1,5 +1,6 @@
 """Needs against nodes of real size and a site's ceilings; tools/faults/real_size asks a real SLURM."""
 
+import re
 import subprocess
 from dataclasses import replace
 
@@ -13,13 +14,17 @@ from tokenmill.backends.slurm.controller import sample_header
 from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.errors import ConfigError, QueueFullError, SubmissionError
 from tokenmill.executors.control.preview import preview_recipe
-from tokenmill.executors.planning.forecast import JobSize
-from tokenmill.executors.planning.shortages import describe_refusals, describe_shortages
+from tokenmill.executors.planning.forecast import JobSize, granted_resources
+from tokenmill.executors.planning.shortages import (
+    describe_refusals,
+    describe_shortages,
+    describe_unchecked_scratch,
+)
 from tokenmill.executors.sites.section import SiteSection, TimeTier
 from tokenmill.executors.sites.site import Site, site_file_values
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.jobs.job import GangPart, Job, Recipe, Resources, Sharding
-from tokenmill.run_folder.jobs.workload import Workload
+from tokenmill.run_folder.jobs.workload import InputCost, Workload
 from tokenmill.values import build
 
 GB = 10**9
@@ -265,3 +270,56 @@ def test_under_a_plugin_the_default_time_fits_the_ceiling_of_the_number_of_nodes
     policy = SlurmExecutor(Site(name="s", max_time_seconds=1800, max_time_by_nodes=tiers)).limit_policy
     jobs = [replace(gang(tasks=tasks, cpus=128), sized=("time_seconds",)) for tasks in (3, 4)]
     assert [policy.fit_default_time(job).resources.time_seconds for job in jobs] == [1800, HOUR]
+
+
+def sorting(*settings):
+    """Return the job `sort` of `code`, and a size with shards of 1 GB."""
+    recipe = recipes.load_recipe("code", settings, need_inputs=False)
+    return next(job for job in recipe.jobs if job.name == "sort"), JobSize(
+        input_bytes=500 * GB, num_shards=500
+    )
+
+
+@pytest.mark.usefixtures("whole_nodes")
+def test_the_scratch_space_of_all_tasks_of_a_node_is_checked():
+    small = SlurmExecutor(replace(SITE, cpu_jobs=SiteSection(scratch_bytes_per_node=200 * GB)))
+    [line] = describe_refusals(*sorting(), small)
+    assert "for 120 of them" in line
+    fixes = re.findall(r"--set (\S+)", line)
+    assert fixes[0] == "jobs.sort.resources.cpus=4"
+    assert [describe_shortages(*sorting(fix), small) for fix in fixes] == [[], []]
+    assert not describe_shortages(*sorting(), SlurmExecutor(replace(SITE, scratch_bytes_per_node=600 * GB)))
+    assert not describe_unchecked_scratch(*sorting(), small)
+    assert "600 GB in TMPDIR" in describe_unchecked_scratch(*sorting(), SlurmExecutor(SITE))[0]
+    with pytest.raises(SubmissionError, match="TMPDIR"):
+        admit_run(alone(gang(tasks=4, scratch_bytes=60 * GB)), "run", small, "process", detach=False)
+
+
+@pytest.mark.usefixtures("whole_nodes")
+def test_scratch_space_in_memory_is_asked_for_as_memory():
+    executor = SlurmExecutor(replace(SITE, scratch_in_memory=True))
+    assert granted_resources(*sorting(), SlurmExecutor(SITE)).memory_bytes == 2 * GB
+    assert granted_resources(*sorting(), executor).memory_bytes == 6 * GB
+    assert not describe_shortages(*sorting(), executor) + describe_unchecked_scratch(*sorting(), executor)
+    for setting in (f"memory_bytes={2 * GB}", f"scratch_bytes={300 * GB}"):
+        [line] = describe_shortages(*sorting(f"jobs.sort.resources.{setting}"), executor)
+        assert "TMPDIR, which is in memory" in line
+
+
+@pytest.mark.usefixtures("whole_nodes")
+def test_a_further_input_adds_to_time_memory_and_output(tmp_path):
+    (tmp_path / "index.txt").write_text("a" * 9000)
+    cost = InputCost(seconds_per_gb=1e9, memory_per_byte=1e6, outputs={"out": 1})
+    workload = Workload(seconds_per_gb=1e9, memory_bytes=GB, outputs={"out": 2}, other_inputs={"index": cost})
+    job = replace(array(), inputs={"lines": "text", "index": "index"}, workload=workload)
+    recipe = Recipe(name="r", inputs={"text": ("a.txt",), "index": ("index.txt",)}, jobs=(job,))
+    [preview] = preview_recipe(recipe, "run", SlurmExecutor(SITE))
+    assert (preview.size.seconds, preview.size.outputs) == (10_000, {"out": 11_000})
+    granted = granted_resources(job, preview.size, SlurmExecutor(SITE))
+    assert (granted.memory_bytes, granted.time_seconds) == (10 * GB, 9 * HOUR)
+    assert Workload(**job.recorded()["workload"]) == workload
+    plain = array().recorded()  # frozen code of earlier releases reads it
+    assert not {"other_inputs", "scratch_per_byte", "scratch_bytes"} & {
+        *plain["workload"],
+        *plain["resources"],
+    }

@@ -8,8 +8,8 @@ from tokenmill import recipes
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.planning.forecast import JobSize
-from tokenmill.executors.planning.shortages import describe_memory_shortages
-from tokenmill.run_folder.jobs.job import Resources
+from tokenmill.executors.planning.shortages import describe_memory_shortages, describe_shortages
+from tokenmill.run_folder.jobs.job import Job, Resources
 
 
 def warnings(num_bytes, executor):
@@ -29,3 +29,10 @@ def test_on_a_cluster_the_known_size_of_its_nodes_counts(limit, count):
     executor = create_autospec(SlurmExecutor, instance=True)
     executor.bounded.return_value = Resources(max_memory_bytes=limit)
     assert len(warnings(1e12, executor)) == count
+
+
+def test_scratch_space_beyond_this_machine_is_named(monkeypatch):
+    monkeypatch.setattr("tokenmill.system.is_in_memory", lambda _: False)
+    little, much = (Job(name="a", entry="a.b", resources=Resources(scratch_bytes=n)) for n in (1, 10**18))
+    assert not describe_shortages(little, JobSize(), LocalExecutor())
+    assert "set TMPDIR to a larger disk" in describe_shortages(much, JobSize(), LocalExecutor())[0]
