@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 
 from tokenmill import storage
 from tokenmill.cli import app
-from tokenmill.data.removal import journal, workers
+from tokenmill.data.removal import journal
 from tokenmill.data.text_index import TextShard
 from tokenmill.executors.control.driver_lock import lock_run
 from tokenmill.run_folder.reading import folders_of
@@ -439,7 +439,7 @@ def test_processes_and_search_indexes(tmp_path, monkeypatch):
         "search": job("tokenmill.data.inspect.search.run", {"documents": "clean.documents"})
     }
     run = start(tmp_path, jobs, make_pages())
-    monkeypatch.setattr(workers, "_BYTES_PER_PROCESS", 1)
+    monkeypatch.setattr("tokenmill.api.passes.runner._MAX_OWN_SECONDS", 0)
     remove(run, "--domain", "site0.test", "--yes", "--processes", 2)
     found = json.loads(invoke("inspect", run, "--search", "*", "--limit", 100, "--json").stdout)
     assert {hit["id"] for hit in found["hits"]} == {f"page-{n}" for n in range(30) if n % 10}

@@ -150,8 +150,8 @@ def test_a_part_of_an_epoch_and_its_draft(corpus, monkeypatch):
     facts = corpus.check()
     assert facts["distinct_tokens"] == facts["tokens"]
     corpus.check("--step", 5, last_step=5)
-    monkeypatch.setattr("tokenmill.training_summary.spill.MAX_HELD_BYTES", 1000)
-    assert corpus.summarize() == facts
+    monkeypatch.setattr("tokenmill.training_summary.steps._DOMAIN_PART_BYTES", 10)
+    assert corpus.summarize("--executor", "local") == facts
     assert (
         call("training-summary", corpus.run_dir, "--quiet").split() == list(facts["domains"]["largest"])[:2]
     )

@@ -20,6 +20,7 @@ The modules below both those and the commands::
     tuning                      the first check of a fine-tuning's rows, and its CPU threads
     evaluation_run              the run that scores models
     placement                   the executor of a run
+    passes, removal             verify, remove, training-summary and the search
     changes                     configs that changed since the run was last started
     repetition                  changed trainings, and the options of ``repeat``
     estimates, plan_view        predictions, and the plan as it is shown

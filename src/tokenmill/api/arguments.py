@@ -1,13 +1,19 @@
 """Checks of the arguments of the Python functions; for a command, its parser makes the same ones."""
 
+import contextlib
 import dataclasses
 import os
+import traceback
 import typing
-from collections.abc import Collection, Mapping, Sequence
-from typing import Any, TypeVar
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any, TypedDict, TypeVar
 
 from tokenmill import config
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, JobError
+from tokenmill.executors.control.trust import trust_scope
+from tokenmill.executors.main_module import without_main_module
+from tokenmill.listing.cache import cached_listings
+from tokenmill.run_folder.secrets.streams import filtered_streams
 from tokenmill.values import check_range
 
 __all__: list[str] = []
@@ -84,3 +90,36 @@ def _plain(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return [_plain(item) for item in value]
     return value.tolist() if hasattr(value, "tolist") else value
+
+
+class PlacementKeywords(TypedDict, total=False):
+    """The fields of ``PlacementOptions``."""
+
+    executor: str
+    site: PathLike
+    workers: int
+
+
+@contextlib.contextmanager
+def called_from_python(where: str, *, trust_run: bool = False) -> Iterator[None]:
+    """List each input once, keep the caller's script out of workers, and let no job end the caller.
+
+    Raises:
+        JobError: code of the user, which this process has imported or run, has called ``sys.exit``.
+    """
+    try:
+        with (
+            cached_listings(),
+            without_main_module(),
+            trust_scope(is_trusted=trust_run is True),
+            filtered_streams(),
+        ):
+            yield
+    except SystemExit as error:
+        frame = traceback.extract_tb(error.__traceback__)[-1]
+        raise JobError(
+            f"code of a job has tried to end the process that called {where}",
+            where=f"{frame.filename} line {frame.lineno}",
+            got=f"sys.exit({error.code!r})",
+            fix="return from the job, or raise an exception",
+        ) from error

@@ -11,6 +11,7 @@ from tokenmill.api.arguments import (
     PathLike,
     build_options,
     build_overrides,
+    called_from_python,
     check_keywords,
     path_text,
 )
@@ -23,7 +24,7 @@ from tokenmill.api.evaluation_run import (
 )
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import output_of_function
-from tokenmill.api.running import DriverKeywords, build_placement, called_from_python
+from tokenmill.api.running import DriverKeywords, build_placement
 from tokenmill.errors import ConfigError
 
 if TYPE_CHECKING:  # it imports torch, which a login host need not load

@@ -1,16 +1,16 @@
 """``tokenmill.run`` and ``tokenmill.plan``."""
 
-import contextlib
-import traceback
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, TypedDict, Unpack
+from collections.abc import Mapping, Sequence
+from typing import Any, Unpack
 
 from tokenmill import recipes
 from tokenmill.api.arguments import (
     Overrides,
     PathLike,
+    PlacementKeywords,
     build_options,
     build_overrides,
+    called_from_python,
     check_keywords,
     path_text,
 )
@@ -21,22 +21,11 @@ from tokenmill.api.placement import PlacementOptions, make_executor
 from tokenmill.api.plan_view import RunPlan, load_for_plan, show_plan
 from tokenmill.api.runs import Run
 from tokenmill.config import Override
-from tokenmill.errors import ConfigError, JobError
-from tokenmill.executors.control.trust import trust_scope
-from tokenmill.executors.main_module import names_in_main, without_main_module
-from tokenmill.listing.cache import cached_listings
+from tokenmill.errors import ConfigError
+from tokenmill.executors.main_module import names_in_main
 from tokenmill.run_folder.jobs.job import Recipe
-from tokenmill.run_folder.secrets.streams import filtered_streams
 
 __all__ = ["plan", "run"]
-
-
-class PlacementKeywords(TypedDict, total=False):
-    """The fields of ``PlacementOptions``."""
-
-    executor: str
-    site: PathLike
-    workers: int
 
 
 class DriverKeywords(PlacementKeywords, total=False):
@@ -128,31 +117,6 @@ def plan(
         )
         _refuse_main_module(loaded, placement)
         return show_plan(output, loaded, folder, make_executor(placement, only_look=True), hardware)
-
-
-@contextlib.contextmanager
-def called_from_python(where: str, *, trust_run: bool = False) -> Iterator[None]:
-    """List each input once, keep the caller's script out of workers, and let no job end the caller.
-
-    Raises:
-        JobError: code of the user, which this process has imported or run, has called ``sys.exit``.
-    """
-    try:
-        with (
-            cached_listings(),
-            without_main_module(),
-            trust_scope(is_trusted=trust_run is True),
-            filtered_streams(),
-        ):
-            yield
-    except SystemExit as error:
-        frame = traceback.extract_tb(error.__traceback__)[-1]
-        raise JobError(
-            f"code of a job has tried to end the process that called {where}",
-            where=f"{frame.filename} line {frame.lineno}",
-            got=f"sys.exit({error.code!r})",
-            fix="return from the job, or raise an exception",
-        ) from error
 
 
 def build_placement(options: Mapping[str, Any], where: str) -> PlacementOptions:

@@ -2,11 +2,14 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Unpack
 
 from tokenmill import storage
-from tokenmill.api.arguments import PathLike, path_text
+from tokenmill.api.arguments import PathLike, build_options, path_text
+from tokenmill.api.passes import commands
+from tokenmill.api.passes.commands import PassKeywords, RemovalKeywords, open_place
 from tokenmill.api.placement import redactor_of
+from tokenmill.api.removal.entries import RemovalEntries
 from tokenmill.backends.queues import recipe_status
 from tokenmill.checkpoint_index import list_steps, read_metrics
 from tokenmill.errors import InputError
@@ -20,6 +23,7 @@ from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder, input_files
 from tokenmill.run_folder.reading import driver_of, folders_of, read_run
+from tokenmill.values import check_range
 
 __all__ = ["Plot", "Run", "open_run"]
 
@@ -141,6 +145,48 @@ class Run:
     def report(self) -> str:
         """Write ``report.json`` and ``report.html`` anew, and return the path of the page."""
         return write_report(self.path, redactor_of(self.path))
+
+    def verify(
+        self, job: str = "", *, repair: bool = False, **options: Unpack[PassKeywords]
+    ) -> dict[str, Any]:
+        """Return what ``tokenmill verify --json`` prints; its ``damages`` are empty if all is intact.
+
+        Here and in the next three methods, ``options`` are the flags of the command, such as
+        ``executor="slurm", site="mine"``. With ``plan=True`` the result has the fields of a ``RunPlan``.
+        """
+        with open_place(self.path, options, "Run.verify") as place:
+            return commands.verify_run(place, job, repair=repair)
+
+    def remove(self, *, yes: bool = False, **options: Unpack[RemovalKeywords]) -> dict[str, Any]:
+        """List documents as ``tokenmill remove --json`` does, and with ``yes=True`` remove them for good.
+
+        The result's ``left`` names the files that may still hold them.
+        """
+        with open_place(self.path, options, "Run.remove", RemovalKeywords) as place:
+            entries = build_options(RemovalEntries, options, "Run.remove")
+            return commands.remove_documents(place, entries, is_confirmed=yes is True)
+
+    def training_summary(
+        self,
+        job: str = "",
+        *,
+        step: int | None = None,
+        sme: bool = False,
+        all_domains: bool = False,
+        **options: Unpack[PassKeywords],
+    ) -> dict[str, Any]:
+        """Return what ``tokenmill training-summary --json`` prints."""
+        check_range({} if step is None else {"step": step}, at_least=1)
+        with open_place(self.path, options, "Run.training_summary") as place:
+            return commands.summarize_training(place, job, step, sme=sme, all_domains=all_domains)
+
+    def search(
+        self, query: str, job: str = "", *, limit: int = 10, **options: Unpack[PassKeywords]
+    ) -> dict[str, Any]:
+        """Return what ``tokenmill inspect --search QUERY --json`` prints."""
+        check_range({"limit": limit}, at_least=1)
+        with open_place(self.path, options, "Run.search") as place:
+            return commands.search_run(place, job, query, limit)
 
     def _find_worse_members(self) -> set[str]:
         """Return the members of a sweep that would crowd a plot, or stretch its axis."""

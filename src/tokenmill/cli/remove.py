@@ -2,14 +2,16 @@
 
 import shlex
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from tokenmill import storage
 from tokenmill.api.options import print_warning
-from tokenmill.api.placement import PlacementOptions, load_placement, make_idle_executor
+from tokenmill.api.passes.runner import PassOptions, PassPlace
+from tokenmill.api.placement import PlacementOptions
+from tokenmill.api.removal.entries import RemovalEntries
 from tokenmill.api.removal.readers import accept_trainings
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.data.removal.record import read_removals
@@ -17,51 +19,17 @@ from tokenmill.errors import ConfigError
 from tokenmill.operations.tables import print_table
 from tokenmill.run_folder.reading import read_run
 from tokenmill.run_folder.removals import FOLDER, is_unfinished, refuse_unfinished
-from tokenmill.system import count_cores
 
 if TYPE_CHECKING:
     from tokenmill.data.removal.request import Request
 
 __all__: list[str] = []
 
-_Many = list[str] | None
-_MAX_PROCESSES = 16
-"""Unless more are asked for; the command may run on a login node."""
-
 
 @dataclass(frozen=True, kw_only=True)
-class RemoveOptions:
+class RemoveOptions(RemovalEntries):
     """Options of the command."""
 
-    domain: Annotated[
-        _Many, typer.Option("--domain", metavar="DOMAIN", help="A domain, with its subdomains. Repeatable.")
-    ] = None
-    url: Annotated[
-        _Many, typer.Option("--url", metavar="URL", help="A page, with its subpages and queries. Repeatable.")
-    ] = None
-    text: Annotated[
-        _Many,
-        typer.Option("--text", metavar="TEXT", help="Documents with this text, in any case. Repeatable."),
-    ] = None
-    pattern: Annotated[
-        _Many,
-        typer.Option("--pattern", metavar="REGEX", help="Documents with a match of this. Repeatable."),
-    ] = None
-    id: Annotated[
-        _Many,
-        typer.Option("--id", metavar="ID", help="A document, or all below it, as in REPO/PATH. Repeatable."),
-    ] = None
-    urls_from: Annotated[
-        _Many, typer.Option("--urls-from", metavar="FILE", help="Domains and URLs, one a line.")
-    ] = None
-    texts_from: Annotated[_Many, typer.Option("--texts-from", metavar="FILE", help="Texts, one a line.")] = (
-        None
-    )
-    patterns_from: Annotated[
-        _Many, typer.Option("--patterns-from", metavar="FILE", help="Patterns, one a line.")
-    ] = None
-    ids_from: Annotated[_Many, typer.Option("--ids-from", metavar="FILE", help="Ids, one a line.")] = None
-    reason: Annotated[str, typer.Option("--reason", help="For the record, such as a request's number.")] = ""
     yes: Annotated[
         bool, typer.Option("--yes", help="Remove, for good; or finish a removal that was killed.")
     ] = False
@@ -71,66 +39,53 @@ class RemoveOptions:
         typer.Option("--continue-training", help="Let trainings resume although their shards have changed."),
     ] = False
     processes: Annotated[
-        int, typer.Option("--processes", min=0, help=f"Processes; 0: one a core, at most {_MAX_PROCESSES}.")
+        int, typer.Option("--processes", min=0, help="As --workers; with --executor or --site, as --tasks.")
     ] = 0
-    tokenizer: Annotated[
-        str, typer.Option("--tokenizer", metavar="FILE", help="The tokenizer.json, if it is not found.")
-    ] = ""
 
 
 @command
 def remove(
-    run_dir: RunArgument, *, options: RemoveOptions, placement: PlacementOptions, output: Output
+    run_dir: RunArgument,
+    *,
+    options: RemoveOptions,
+    placement: PlacementOptions,
+    jobs: PassOptions,
+    output: Output,
 ) -> None:
     """List the documents that match, and with --yes remove them from all files of a run; see RUN/removals."""
     # Here and below: the readers of documents need the extra data, which --help must not.
     from tokenmill.api.removal.listing import print_findings
-    from tokenmill.api.removal.running import RemovalTask, TokenizerFinder
-    from tokenmill.data.removal.workers import Workers
+    from tokenmill.api.removal.running import RemovalTask, build_request
 
     run_url = storage.absolute(run_dir)
     read_run(run_url)
-    request = _build_request(options)
+    request = build_request(options)
     is_confirmed = options.yes and not options.dry_run
     if options.continue_training:
-        _continue_trainings(run_url, request, options, output)
+        _continue_trainings(run_url, request, replace(options, dry_run=options.dry_run or jobs.plan), output)
         return
     if not request.entries and not (is_confirmed and is_unfinished(run_url)):
         _show_records(run_url, output)
         return
-    workers = Workers(
-        max_processes=options.processes or min(_MAX_PROCESSES, count_cores()), shows_progress=not output.quiet
-    )
-    task = RemovalTask(run_url=run_url, workers=workers, tokenizers=TokenizerFinder(given=options.tokenizer))
+    if placement.executor or placement.site:
+        jobs = replace(jobs, tasks=jobs.tasks or options.processes)
+    else:
+        placement = replace(placement, workers=placement.workers or options.processes)
 
     def on_listed(found: Mapping[str, Any]) -> None:
         if not output.json and not output.quiet:
             print_findings(found)
 
-    if is_confirmed:
-        value = task.remove(request, make_idle_executor(load_placement(run_dir, placement)), on_listed)
-    else:
-        refuse_unfinished(run_url)
-        value = task.list_hits(request)
-        on_listed(value)
-    value["dry_run"] = not is_confirmed
+    place = PassPlace(run_url, placement, jobs, output)
+    task = RemovalTask(place=place, tokenizer=options.tokenizer, on_listed=on_listed)
+    value = task.carry_out(request, is_confirmed=is_confirmed)
+    if jobs.plan:
+        return
     names = "\n".join(each["name"] for each in value["documents"])
     output.show(value, lambda: _print_outcome(value, run_dir), quiet=names)
     _warn(value)
     if is_confirmed and value["left"]:
         raise typer.Exit(1)
-
-
-def _build_request(options: RemoveOptions) -> "Request":
-    from tokenmill.data.removal.request import Request
-
-    request = Request(reason=options.reason)
-    request.add_addresses(options.domain or (), options.url or (), options.urls_from or ())
-    request.add_texts(options.text or (), options.texts_from or ())
-    request.add_patterns(options.pattern or (), options.patterns_from or ())
-    request.add_ids(options.id or (), options.ids_from or ())
-    request.check_reason()
-    return request
 
 
 def _print_outcome(value: Mapping[str, Any], run_dir: str) -> None:

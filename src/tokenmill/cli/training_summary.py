@@ -1,13 +1,14 @@
 """``tokenmill training-summary``."""
 
-import sys
 from dataclasses import dataclass
 from typing import Annotated
 
 import typer
 
+from tokenmill.api.passes.commands import summarize_training
+from tokenmill.api.passes.runner import PassOptions, PassPlace
+from tokenmill.api.placement import PlacementOptions
 from tokenmill.cli.command import Output, RunArgument, command
-from tokenmill.telemetry import Throttle
 
 __all__: list[str] = []
 
@@ -29,34 +30,26 @@ class TrainingSummaryOptions:
         bool, typer.Option("--sme", help="List 5 % or 1,000 of the domains, as an SME may, instead of 10 %.")
     ] = False
     all_domains: Annotated[bool, typer.Option("--all-domains", help="List every domain.")] = False
-    workers: Annotated[
-        int, typer.Option("--workers", min=1, help="Processes that read the metadata of the documents.")
-    ] = 1
 
 
 @command
-def training_summary(run_dir: RunArgument, *, options: TrainingSummaryOptions, output: Output) -> None:
+def training_summary(
+    run_dir: RunArgument,
+    *,
+    options: TrainingSummaryOptions,
+    placement: PlacementOptions,
+    jobs: PassOptions,
+    output: Output,
+) -> None:
     """Draft the EU's public summary of training content from what a model has read; --quiet: its domains."""
     # The readers of documents need the extra data, which --help must not.
-    from tokenmill.training_summary.facts import SummaryRequest, collect_facts
     from tokenmill.training_summary.markdown import write_summary
 
-    throttle = Throttle()
-    throttle.restart()
-
-    def report(text: str) -> None:
-        if not output.quiet and throttle.is_due():
-            print(text, file=sys.stderr)
-            throttle.restart()
-
-    request = SummaryRequest(
-        run_url=run_dir,
-        job=options.job,
-        step=options.step,
-        is_sme=options.sme,
-        all_domains=options.all_domains,
-        num_workers=options.workers,
+    place = PassPlace(run_dir, placement, jobs, output)
+    facts = summarize_training(
+        place, options.job, options.step, sme=options.sme, all_domains=options.all_domains
     )
-    facts = collect_facts(request, report)
+    if jobs.plan:
+        return
     domains = facts["domains"]["largest"] | facts["domains_of_public_datasets"]["largest"]
     output.show(facts, lambda: print(write_summary(facts), end=""), quiet="\n".join(domains))

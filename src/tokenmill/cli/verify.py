@@ -1,17 +1,15 @@
 """``tokenmill verify``."""
 
-import shlex
-from dataclasses import asdict
 from typing import Annotated
 
 import typer
 
-from tokenmill.api.placement import PlacementOptions, load_placement, make_idle_executor
+from tokenmill.api.passes.commands import verify_run
+from tokenmill.api.passes.runner import PassOptions, PassPlace
+from tokenmill.api.placement import PlacementOptions
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.html import units
-from tokenmill.operations.progress import verify_progress
-from tokenmill.operations.verify import repair as withdraw
-from tokenmill.operations.verify import verify as verify_run
+from tokenmill.operations.verify import Damage
 
 __all__: list[str] = []
 
@@ -25,19 +23,19 @@ def verify(
     ] = False,
     *,
     placement: PlacementOptions,
+    jobs: PassOptions,
     output: Output,
 ) -> None:
     """Read every committed file and compare it with its record; exit code 1 if one is not intact."""
-    result = verify_run(run_dir, job, verify_progress(silent=output.quiet or output.json))
-    damages = result.damages
-    withdrawn: list[str] = []
+    value = verify_run(PassPlace(run_dir, placement, jobs, output), job, repair=repair)
+    if jobs.plan:
+        return
+    damages = [Damage(**each) for each in value["damages"]]
     num_unreadable = sum(damage.is_unreadable for damage in damages)
-    if repair and len(damages) > num_unreadable:
-        withdrawn = withdraw(run_dir, damages, make_idle_executor(load_placement(run_dir, placement)))
-        withdrawn.append(f"`tokenmill resume {shlex.quote(run_dir)}` makes it again")
     lines = [f"{one.job}{'' if one.shard is None else f'/{one.shard}'} {one.file}" for one in damages]
-    messages = [f"{line} {one.problem}" for line, one in zip(lines, damages, strict=True)] + withdrawn
-    released = f"; {result.num_released} more are released" if result.num_released else ""
+    messages = [f"{line} {one.problem}" for line, one in zip(lines, damages, strict=True)]
+    messages += value["withdrawn"]
+    released = f"; {value['num_released']} more are released" if value["num_released"] else ""
     found = f"{len(damages) - num_unreadable} damaged"
     if num_unreadable:
         found += f", {num_unreadable} unreadable"
@@ -46,9 +44,8 @@ def verify(
             "To have one made again, remove it and repair"
         )
     messages.append(
-        f"{units.counted(result.num_files, 'file')}, {units.size(result.num_bytes)}, {found}{released}"
+        f"{units.counted(value['num_files'], 'file')}, {units.size(value['num_bytes'])}, {found}{released}"
     )
-    value = {"run": run_dir, **asdict(result), "withdrawn": withdrawn}
     output.show(value, lambda: print(*messages, sep="\n"), quiet="\n".join(lines))
     if num_unreadable or (damages and not repair):
         raise typer.Exit(1)

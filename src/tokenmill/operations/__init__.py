@@ -8,6 +8,7 @@ report_sections/                         the parts of report.html, which the liv
 runs/                                    lists of runs, and the remaining time of a whole run
 explain, attach, cancel                  examine or stop a job or a shard
 verify, gc, idle                         check and remove files, unless tasks may still need them
+passes/                                  the steps of verify, remove and their like, as jobs
 alerts, notify, prometheus               alerts, notifications and metrics
 planning/                                pilot runs, their predictions, and the time budget
 site_probe                               a first site file for a cluster

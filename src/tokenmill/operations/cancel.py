@@ -102,6 +102,16 @@ def cancel(run_url: str, executor: Executor | None = None, job: str | None = Non
     return list(ended)
 
 
+def end_tasks(run_url: str, executor: Executor | None = None) -> None:
+    """End all tasks of a run that is to be deleted, also those of complete jobs; raises as ``cancel``."""
+    folders = list_job_folders(run_url)
+    if executor is not None:
+        _cancel_launches(run_url, executor, folders)
+    cancellation = _Cancellation(run_url, folders, queue_access(executor), is_whole_run=True)
+    cancellation.stop()
+    cancellation.wait()
+
+
 def _find_replaced(run_url: str, job: str | None) -> list[JobFolder]:
     """Return the incomplete jobs that were submitted with values which a later command has changed."""
     current = {folder.url for folder in folders_of(run_url).values()}

@@ -7,6 +7,7 @@
     flight_recorder/   NCCL's dumps, once the job is complete
     *.request          requests of operators that a complete job will not serve
     .*.partial         files whose writer died
+    RUN/passes/        of an interrupted verify, remove, training-summary or search
     upload             of an object store: parts of an object that was never completed
 
 The run's events, marks of alerts, excluded nodes and code stay, and so do a job's statuses and the
@@ -35,6 +36,7 @@ from tokenmill.executors.control.postmortem import is_classified
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.launch import Executor
 from tokenmill.operations.idle import live_launches
+from tokenmill.operations.passes.folders import list_passes
 from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.files.marks import was_restored
 from tokenmill.run_folder.files.paths import has_manifest, is_job
@@ -67,7 +69,7 @@ class Orphan:
     job: str
     """Name of the job; empty for a file of the run itself."""
     kind: str
-    """data, exchange, leases, progress, flight_recorder, request, partial or upload."""
+    """data, exchange, leases, progress, flight_recorder, request, partial, pass or upload."""
     url: str
     num_bytes: int
     """Size in bytes; 0 for an upload, whose parts a store does not count."""
@@ -127,6 +129,16 @@ def gc(run_url: str, executor: Executor, *, dry_run: bool = False) -> list[Orpha
     if not dry_run:
         for name in sorted(large):
             _fold(folders[name], live)
+    return orphans + _collect_passes(storage.absolute(run_url), dry_run=dry_run)
+
+
+def _collect_passes(run_url: str, *, dry_run: bool) -> list[Orphan]:
+    orphans = []
+    for folder in list_passes(run_url):
+        if folder.is_idle():
+            orphans += _orphans("", "pass", storage.list_files(folder.url))
+            if not dry_run:
+                folder.delete()
     return orphans
 
 

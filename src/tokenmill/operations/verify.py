@@ -16,13 +16,13 @@ that happens (``JobFolder.publish_plan``).
 """
 
 import contextlib
+import functools
 import hashlib
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 from tokenmill import storage
 from tokenmill.errors import IdentityError, InputError, StorageError
@@ -30,6 +30,7 @@ from tokenmill.executors.launch import Executor
 from tokenmill.listing.input_files import InputFile
 from tokenmill.object_store.names import MANIFEST_JSON
 from tokenmill.operations.idle import refuse_live
+from tokenmill.operations.passes.steps import StepItem, StepLoad, StepPart, StepRunner, pass_step
 from tokenmill.run_folder.files.checkpoint_requests import allow_skips
 from tokenmill.run_folder.files.commits import merge_commits
 from tokenmill.run_folder.files.layout import PER_GROUP, group_name, is_reference
@@ -77,20 +78,103 @@ class Verification:
     """Outputs that were not checked because they are released."""
 
 
+class _Output(NamedTuple):
+    """A committed file whose bytes are yet to be read."""
+
+    job: str
+    shard: int
+    path: str
+    url: str
+    num_bytes: int
+    sha256: str
+
+
+@pass_step("checksums", seconds_per_gb=2)
+def run_checksums(part: StepPart) -> Iterator[tuple[int, str] | None]:
+    """Entry: yield the size and the checksum of each file; None for one that cannot be read here."""
+    for url in part.items:
+        try:
+            yield _hash_file(url, lambda _: None)
+        except (InputError, OSError):
+            yield None
+
+
+def measure_verification(run_url: str, job: str = "") -> StepLoad:
+    """Return the size of the step that reads the files; raises as ``verify``."""
+    found = _check_records(run_url, job, Verification())
+    return StepLoad.of(run_checksums, (each.num_bytes for each in found if isinstance(each, _Output)))
+
+
 def verify(
-    run_url: str, job: str = "", on_progress: Callable[[Verification], None] = lambda _: None
+    run_url: str,
+    job: str = "",
+    on_progress: Callable[[Verification], None] = lambda _: None,
+    runner: StepRunner | None = None,
 ) -> Verification:
     """Check every committed output of a run or of one job, and that the records agree.
 
-    ``on_progress`` is called after every block that is read.
+    ``on_progress`` is called after every block that this process reads. ``Run.verify`` passes a ``runner``,
+    with which a job reads the files of a large run.
 
     Raises:
         InputError: the folder is not a run.
         ConfigError: no such job.
         IdentityError: a removal is unfinished, so files and records are of two states.
     """
-    refuse_unfinished(run_url)
     result = Verification()
+    found = _check_records(run_url, job, result)
+    items = [StepItem(each.url, each.num_bytes, [each.url]) for each in found if isinstance(each, _Output)]
+    hashes: Iterator[Any] = iter(())
+    if runner and runner.is_job(StepLoad.of(run_checksums, (item.num_bytes for item in items))):
+        hashes = runner.run(run_checksums, None, items)
+
+    def count_bytes(num_bytes: int) -> None:
+        result.num_bytes += num_bytes
+        on_progress(result)
+
+    for each in found:
+        if isinstance(each, Damage):
+            result.damages.append(each)
+            continue
+        result.num_files += 1
+        if damage := _check_output(each, next(hashes, None), count_bytes):
+            result.damages.append(damage)
+    return result
+
+
+def _check_output(
+    output: _Output, hashed: tuple[int, str] | None, count_bytes: Callable[[int], None]
+) -> Damage | None:
+    """Compare a file with its record; one that a task could not read is read here.
+
+    So a node that lacks a mount cannot make a repair withdraw intact files.
+    """
+    describe = functools.partial(Damage, job=output.job, shard=output.shard, file=output.path)
+    if hashed:
+        count_bytes(hashed[0])
+    try:
+        size, sha256 = hashed or _hash_file(output.url, count_bytes)
+    except InputError as error:
+        is_gone = isinstance(error.__cause__, FileNotFoundError)
+        return describe(
+            problem="is gone" if is_gone else "cannot be read", is_unreadable=_is_unreadable(error)
+        )
+    except OSError as error:
+        return describe(
+            problem=f"cannot be read: {error}".splitlines()[0], is_unreadable=_is_unreadable(error)
+        )
+    if size != output.num_bytes:
+        return describe(problem=f"has the wrong size: {size} bytes, not {output.num_bytes}", is_changed=True)
+    if sha256 != output.sha256:
+        problem = f"has changed: its checksum is {sha256[:10]}…, not {output.sha256[:10]}…"
+        return describe(problem=problem, is_changed=True)
+    return None
+
+
+def _check_records(run_url: str, job: str, result: Verification) -> list[Damage | _Output]:
+    """Return the damaged records and the files to read, by job and shard; released ones are counted."""
+    refuse_unfinished(run_url)
+    found: list[Damage | _Output] = []
     chosen, checked = {folder.url for folder in folders_of(run_url, job).values()}, set[tuple[str, str]]()
     for url in list(chosen) if job else ():  # a file that the job refers to is repaired by its owner
         with contextlib.suppress(StorageError):  # a damaged manifest is reported below
@@ -98,22 +182,22 @@ def verify(
             chosen |= {storage.join(url.rpartition("/")[0], owner) for owner in owners}
     for name, folder in folders_of(run_url).items():
         if folder.url in chosen and is_job(folder.url):
-            _JobVerifier(name, folder, result, on_progress, checked).run()
-    return result
+            _JobVerifier(name, folder, result, found, checked).run()
+    return found
 
 
 @dataclass
 class _JobVerifier:
-    """Verification of one job, which adds to ``result``."""
+    """Verification of the records of one job, which adds to ``found``."""
 
     name: str
     folder: JobFolder
     result: Verification
-    on_progress: Callable[[Verification], None]
+    found: list[Damage | _Output]
     checked: set[tuple[str, str]]
     """URL and recorded checksum of the files that all jobs have checked so far."""
 
-    @cached_property
+    @functools.cached_property
     def _released(self) -> set[str]:
         return released_ports(self.folder.url)
 
@@ -125,9 +209,8 @@ class _JobVerifier:
         if len(readable) == len(commits):
             self._check_manifest(readable, num_shards)
 
-    def _report(self, shard: int | None, file: str, problem: str, *, is_changed: bool = False) -> None:
-        damage = Damage(job=self.name, shard=shard, file=file, problem=problem, is_changed=is_changed)
-        self.result.damages.append(damage)
+    def _report(self, shard: int | None, file: str, problem: str) -> None:
+        self.found.append(Damage(job=self.name, shard=shard, file=file, problem=problem))
 
     def _report_error(self, shard: int | None, file: str, problem: str, error: Exception) -> None:
         """Report a record that could not be used, with the first line of the error."""
@@ -138,7 +221,7 @@ class _JobVerifier:
             problem=problem.splitlines()[0],
             is_unreadable=_is_unreadable(error),
         )
-        self.result.damages.append(damage)
+        self.found.append(damage)
 
     def _check_plan(self) -> int | None:
         """Number of shards; None without a valid plan."""
@@ -168,13 +251,13 @@ class _JobVerifier:
         return num_shards
 
     def _check_commit(self, shard: int, num_shards: int | None) -> dict[str, Any] | None:
-        """The record if it can be read; its files are checked."""
+        """The record if it can be read; its files are listed."""
         url = self.folder.done_url(shard)
         file = url.removeprefix(self.folder.url + "/")
         try:
             commit = self.folder.committed(shard)
             outputs = [
-                (str(output["path"]), output["bytes"], output["sha256"])
+                (str(output["path"]), int(output["bytes"]), output["sha256"])
                 for output in commit["outputs"]
                 if str(output["name"]).partition("/")[0] not in self._released
             ]
@@ -188,34 +271,15 @@ class _JobVerifier:
         elif num_shards is not None and shard >= num_shards:
             self._report(shard, file, f"is of a shard that the plan does not have; it has {num_shards}")
         for path, num_bytes, sha256 in outputs:
-            self._check_file(shard, path, num_bytes, sha256)
+            self._add_file(shard, path, num_bytes, sha256)
         return commit
 
-    def _check_file(self, shard: int, path: str, num_bytes: int, sha256: str) -> None:
+    def _add_file(self, shard: int, path: str, num_bytes: int, sha256: str) -> None:
         key = self.folder.at(path), sha256
         if is_reference(path) and key in self.checked:
             return
         self.checked.add(key)
-        self.result.num_files += 1
-        digest, size = hashlib.sha256(), 0
-        try:
-            for block in _blocks(self.folder.at(path)):
-                digest.update(block)
-                size += len(block)
-                self.result.num_bytes += len(block)
-                self.on_progress(self.result)
-        except InputError as error:
-            is_gone = isinstance(error.__cause__, FileNotFoundError)
-            self._report_error(shard, path, "is gone" if is_gone else "cannot be read", error)
-        except OSError as error:
-            self._report_error(shard, path, f"cannot be read: {error}", error)
-        else:
-            if size != num_bytes:
-                problem = f"has the wrong size: {size} bytes, not {num_bytes}"
-                self._report(shard, path, problem, is_changed=True)
-            elif digest.hexdigest() != sha256:
-                problem = f"has changed: its checksum is {digest.hexdigest()[:10]}…, not {sha256[:10]}…"
-                self._report(shard, path, problem, is_changed=True)
+        self.found.append(_Output(self.name, shard, path, self.folder.at(path), num_bytes, sha256))
 
     def _check_manifest(self, commits: Sequence[Mapping[str, Any]], num_shards: int | None) -> None:
         try:
@@ -240,10 +304,15 @@ def _is_unreadable(error: BaseException) -> bool:
     return isinstance(cause, OSError) and not isinstance(cause, FileNotFoundError | IsADirectoryError)
 
 
-def _blocks(url: str) -> Iterator[bytes]:
+def _hash_file(url: str, count_bytes: Callable[[int], None]) -> tuple[int, str]:
+    digest = hashlib.sha256()
+    size = 0
     with storage.open_input(url) as file:
         while block := file.read(_BLOCK_BYTES):
-            yield block
+            digest.update(block)
+            size += len(block)
+            count_bytes(len(block))
+    return size, digest.hexdigest()
 
 
 def _changed_parent(folder: JobFolder) -> str:

@@ -42,14 +42,22 @@ def is_large(shards: Sequence[TokenSource], seq_len: int) -> bool:
 
 
 class BlockPacking:
-    """Sequences of ``seq_len + 1`` ids over shards that are not all empty; a pure function of the lengths."""
+    """Sequences of ``seq_len + 1`` ids over shards that are not all empty; a pure function of the lengths.
 
-    def __init__(self, shards: Sequence[TokenSource], seq_len: int) -> None:
+    With the ``sizes`` of another packing, some of its shards get the same sequences as there.
+    """
+
+    def __init__(self, shards: Sequence[TokenSource], seq_len: int, sizes: Sequence[int] = ()) -> None:
         self._shards, self._seq_len = shards, seq_len
-        token_ends = np.cumsum([shard.num_tokens for shard in shards]).tolist()
-        wanted = _BLOCK_DOCUMENTS * token_ends[-1] // (sum(map(count_documents, shards)) * seq_len)
-        self._block_tokens: int = seq_len * min(_MAX_BLOCK_SEQUENCES, max(_MIN_BLOCK_SEQUENCES, wanted))
-        self._per_token = self._measure(token_ends)
+        if sizes:
+            self._block_tokens = sizes[0]
+            self._per_token = Fraction(sizes[1], sizes[2])
+        else:
+            token_ends = np.cumsum([shard.num_tokens for shard in shards]).tolist()
+            wanted = _BLOCK_DOCUMENTS * token_ends[-1] // (sum(map(count_documents, shards)) * seq_len)
+            self._block_tokens = seq_len * min(_MAX_BLOCK_SEQUENCES, max(_MIN_BLOCK_SEQUENCES, wanted))
+            self._per_token = self._measure(token_ends)
+        self.sizes = (self._block_tokens, *self._per_token.as_integer_ratio())
         # the last piece of a block reaches into the next one
         self._per_block = self._num_sequences(self._block_tokens, beyond=seq_len)
         self._starts = [0]
@@ -72,6 +80,13 @@ class BlockPacking:
     def sequences_of(self, number: int) -> range:
         """Indices of the sequences of a shard."""
         return range(self._starts[number], self._starts[number + 1])
+
+    def sequences_near(self, number: int, start: int, end: int) -> range:
+        """Indices of the sequences of the blocks in which the ids [start, end) of a shard lie."""
+        own = self.sequences_of(number)
+        last_block = self._last_block(self._shards[number])
+        first, last = (min(each // self._block_tokens, last_block) for each in (start, end - 1))
+        return own[first * self._per_block : None if last == last_block else (last + 1) * self._per_block]
 
     def _sequences(self, number: int, block: int) -> list[list[_Piece]]:
         shard, count = self._shards[number], self._per_block

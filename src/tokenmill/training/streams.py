@@ -10,7 +10,7 @@ A shard is any random-access source of ids: a token file, or documents tokenized
 """
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -54,6 +54,27 @@ class DocumentStream(Stream, Protocol):
 
     def starts(self, index: int) -> NDArray[Any]:
         """Positions among the inputs of a window at which a document begins."""
+
+
+class ShardWindows(NamedTuple):
+    """The windows [first, end) of a stream that have inputs from one shard; they need no other shard."""
+
+    first: int
+    end: int
+    seq_len: int
+    offset: int | None
+    """The ids before the shard; None if documents are packed."""
+    block_sizes: Sequence[int] = ()
+    """Of a packing in blocks."""
+
+    def locate_inputs(self, shard: TokenSource, windows: NDArray[np.int64]) -> InputSpans:
+        """Return the inputs that some of these windows have from the shard."""
+        if self.offset is None:
+            alone = PackedStream([shard], seq_len=self.seq_len, block_sizes=self.block_sizes)
+            return alone.locate_inputs(0, windows - self.first)
+        starts = windows * self.seq_len - self.offset
+        size = shard.num_tokens
+        return np.arange(len(windows)), starts.clip(0, size), (starts + self.seq_len).clip(0, size)
 
 
 class TokenStream:
@@ -109,9 +130,17 @@ class TokenStream:
 
     def locate_inputs(self, number: int, windows: NDArray[np.int64]) -> InputSpans:
         """Return the inputs that some of ``windows_of`` a shard have from it."""
-        starts = windows * self._seq_len - self._starts[number]
-        size = self._shards[number].num_tokens
-        return np.arange(len(windows)), starts.clip(0, size), (starts + self._seq_len).clip(0, size)
+        return self.describe_shard(number).locate_inputs(self._shards[number], windows)
+
+    def windows_near(self, number: int, start: int, end: int) -> range:
+        """Return windows among which are all that have inputs from a document at [start, end) of a shard."""
+        offset = int(self._starts[number])
+        return range((offset + start) // self._seq_len, min(len(self), -(-(offset + end) // self._seq_len)))
+
+    def describe_shard(self, number: int) -> ShardWindows:
+        """Return a shard's part of the stream."""
+        own = self.windows_of(number)
+        return ShardWindows(own.start, own.stop, self._seq_len, int(self._starts[number]))
 
     def _parts(self, start: int, end: int) -> list[ShardSpan]:
         """Shards that hold the ids [start, end), each with the range within it."""
@@ -168,10 +197,19 @@ class PackedStream:
     With ``in_blocks`` nothing is packed in advance, and the windows differ; see ``tokens/block_packing.py``.
     """
 
-    def __init__(self, shards: Sequence[TokenSource], *, seq_len: int, in_blocks: bool = False) -> None:
+    def __init__(
+        self,
+        shards: Sequence[TokenSource],
+        *,
+        seq_len: int,
+        in_blocks: bool = False,
+        block_sizes: Sequence[int] = (),
+    ) -> None:
         self._shards, self._seq_len = list(shards), seq_len
         self._packing: BlockPacking | _WholePacking = (
-            BlockPacking(self._shards, seq_len) if in_blocks else _WholePacking(self._shards, seq_len)
+            BlockPacking(self._shards, seq_len, block_sizes)
+            if in_blocks or block_sizes
+            else _WholePacking(self._shards, seq_len)
         )
 
     @property
@@ -221,6 +259,18 @@ class PackedStream:
     def windows_of(self, number: int) -> range:
         """Return the windows that have inputs from a shard."""
         return self._packing.sequences_of(number)
+
+    def windows_near(self, number: int, start: int, end: int) -> range:
+        """Return windows among which are all that have inputs from a document at [start, end) of a shard."""
+        if isinstance(self._packing, BlockPacking):
+            return self._packing.sequences_near(number, start, end)
+        return self.windows_of(number)
+
+    def describe_shard(self, number: int) -> ShardWindows:
+        """Return a shard's part of the stream."""
+        own = self.windows_of(number)
+        sizes = self._packing.sizes if isinstance(self._packing, BlockPacking) else ()
+        return ShardWindows(own.start, own.stop, self._seq_len, None, sizes)
 
     def locate_inputs(self, number: int, windows: NDArray[np.int64]) -> InputSpans:
         """Return the inputs of some of ``windows_of`` a shard, without padding."""

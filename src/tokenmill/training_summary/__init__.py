@@ -5,7 +5,7 @@
     markdown ◄─ facts ◄─ tally ◄─ metadata: language, date, opt-outs, from the documents ◄──────┘
                   └ datasets, measures: the jobs before the tokens, and their filters
 
-No token is read, and nothing in a run is written.
+No token is read, and no job's folder is written. ``steps`` has the parts that run as jobs.
 
 >>> from tokenmill.training_summary.facts import count_listed_domains
 >>> count_listed_domains(50_000, is_sme=False), count_listed_domains(50_000, is_sme=True)

@@ -3,39 +3,28 @@
     rows of a shard ──► rows of the shards that it was merged from ──► rows of files of documents ──► tally
 
 A row is a document, the tokens that were read of it, and the distinct ones. Rows are collected by table and
-by file before either is read, so that each is read once, however a merge has scattered its documents.
+by file before either is read, so that each is read once, however a merge has scattered its documents. The
+rows themselves pass from step to step; this module sees only their references and sums.
 """
 
 import contextlib
-import functools
-import re
-from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from functools import cached_property
-from pathlib import Path
 from typing import Any
 
-import numpy as np
-
-from tokenmill.data.stats.groups import domain_of
-from tokenmill.data.text_index import TextShard
 from tokenmill.errors import FormatError, InputError
-from tokenmill.executors.main_module import open_pool
+from tokenmill.operations.passes.steps import StepItem, StepRunner
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.tokens.mixture import permutation
-from tokenmill.tokens.packing import Array
-from tokenmill.tokens.provenance import MergedChunk, OriginTable
-from tokenmill.tokens.shards import TokenShard, TokenSource, list_origin_tables
+from tokenmill.tokens.provenance import OriginTable
+from tokenmill.tokens.shards import TokenShard, list_origin_tables
+from tokenmill.training_summary import steps
 from tokenmill.training_summary.datasets import DatasetFinder, DocumentFile, SourceDataset, list_tokenizations
-from tokenmill.training_summary.metadata import TraitSums, hash_names, sum_by_traits
-from tokenmill.training_summary.spill import SpilledRows
-from tokenmill.training_summary.tally import ContentTally
+from tokenmill.training_summary.tally import ContentTally, DocumentTraits
+from tokenmill.values import plain
 
 __all__: list[str] = []
 
-_SITE = re.compile(r"(?:[^/?#]*//)?[^/?#]*")
-_DOMAIN = re.compile(r"\w[\w-]*(\.[\w-]+)+")
 _Files = tuple[DocumentFile, ...]
 
 
@@ -68,14 +57,22 @@ class ShardFamily:
         if not self._tokenizations:  # a conversion of foreign tokens, or their merge
             names = list(self._writer.sources)
             return self._finder.of_input(self._writer, names[0]) if names else self._finder.unknown
-        listed = map(self._finder.list_document_files, self._tokenizations)
-        datasets = {file.dataset for files in listed for file in files.values()}
+        datasets = {file.dataset for file in self.list_files()}
         return datasets.pop() if len(datasets) == 1 and self._is_traced else self._finder.unknown
+
+    def list_files(self) -> list[DocumentFile]:
+        """Return the files of documents that were tokenized."""
+        listed = map(self._finder.list_document_files, self._tokenizations)
+        return [file for files in listed for file in files.values()]
+
+    @property
+    def is_merged(self) -> bool:
+        """Whether another job has tokenized its documents."""
+        return self._writer is not None and any(job.url != self._writer.url for job in self._tokenizations)
 
     def list_jobs(self) -> set[str]:
         """Return the folders of the jobs that the documents of these shards went through."""
-        listed = map(self._finder.list_document_files, self._tokenizations)
-        datasets = {self.dataset, *(file.dataset for files in listed for file in files.values())}
+        datasets = {self.dataset, *(file.dataset for file in self.list_files())}
         own = [job.url for job in (self._writer, *self._tokenizations) if job]
         return {*own, *(url for dataset in datasets for url, step in dataset.steps.items() if step.port)}
 
@@ -102,128 +99,76 @@ class ShardFamily:
 
 
 class Attribution:
-    """Adds the rows of shards to a tally; call ``finish`` at the end. ``folder`` takes temporary files."""
+    """Leads the rows of shards through the steps, and adds them to a tally; call ``finish`` at the end."""
 
-    def __init__(self, tally: ContentTally, finder: DatasetFinder, folder: Path) -> None:
+    def __init__(self, tally: ContentTally, finder: DatasetFinder, runner: StepRunner) -> None:
         self._tally = tally
         self._finder = finder
-        self._by_table = SpilledRows[tuple[ShardFamily, str]](folder / "tables")
-        self._by_files = SpilledRows[_Files](folder / "files")
+        self._runner = runner
+        self._by_table: dict[tuple[ShardFamily, str], list[str]] = defaultdict(list)
+        self._by_files: dict[tuple[_Files, bool], list[str]] = defaultdict(list)
+        """Also by whether their data sets are public."""
+        self._without_files: list[StepItem] = []
 
-    def add(self, family: ShardFamily, shard: TokenSource, rows: Array) -> None:
-        """Add the rows of a shard, in the order of its documents; raises FormatError if it is damaged."""
-        if isinstance(shard, TextShard):
-            origins = [shard.read_origin(number) for number in rows[:, 0].tolist()]
-            for name in {origin.source for origin in origins}:
-                own = [place for place, origin in enumerate(origins) if origin.source == name]
-                names = [(origins[place].id, origins[place].url) for place in own]
-                self._add_named(family, family.find_files("", name), names, rows[own])
-        elif isinstance(shard, TokenShard) and shard.has_provenance:
-            self._add_table(family, shard.origin_tables[0], rows)
-        else:
-            self._add_unknown(family.dataset, "no_provenance", rows)
+    def add(self, family: ShardFamily, traced: Mapping[str, Any]) -> None:
+        """Add a result of ``steps.trace_rows``."""
+        for digest, reference, sums in traced["chunks"]:
+            if digest in family.tables:
+                self._by_table[family, digest].append(reference)
+            else:
+                self._tally.add_unknown(family.dataset, "no_provenance", *sums)
+        for name, reference, sums in traced["named"]:
+            if files := family.find_files(traced["digest"], name):
+                self._by_files[files, all(file.dataset.is_public for file in files)].append(reference)
+                continue
+            self._tally.add_unknown(family.dataset, "documents_gone", *sums)
+            value = [[], family.dataset.is_public, [reference]]  # their domains count all the same
+            self._without_files.append(StepItem(value, sums[2] * steps.ROW_BYTES))
 
-    def finish(self, num_workers: int, on_progress: Callable[[str], None]) -> None:
-        """Follow the merges, and read the metadata in so many processes."""
-        while keys := self._by_table.keys():
-            for number, (family, digest) in enumerate(keys):
-                on_progress(f"{number:,} of {len(keys):,} merged token files are traced")
-                rows = self._by_table.pop((family, digest))
-                if table := family.tables.get(digest):
-                    self._add_table(family, table, rows[np.argsort(rows[:, 0])])
-                else:
-                    self._add_unknown(family.dataset, "no_provenance", rows)
-        total = len(self._by_files.keys())
-        for number, (files, sums) in enumerate(self._read_metadata(num_workers), 1):
-            on_progress(f"{number:,} of {total:,} files of documents are read")
-            datasets = {file.dataset for file in files}
-            common = datasets.pop() if len(datasets) == 1 else self._finder.unknown
-            for (place, traits), (tokens, distinct, documents) in sums.items():
-                own = self._tally.datasets[common if place < 0 else files[place].dataset]
-                own.tokens[traits] += tokens
-                own.distinct_tokens += distinct
-                own.documents += documents
+    def finish(self) -> None:
+        """Follow the merges, read the metadata, and add up the domains."""
+        while by_table := self._by_table:
+            self._by_table = defaultdict(list)
+            items = []
+            for (family, digest), references in by_table.items():
+                table = family.tables[digest]
+                size = table.count_documents() * steps.ROW_BYTES
+                items.append(StepItem([table.url, digest, references], size, [table.url]))
+            results = self._runner.run(steps.run_trace, None, items)
+            for (family, _), traced in zip(by_table, results, strict=True):
+                self.add(family, traced)
+        for is_public, domains in self._runner.run(steps.run_domains, None, self._read_metadata()):
+            self._tally.domains[is_public].update(domains)
 
-    def _read_metadata(self, num_workers: int) -> Iterator[tuple[_Files, TraitSums]]:
-        requests = (
-            (files, [(file.piece, file.reader) for file in files], self._by_files.pop(files))
-            for files in self._by_files.keys()  # noqa: SIM118
-        )
-        if num_workers == 1:
-            yield from ((files, sum_by_traits(pieces, rows)) for files, pieces, rows in requests)
-            return
-        running: deque[tuple[_Files, Future[TraitSums]]] = deque()
-        with open_pool(num_workers) as pool:
-            for files, pieces, rows in requests:
-                running.append((files, pool.submit(sum_by_traits, pieces, rows)))
-                if len(running) > 2 * num_workers:  # or all rows would be in memory at once
-                    first, future = running.popleft()
-                    yield first, future.result()
-            yield from ((files, future.result()) for files, future in running)
+    def _read_metadata(self) -> list[StepItem]:
+        """Add the sums of each file; return the items of the step that adds up the domains."""
+        items = [
+            StepItem(
+                [[(vars(file.piece), plain(file.reader)) for file in files], is_public, references],
+                sum(file.piece.num_bytes for file in files),
+                [file.piece.url for file in files],
+            )
+            for (files, is_public), references in self._by_files.items()
+        ]
+        items += self._without_files
+        num_parts = steps.count_domain_parts(sum(item.num_bytes for item in items))
+        keys = iter(self._by_files)
+        parts = defaultdict(list)
+        for result in self._runner.run(steps.run_metadata, num_parts, items):
+            for sums in result["sums"]:
+                self._add_sums(next(keys)[0], sums)
+            for is_public, number, reference, size in result["domains"]:
+                parts[is_public, number].append((reference, size))
+        return [
+            StepItem([is_public, [reference for reference, _ in own]], sum(size for _, size in own))
+            for (is_public, _), own in parts.items()
+        ]
 
-    def _add_table(self, family: ShardFamily, table: OriginTable, rows: Array) -> None:
-        numbers = np.ascontiguousarray(rows[:, 0])
-        done = 0
-        while done < len(rows):
-            start, end, within = table.find_block(int(numbers[done]))
-            block = table.read_block(start, end)
-            first = int(numbers[done]) - within
-            chunks = list(map(MergedChunk._make, block.get("chunks", ())))
-            sizes = [each.last - each.first for each in chunks] or [size for _, size in block["sources"]]
-            starts = np.cumsum([first, *sizes])
-            borders = np.searchsorted(numbers, starts)
-            for run in np.flatnonzero(np.diff(borders)).tolist():
-                own = rows[borders[run] : borders[run + 1]].copy()
-                if chunks:
-                    own[:, 0] += chunks[run].first - starts[run]
-                    self._add_chunk(family, chunks[run], own)
-                else:
-                    files = family.find_files(table.digest, block["sources"][run][0])
-                    self._add_named(family, files, _list_names(block, own[:, 0] - first), own)
-            assert borders[-1] > done
-            done = int(borders[-1])
-
-    def _add_chunk(self, family: ShardFamily, chunk: MergedChunk, rows: Array) -> None:
-        if chunk.key is not None:
-            rows[:, 0] = permutation(chunk.num_documents, chunk.key, rows[:, 0])
-        self._by_table.add((family, chunk.digest), rows)
-
-    def _add_named(
-        self, family: ShardFamily, files: _Files, names: Sequence[tuple[str, str]], rows: Array
-    ) -> None:
-        datasets = [file.dataset for file in files] or [family.dataset]
-        domains = self._tally.domains[all(dataset.is_public for dataset in datasets)]
-        for (_, url), tokens in zip(names, rows[:, 1].tolist(), strict=True):
-            if domain := find_domain(url):
-                domains[domain] += tokens
-        if files:
-            rows[:, 0] = [hash_names(*each) for each in names]
-            self._by_files.add(files, rows)
-        else:
-            self._add_unknown(family.dataset, "documents_gone", rows)
-
-    def _add_unknown(self, dataset: SourceDataset, gap: str, rows: Array) -> None:
-        if len(rows):
-            self._tally.add_unknown(dataset, gap, int(rows[:, 1].sum()), int(rows[:, 2].sum()), len(rows))
-
-
-def _list_names(block: dict[str, Any], places: Array) -> list[tuple[str, str]]:
-    return [(block["ids"][place], block["urls"][place]) for place in places.tolist()]
-
-
-def find_domain(url: str) -> str:
-    """Return the registered domain of a URL; empty if it has none.
-
-    >>> find_domain("https://docs.example.co.uk/a?b"), find_domain("file:///a.txt"), find_domain("src/a.py")
-    ('example.co.uk', '', '')
-    """
-    site = _SITE.match(url.strip())
-    return _find_domain_of_site(site[0]) if site else ""
-
-
-@functools.lru_cache(maxsize=1 << 18)
-def _find_domain_of_site(site: str) -> str:
-    domain = domain_of(site)
-    with contextlib.suppress(UnicodeError):  # a crawl has both spellings of a name
-        domain = domain.encode("idna").decode()
-    return domain if _DOMAIN.fullmatch(domain) else ""
+    def _add_sums(self, files: _Files, sums: Sequence[Any]) -> None:
+        datasets = {file.dataset for file in files}
+        common = datasets.pop() if len(datasets) == 1 else self._finder.unknown
+        for (place, traits), (tokens, distinct, documents) in sums:
+            own = self._tally.datasets[common if place < 0 else files[place].dataset]
+            own.tokens[DocumentTraits(*traits)] += tokens
+            own.distinct_tokens += distinct
+            own.documents += documents

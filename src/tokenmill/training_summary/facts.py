@@ -5,15 +5,13 @@ training content (24 July 2025), sections 1.3, 2.1 and 2.3.
 """
 
 import heapq
-import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
-from pathlib import Path
 from typing import Any
 
 import tokenmill
-from tokenmill.training_summary.attribution import Attribution
+from tokenmill.operations.passes.steps import StepLoad, StepRunner
 from tokenmill.training_summary.datasets import DatasetFinder, SourceDataset
 from tokenmill.training_summary.lineage import ModelStage, name_run, read_lineage
 from tokenmill.training_summary.measures import list_filters, list_honoured_signals, list_unprotected
@@ -42,7 +40,6 @@ class SummaryRequest:
     step: int | None = None
     is_sme: bool = False
     all_domains: bool = False
-    num_workers: int = 1
 
 
 def find_size_band(num_tokens: int) -> str:
@@ -65,7 +62,16 @@ def count_listed_domains(num_domains: int, *, is_sme: bool) -> int:
     return -(-num_domains // 10)
 
 
-def collect_facts(request: SummaryRequest, on_progress: Callable[[str], None]) -> dict[str, Any]:
+def measure_summary(request: SummaryRequest) -> list[StepLoad]:
+    """Return the size of each step; raises as ``collect_facts``."""
+    pretraining = PretrainingCount(ContentTally(), DatasetFinder(), RemovalLog())
+    for stage in read_lineage(request.run_url, request.job, request.step).stages:
+        if stage.stretch:
+            pretraining.add(stage.stretch, stage.last_step)
+    return pretraining.measure()
+
+
+def collect_facts(request: SummaryRequest, runner: StepRunner) -> dict[str, Any]:
     """Count what a model has read; raises as ``read_lineage``, and FormatError for a damaged record."""
     lineage = read_lineage(request.run_url, request.job, request.step)
     tally = ContentTally()
@@ -78,10 +84,7 @@ def collect_facts(request: SummaryRequest, on_progress: Callable[[str], None]) -
         else count_tuning(stage.folder, stage.last_step, tally, finder, removals)
         for stage in lineage.stages
     ]
-    with tempfile.TemporaryDirectory(prefix="tokenmill-summary-") as folder:
-        attribution = Attribution(tally, finder, Path(folder))
-        pretraining.count(attribution, on_progress)
-        attribution.finish(request.num_workers, on_progress)
+    pretraining.count(runner)
     routes = [route for dataset in tally.datasets for route in dataset.routes]
     datasets = [_describe_dataset(*pair, routes) for pair in tally.datasets.items()]
     total = _describe_tokens(tally.datasets.values())

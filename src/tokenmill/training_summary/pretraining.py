@@ -1,31 +1,37 @@
 """The count of what the pretrainings of a model have read."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-
-import numpy as np
 
 from tokenmill import storage
 from tokenmill.errors import FormatError, InputError
+from tokenmill.operations.passes.steps import StepItem, StepLoad, StepRunner
 from tokenmill.run_folder.files.paths import find_run
 from tokenmill.run_folder.files.places import resolve_links
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import find_job
 from tokenmill.tokens.foreign import is_foreign
-from tokenmill.tokens.packing import Array
-from tokenmill.tokens.shards import TokenShard, TokenSource
+from tokenmill.tokens.shards import TokenShard, TokenSource, count_documents
 from tokenmill.training.samples.corpus import list_pieces, open_input
 from tokenmill.training.samples.cuts import DatedCut, find_cuts, list_data_times
 from tokenmill.training.samples.former import as_read_at
 from tokenmill.training.samples.history import Stretch
 from tokenmill.training.samples.job_files import read_inputs
 from tokenmill.training.samples.positions import build_mixture
-from tokenmill.training.streams import IN_BLOCKS, build_stream
+from tokenmill.training.streams import IN_BLOCKS, ShardWindows, build_stream
 from tokenmill.training_summary.attribution import Attribution, ShardFamily
 from tokenmill.training_summary.datasets import DatasetFinder
 from tokenmill.training_summary.removals import RemovalLog
-from tokenmill.training_summary.samples import SourceReading, count_by_document
+from tokenmill.training_summary.samples import SourceReading
+from tokenmill.training_summary.steps import (
+    ROW_BYTES,
+    count_domain_parts,
+    run_count,
+    run_domains,
+    run_metadata,
+    run_trace,
+)
 from tokenmill.training_summary.tally import ContentTally, InputCount
 
 __all__: list[str] = []
@@ -36,12 +42,23 @@ class _ReadShard:
     """One version of a shard, with all sources that have read it."""
 
     shard: TokenSource
-    version: TokenSource
-    """The shard before ``cuts``."""
+    source: tuple[str, str]
+    """The folder of a training that has read it, and its name in the mixture there."""
     cuts: Sequence[DatedCut]
     family: ShardFamily
-    readings: list[tuple[SourceReading, int, InputCount]] = field(default_factory=list)
-    """Each with the number of the shard in its stream."""
+    readings: list[tuple[int, ShardWindows, InputCount]] = field(default_factory=list)
+    """Each with the number of its ``SourceReading``."""
+
+    def to_item(self) -> StepItem:
+        """Return the item of ``run_count``."""
+        url = self.shard.url
+        readings = [(number, windows) for number, windows, _ in self.readings]
+        cuts = [vars(each.cut) for each in self.cuts]
+        num_rows = max(windows.end - windows.first for _, windows in readings)
+        if not is_foreign(url):
+            num_rows = max(num_rows, count_documents(self.shard))
+        value = {"url": url, "source": self.source, "cuts": cuts, "readings": readings}
+        return StepItem(value, max(0, num_rows) * ROW_BYTES, [url])
 
 
 class PretrainingCount:
@@ -52,6 +69,7 @@ class PretrainingCount:
         self._finder = finder
         self._removals = removals
         self._shards: dict[tuple[str, int], _ReadShard] = {}
+        self._readings: list[SourceReading] = []
         self._families: dict[str, ShardFamily] = {}
         self._writers: dict[str, JobFolder | None] = {}
 
@@ -78,23 +96,34 @@ class PretrainingCount:
                 self._removals.add_route(route, stretch.folder, "token files are gone")
         return list(counts.values())
 
-    def count(self, attribution: Attribution, on_progress: Callable[[str], None]) -> None:
-        """Pass all documents that were read to ``attribution``."""
-        for number, read in enumerate(self._shards.values()):
-            on_progress(f"{number:,} of {len(self._shards):,} token files are counted")
-            spans = [reading.find_spans(place) for reading, place, _ in read.readings]
-            for own, (_, _, count) in zip(spans, read.readings, strict=True):
-                count.tokens += own.num_tokens
-            if not any(own.num_tokens for own in spans):
-                continue
-            if is_foreign(read.shard.url) and not read.cuts:  # to find its documents, all ids may be needed
-                [[_, tokens, distinct]] = count_by_document(spans, np.array([read.shard.num_tokens])).tolist()
-                self._tally.add_unknown(read.family.dataset, "no_provenance", tokens, distinct, None)
-                continue
-            rows = count_by_document(spans, read.version.ends.astype(np.int64))
-            for cut in read.cuts:
-                rows = self._take_removed(read, cut, rows)
-            attribution.add(read.family, read.shard, rows)
+    def measure(self) -> list[StepLoad]:
+        """Return the size of each step, if a document of every file was read."""
+        rows = [(read.family, read.to_item().num_bytes) for read in self._shards.values()]
+        files = {file for family in self._families.values() for file in family.list_files()}
+        metadata = StepLoad.of(run_metadata, (file.piece.num_bytes for file in files))
+        return [
+            StepLoad.of(run_count, (size for _, size in rows)),
+            StepLoad.of(run_trace, (size for family, size in rows if family.is_merged)),
+            metadata,
+            StepLoad(
+                run_domains, count_domain_parts(metadata.num_bytes) if files else 0, metadata.stored_bytes
+            ),
+        ]
+
+    def count(self, runner: StepRunner) -> None:
+        """Add all documents that were read to the tally."""
+        attribution = Attribution(self._tally, self._finder, runner)
+        results = runner.run(run_count, self._readings, [read.to_item() for read in self._shards.values()])
+        for read, result in zip(self._shards.values(), results, strict=True):
+            for tokens, (_, _, count) in zip(result["tokens"], read.readings, strict=True):
+                count.tokens += tokens
+            for cut, sums in zip(read.cuts, result["removed"], strict=False):  # none if nothing was read
+                self._add_removed(read, cut, *sums)
+            if "unknown" in result:
+                self._tally.add_unknown(read.family.dataset, "no_provenance", *result["unknown"])
+            if "traced" in result:
+                attribution.add(read.family, result["traced"])
+        attribution.finish()
 
     def _add_source(
         self,
@@ -113,7 +142,7 @@ class PretrainingCount:
         versions = as_read_at(shards, data_time)
         cuts = find_cuts([shard.url for shard in shards], data_time)
         stream = build_stream(versions, config, in_blocks=bool(stretch.start.counters.get(IN_BLOCKS)))
-        reading = SourceReading(stream, count.name, config["seed"], turns)
+        self._readings.append(SourceReading.of(len(stream), count.name, config["seed"], turns))
         count.epochs = (count.epochs or 0.0) + sum(map(len, turns)) / len(stream)
         for number, shard in enumerate(shards):
             key = (resolve_links(shard.url), len(cuts[number]))
@@ -122,9 +151,9 @@ class PretrainingCount:
                 if isinstance(shard, TokenShard):
                     family.shards.append(shard)
                 self._shards[key] = _ReadShard(
-                    shard=shard, version=versions[number], cuts=cuts[number], family=family
+                    shard=shard, source=(stretch.folder.url, count.name), cuts=cuts[number], family=family
                 )
-            self._shards[key].readings.append((reading, number, count))
+            self._shards[key].readings.append((len(self._readings) - 1, stream.describe_shard(number), count))
 
     def _find_family(self, folder: JobFolder, name: str, url: str) -> ShardFamily:
         name = name if name in folder.sources else name.partition("/")[0]
@@ -155,12 +184,11 @@ class PretrainingCount:
                 "which cannot be subtracted without its token files."
             )
 
-    def _take_removed(self, read: _ReadShard, dated: DatedCut, rows: Array) -> Array:
-        """Count the rows of the documents that a cut took, and return the others under their new numbers."""
-        numbers = np.array([number for number, _, _ in dated.cut.documents], np.int64)
-        is_removed = np.isin(rows[:, 0], numbers)
-        if num_documents := int(is_removed.sum()):
-            tokens, distinct = rows[is_removed, 1:].sum(axis=0).tolist()
+    def _add_removed(
+        self, read: _ReadShard, dated: DatedCut, tokens: int, distinct: int, num_documents: int
+    ) -> None:
+        """Count the documents that a cut took."""
+        if num_documents:
             dataset = read.family.dataset
             self._tally.add_unknown(dataset, "removed", tokens, distinct, num_documents)
             count = self._removals.find(read.shard.url, dated.time)
@@ -168,9 +196,6 @@ class PretrainingCount:
             count.documents += num_documents
             if count.domain:
                 self._tally.domains[dataset.is_public][count.domain] += tokens
-        kept: Array = rows[~is_removed]
-        kept[:, 0] -= np.searchsorted(numbers, kept[:, 0])
-        return kept
 
 
 def _list_turns(stretch: Stretch, last_step: int) -> Iterator[tuple[float, str, list[range]]]:

@@ -7,12 +7,14 @@ one, the inverse permutation of a shard's windows says which of them it holds.
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 
 from tokenmill.tokens.mixture import epoch_key, invert_permutation
 from tokenmill.tokens.packing import Array
-from tokenmill.training.streams import PackedStream, TokenStream
+from tokenmill.tokens.shards import TokenSource
+from tokenmill.training.streams import ShardWindows
 
 __all__: list[str] = []
 
@@ -32,45 +34,48 @@ class ReadSpans:
         return int(((self.ends - self.starts) * self.times).sum())
 
 
-class SourceReading:
-    """The windows that a training has read of one source of its mixture.
+class SourceReading(NamedTuple):
+    """The windows that a training has read of one source of its mixture."""
 
-    Args:
-        stream: the source.
-        name: its name in the mixture.
-        seed: of the training.
-        turns: the ranges of the source's samples that were read, counted through all epochs.
-    """
+    num_windows: int
+    num_whole_epochs: int
+    parts: Sequence[tuple[int, Sequence[tuple[int, int]]]]
+    """For each other epoch, the key of its permutation and the ranges that were read."""
 
-    def __init__(
-        self, stream: TokenStream | PackedStream, name: str, seed: int, turns: Sequence[range]
-    ) -> None:
-        self._stream = stream
-        self._num_whole_epochs = 0
-        self._parts: defaultdict[int, list[tuple[int, int]]] = defaultdict(list)
-        size = len(stream)
+    @classmethod
+    def of(cls, size: int, name: str, seed: int, turns: Sequence[range]) -> "SourceReading":
+        """Return the reading of a source.
+
+        Args:
+            size: its windows.
+            name: its name in the mixture.
+            seed: of the training.
+            turns: the ranges of the source's samples that were read, counted through all epochs.
+        """
+        num_whole_epochs = 0
+        parts: defaultdict[int, list[tuple[int, int]]] = defaultdict(list)
         for own in turns:
             position = own.start
             while position < own.stop:
                 epoch, offset = divmod(position, size)
                 count = min(size - offset, own.stop - position)
                 if count == size:
-                    self._num_whole_epochs += 1
+                    num_whole_epochs += 1
                 else:
-                    self._parts[epoch_key(seed, name, epoch)].append((offset, offset + count))
+                    parts[epoch_key(seed, name, epoch)].append((offset, offset + count))
                 position += count
+        return cls(size, num_whole_epochs, list(parts.items()))
 
-    def find_spans(self, number: int) -> ReadSpans:
-        """Return what was read of the stream's shard with this number."""
-        own = self._stream.windows_of(number)
-        windows = np.arange(own.start, own.stop, dtype=np.int64)
-        times = np.full(len(windows), self._num_whole_epochs, np.int64)
-        for key, parts in self._parts.items():
-            offsets = invert_permutation(len(self._stream), key, windows)
+    def find_spans(self, shard: TokenSource, own: ShardWindows) -> ReadSpans:
+        """Return what was read of one shard."""
+        windows = np.arange(own.first, own.end, dtype=np.int64)
+        times = np.full(len(windows), self.num_whole_epochs, np.int64)
+        for key, parts in self.parts:
+            offsets = invert_permutation(self.num_windows, key, windows)
             starts, ends = np.sort(np.array(parts).T)
             times += np.searchsorted(starts, offsets, "right") - np.searchsorted(ends, offsets, "right")
         read = np.flatnonzero(times)
-        places, starts, ends = self._stream.locate_inputs(number, windows[read])
+        places, starts, ends = own.locate_inputs(shard, windows[read])
         return ReadSpans(starts=starts, ends=ends, times=times[read][places])
 
 

@@ -1,116 +1,83 @@
 """List what a request would remove from a run, or remove it."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.alignment.examples import Example, read_file
 from tokenmill.api.options import print_warning
+from tokenmill.api.passes.runner import PassPlace
 from tokenmill.api.placement import redactor_of
+from tokenmill.api.removal.decoding import list_decoders
+from tokenmill.api.removal.entries import RemovalEntries
 from tokenmill.api.removal.listing import describe_findings, describe_record
 from tokenmill.api.removal.readers import find_reading_jobs, refuse_active
-from tokenmill.data.document import Document
 from tokenmill.data.removal import derived, journal
+from tokenmill.data.removal.files import RunFiles
 from tokenmill.data.removal.record import Removal, read_removals
 from tokenmill.data.removal.request import Request
-from tokenmill.data.removal.rules import list_strings
-from tokenmill.data.removal.scan import ScanResult, scan_run
-from tokenmill.data.removal.workers import Workers
-from tokenmill.errors import InputError, TokenmillError
+from tokenmill.data.removal.scan import ScanResult, measure_scan, scan_run
+from tokenmill.data.removal.staging import measure_staging
+from tokenmill.errors import TokenmillError
 from tokenmill.executors.control.driver_lock import lock_run
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.launch import Executor
 from tokenmill.operations.idle import refuse_live
+from tokenmill.operations.passes.steps import StepRunner
 from tokenmill.operations.report import write_report
 from tokenmill.run_folder.files.places import resolve_links
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of, list_job_folders
-from tokenmill.tokens.files import load_tokenizer
-from tokenmill.tokens.shards import TokenShard
-from tokenmill.tokens.tokenizer import Tokenizer
-from tokenmill.training.samples.decoding import find_tokenizer
-from tokenmill.training.samples.job_files import read_inputs
+from tokenmill.run_folder.removals import refuse_unfinished
 from tokenmill.training.samples.removed import find_affected
 
 __all__: list[str] = []
 
 
-@dataclass(frozen=True, kw_only=True)
-class TokenizerFinder:
-    """Loads the tokenizer of a job's tokens: from the jobs that lead to it, or else the user's file."""
-
-    given: str = ""
-
-    def __call__(self, job_url: str, sha256: str) -> Tokenizer:
-        """Raises InputError if neither has it."""
-        found = None
-        if job_url:
-            folder = JobFolder(job_url)
-            sha256 = sha256 or _read_input_digest(folder)
-            found = find_tokenizer(folder, sha256)
-        if found is None and self.given:
-            found = load_tokenizer(_list_tokenizer(self.given), where=self.given, end_token="")
-        if found is None or sha256 not in ("", found.sha256):
-            raise InputError(
-                "tokens must be decoded for the search, and their tokenizer is not found",
-                where=job_url or "token shards outside the run's jobs",
-                expected=f"the tokenizer {sha256[:12]}",
-                fix="add --tokenizer FILE, with the tokenizer.json that made them",
-            )
-        return found
-
-
-@dataclass(frozen=True)
-class _TokenizerFile:
-    name: str
-    url: str
-
-
-def _list_tokenizer(url: str) -> list[_TokenizerFile]:
-    return [_TokenizerFile(info.url, info.url) for info in storage.list_files(storage.absolute(url))]
-
-
-def _decode_examples(url: str, load: Callable[[str], Tokenizer]) -> Iterator[tuple[Document, int]]:
-    """Yield the header and each example as a document, whose position is its line, with its tokens."""
-    header, lines = read_file(url)
-    yield Document("", "", metadata=header), 0
-    if not lines:
-        return
-    tokenizer = load(header["tokenizer_sha256"])
-    for number, example in enumerate(map(Example.parse, lines), 1):
-        columns = dict(example.columns)
-        sequences = [[*example.prompt, *answer.ids] for answer in example.answers] or [list(example.prompt)]
-        text = "\n".join([*map(tokenizer.decode, sequences), *list_strings(columns)])
-        yield (
-            Document(str(columns.get("id", "")), text, metadata=columns, position=number),
-            example.num_tokens,
-        )
-
-
-def _read_input_digest(folder: JobFolder) -> str:
-    urls = (piece.url for pieces in read_inputs(folder).values() for piece in pieces)
-    shards = (TokenShard(url) for url in urls if url.endswith(".tokens") and storage.exists(url))
-    return next((shard.tokenizer_sha256 for shard in shards), "")
+def build_request(options: RemovalEntries) -> Request:
+    """Return the request of some options; raises ConfigError for an entry that could never match."""
+    request = Request(reason=options.reason)
+    request.add_addresses(options.domain or (), options.url or (), options.urls_from or ())
+    request.add_texts(options.text or (), options.texts_from or ())
+    request.add_patterns(options.pattern or (), options.patterns_from or ())
+    request.add_ids(options.id or (), options.ids_from or ())
+    request.check_reason()
+    return request
 
 
 @dataclass(frozen=True, kw_only=True)
 class RemovalTask:
     """The removals from one run."""
 
-    run_url: str
-    workers: Workers
-    tokenizers: TokenizerFinder
+    place: PassPlace
+    tokenizer: str = ""
+    on_listed: Callable[[dict[str, Any]], None] = lambda _: None
+    """Gets the result of a scan, before any file is changed."""
 
-    def list_hits(self, request: Request) -> dict[str, Any]:
-        """Return what a request would change, as ``--json`` prints it."""
-        findings, trainings, readers = self._scan(request, print_warning)
-        return describe_findings(findings, request, trainings, readers)
+    @property
+    def run_url(self) -> str:
+        """The run's folder."""
+        return storage.absolute(self.place.run_url)
+
+    def carry_out(self, request: Request, *, is_confirmed: bool) -> dict[str, Any]:
+        """Remove the hits of a request, or only list them; return what ``--json`` prints, or the plan."""
+        if self.place.options.plan:
+            files = RunFiles(self.run_url)
+            loads = list(measure_scan(files, request, list_decoders(self.tokenizer)))
+            return self.place.show_plan("remove", loads + (measure_staging(files) if is_confirmed else []))
+        if is_confirmed:
+            return self._remove(request, self.place.make_idle_executor()) | {"dry_run": False}
+        refuse_unfinished(self.run_url)
+        with self.place.open("remove", sorted(request.entries)) as runner:
+            findings, trainings, readers = self._scan(request, runner, print_warning)
+        result = describe_findings(findings, request, trainings, readers)
+        self.on_listed(result)
+        return result | {"dry_run": True}
 
     def _scan(
-        self, request: Request, warn: Callable[[str], None] = lambda _: None
+        self, request: Request, runner: StepRunner, warn: Callable[[str], None] = lambda _: None
     ) -> tuple[ScanResult, list[dict[str, Any]], list[JobFolder]]:
-        findings = scan_run(self.run_url, request, self.tokenizers, _decode_examples, self.workers)
+        findings = scan_run(self.run_url, request, list_decoders(self.tokenizer), runner)
         files = findings.files.files
         documents = {
             resolve_links(files[path].url): set(hits)
@@ -122,9 +89,7 @@ class RemovalTask:
         affected = (find_affected(folder, documents) for folder in folders)
         return findings, [asdict(each) for each in affected if each], readers
 
-    def remove(
-        self, request: Request, executor: Executor, on_listed: Callable[[dict[str, Any]], None]
-    ) -> dict[str, Any]:
+    def _remove(self, request: Request, executor: Executor) -> dict[str, Any]:
         """Finish an unfinished removal, then carry out a request; return the last result.
 
         Raises:
@@ -140,21 +105,21 @@ class RemovalTask:
             result: dict[str, Any] = {}
             if unfinished and not journal.has_journal(self.run_url):
                 is_same = request.entries.keys() == Request.of(unfinished).entries.keys()
-                result = self._prepare(request if is_same else Request.of(unfinished), unfinished, on_listed)
+                result = self._prepare(request if is_same else Request.of(unfinished), unfinished)
             self._finish()
             is_new = unfinished is None or request.entries.keys() != Request.of(unfinished).entries.keys()
             if request.entries and is_new:
-                result = self._prepare(request, None, on_listed)
+                result = self._prepare(request, None)
                 self._finish()
             elif not result:
                 result = describe_record(self.run_url, unfinished)
         return result
 
-    def _prepare(
-        self, request: Request, begun: Removal | None, on_listed: Callable[[dict[str, Any]], None]
-    ) -> dict[str, Any]:
+    def _prepare(self, request: Request, begun: Removal | None) -> dict[str, Any]:
         try:
-            return self._stage(request, begun, on_listed)
+            # Other passes hold names of documents, and their tasks would read the files that are replaced.
+            with self.place.open("remove", sorted(request.entries), is_alone=True) as runner:
+                return self._stage(request, begun, runner)
         except Exception:
             # An unfinished removal bars `verify --repair` and `gc`, which may be what the error calls for.
             if not journal.has_journal(self.run_url) and (removal := journal.find_unfinished(self.run_url)):
@@ -165,23 +130,22 @@ class RemovalTask:
                 )
             raise
 
-    def _stage(
-        self, request: Request, begun: Removal | None, on_listed: Callable[[dict[str, Any]], None]
-    ) -> dict[str, Any]:
-        findings, trainings, readers = self._scan(request)
+    def _stage(self, request: Request, begun: Removal | None, runner: StepRunner) -> dict[str, Any]:
+        findings, trainings, readers = self._scan(request, runner)
         result = describe_findings(findings, request, trainings, readers)
-        on_listed(result)
+        self.on_listed(result)
         known = {entry for each in read_removals(self.run_url) for entry in Request.of(each).entries}
         if begun is None and not findings.hits and not findings.excerpts and request.entries.keys() <= known:
             return result
         derived.refuse_half_read(findings.files, findings.hits.keys())
-        findings.check_intact(self.workers)
+        findings.check_intact(runner)
         removal = begun or journal.begin_removal(self.run_url, request)
         removal = replace(removal, trainings=tuple(trainings), left=tuple(result["left"]))
-        journal.prepare_removal(findings, removal, self.tokenizers, self.workers)
+        journal.prepare_removal(findings, removal, runner)
         return result | {"number": removal.number}
 
     def _finish(self) -> None:
+        self.place.delete_passes()  # a command that was killed may have left its own
         journal.finish_removal(self.run_url, self._write_report)
 
     def _write_report(self) -> None:

@@ -32,6 +32,7 @@ __all__ = ["Hit", "SearchIndexConfig", "run", "search"]
 EXAMPLE_QUERY = '"exact words" AND (one OR other) -without'
 _FORMAT = 1
 _INFO = "tokenmill.json"
+_SEGMENTS = "meta.json"
 _HEAP_BYTES = 128 << 20
 _SNIPPET_CHARACTERS = 300
 _RAW_FIELDS = ("id", "url", "domain", "reason")
@@ -121,28 +122,31 @@ def pack(folder: Path, file: ByteSink) -> None:
 
 
 @contextmanager
-def open_index(url: str) -> Iterator[Path]:
-    """Unpack an index into a temporary folder.
+def open_index(url: str, *others: str) -> Iterator[Path]:
+    """Unpack an index into a temporary folder; several become one, with the segments of all.
 
     Raises:
         FormatError: the file is not an index of this version.
     """
     with tempfile.TemporaryDirectory(prefix="tokenmill-index-") as folder:
-        try:
-            info = _unpack(url, Path(folder))
-        except (zipfile.BadZipFile, FileNotFoundError, orjson.JSONDecodeError) as error:
-            raise FormatError("not a search index", where=url, got=str(error)) from error
-        if (version := info.get("format")) != _FORMAT:
-            raise FormatError(
-                "a search index of another version", where=url, expected=str(_FORMAT), got=str(version)
-            )
+        lists = [_unpack(each, Path(folder)) for each in (url, *others)]
+        segments = [segment for each in lists for segment in each["segments"]]
+        Path(folder, _SEGMENTS).write_bytes(orjson.dumps(lists[0] | {"segments": segments}))
         yield Path(folder)
 
 
 def _unpack(url: str, folder: Path) -> Any:
-    with storage.open_input(url) as file, zipfile.ZipFile(file) as archive:
-        archive.extractall(folder)
-    return orjson.loads((folder / _INFO).read_bytes())
+    """Unpack an index, and return Tantivy's list of its segments."""
+    try:
+        with storage.open_input(url) as file, zipfile.ZipFile(file) as archive:
+            if (version := orjson.loads(archive.read(_INFO)).get("format")) != _FORMAT:
+                raise FormatError(
+                    "a search index of another version", where=url, expected=str(_FORMAT), got=str(version)
+                )
+            archive.extractall(folder)
+            return orjson.loads(archive.read(_SEGMENTS))
+    except (zipfile.BadZipFile, KeyError, orjson.JSONDecodeError) as error:
+        raise FormatError("not a search index", where=url, got=str(error)) from error
 
 
 def search_folder(folder: Path, query: str, limit: int) -> tuple[int, list[Hit]]:

@@ -11,7 +11,8 @@
     excerpts, ledgers         samples in records and logs; checksums and counts
     derived                   outputs that cannot be edited, and are released
     staging, journal          write every new file aside, then put all in place; either may be killed
-    workers                   processes for the scan and the staging
+
+All that reads the content of files is a step of a pass; see ``operations.passes``.
 
 >>> from tokenmill.data.document import Document
 >>> from tokenmill.data.removal.rules import Rules

@@ -8,6 +8,7 @@ A signature file has hashes of each document's name and text, which outlast the 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence, Set
 from dataclasses import dataclass, field
+from typing import Any
 
 import numpy as np
 
@@ -19,7 +20,9 @@ from tokenmill.data.removal.files import RunFiles
 from tokenmill.data.removal.record import read_removals
 from tokenmill.data.removal.request import Request
 from tokenmill.data.text.plain import plain_of
+from tokenmill.operations.passes.steps import StepItem, StepLoad, StepPart, StepRunner, pass_step
 from tokenmill.run_folder.files.paths import find_run
+from tokenmill.run_folder.jobs.plan import load_header
 from tokenmill.run_folder.removals import refuse_unfinished
 
 __all__: list[str] = []
@@ -46,7 +49,7 @@ def hash_signed(document: Document) -> int:
     return hash_name(document) ^ content_hash(plain_of(document).data)[0]
 
 
-def find_earlier_duplicates(files: RunFiles, request: Request) -> EarlierDuplicates:
+def find_earlier_duplicates(files: RunFiles, request: Request, runner: StepRunner) -> EarlierDuplicates:
     """Return the duplicates of what the earlier runs have removed with any of a request's entries.
 
     Raises:
@@ -55,30 +58,69 @@ def find_earlier_duplicates(files: RunFiles, request: Request) -> EarlierDuplica
     """
     found = EarlierDuplicates()
     for own, index in _list_comparisons(files):
-        bands: dict[int, set[int]] = defaultdict(set)
-        for run_url in dict.fromkeys(map(find_run, index)):
-            urls = [url for url in index if find_run(url) == run_url]
+        removed: dict[str, list[int]] = {}
+        items = []
+        for run_url in dict.fromkeys(find_run(item.value) for item in index):
+            of_run = [item for item in index if find_run(item.value) == run_url]
             if not run_url:
-                found.missing += urls
+                found.missing += [item.value for item in of_run]
                 continue
-            removed, has_all = _read_removed(run_url, request)
+            signed, has_all = _read_removed(run_url, request)
             if not has_all and run_url not in found.waiting_runs:
                 found.waiting_runs.append(run_url)
-            for signatures in _open_signatures(urls if removed else (), found.missing):
-                _collect_bands(signatures, removed, bands)
-        for signatures in _open_signatures(own if bands else (), found.missing):
-            found.signed |= _match_bands(signatures, bands)
+            removed[run_url] = sorted(signed)
+            items += of_run if signed else ()
+        bands: dict[int, set[int]] = defaultdict(set)
+        for missing, collected in runner.run(run_bands, removed, items):
+            found.missing += missing
+            for number, hashes in collected:
+                bands[number].update(hashes)
+        for missing, matched in runner.run(run_duplicates, _list_bands(bands), own if bands else ()):
+            found.missing += missing
+            found.signed.update(matched)
     return found
 
 
-def _list_comparisons(files: RunFiles) -> Iterator[tuple[list[str], list[str]]]:
-    """Yield the URLs of the signatures and of the index of each job that has compared the two."""
-    for name, folder in files.jobs.items():
+def measure_comparisons(files: RunFiles) -> Iterator[StepLoad]:
+    """Yield the most that the two steps read."""
+    comparisons = list(_list_comparisons(files))
+    yield StepLoad.of(run_bands, (item.num_bytes for _, index in comparisons for item in index))
+    yield StepLoad.of(run_duplicates, (item.num_bytes for own, _ in comparisons for item in own))
+
+
+@pass_step("earlier-bands", seconds_per_gb=2, memory_per_byte=1)
+def run_bands(part: StepPart) -> Iterator[Any]:
+    """Entry: yield the missing files, and the band hashes of what earlier runs have removed."""
+    missing: list[str] = []
+    bands: dict[int, set[int]] = defaultdict(set)
+    for url in part.items:
+        for signatures in _open_signatures([url], missing):
+            _collect_bands(signatures, set(part.shared[find_run(url)]), bands)
+    yield missing, _list_bands(bands)
+
+
+@pass_step("earlier-duplicates", seconds_per_gb=5, memory_per_byte=1)
+def run_duplicates(part: StepPart) -> Iterator[Any]:
+    """Entry: yield the missing files, and the documents with one of those hashes."""
+    missing: list[str] = []
+    bands = {number: set(hashes) for number, hashes in part.shared}
+    signed = [name for each in _open_signatures(part.items, missing) for name in _match_bands(each, bands)]
+    yield missing, signed
+
+
+def _list_bands(bands: dict[int, set[int]]) -> list[tuple[int, list[int]]]:
+    return [(number, sorted(hashes)) for number, hashes in sorted(bands.items())]
+
+
+def _list_comparisons(files: RunFiles) -> Iterator[tuple[list[StepItem], list[StepItem]]]:
+    """Yield the files of the signatures and of the index of each job that has compared the two."""
+    for folder in files.jobs.values():
         if not folder.job.kind.is_built_in_for("dedup_buckets", "dedup_tables") or not folder.job.config.get(
             "index"
         ):
             continue
-        planned = files.read_planned(name)
+        listed = load_header(folder.at("plan.jsonl"))["files"] if folder.num_shards() else {}
+        planned = {key: [StepItem(row[0], row[2], row[:1]) for row in rows] for key, rows in listed.items()}
         own = planned.get(folder.job.config.get("signatures", ""), [])
         index = planned.get(folder.job.config["index"], [])
         yield own, index

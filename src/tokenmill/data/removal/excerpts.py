@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from tokenmill import storage
-from tokenmill.data.removal.hits import DocumentHit, hash_grams
+from tokenmill.data.removal.hits import DocumentHit, dump_grams, hash_grams, load_grams
 from tokenmill.data.removal.rules import Rules, list_strings
 from tokenmill.object_store.names import JOB_YAML
 
@@ -25,14 +25,22 @@ _MIN_ID_CHARACTERS = 12
 _TOKEN = re.compile(r"""[^\s'"]+""")
 
 
+def describe_traces(entries: Mapping[str, Sequence[str]], hits: Sequence[DocumentHit]) -> dict[str, Any]:
+    """Return the argument of ``Traces``, as JSON values."""
+    names = {name for hit in hits for name in (hit.url, hit.id) if len(name) >= _MIN_ID_CHARACTERS}
+    grams = np.unique(np.concatenate([np.zeros(0, np.uint64), *(hit.grams for hit in hits)]))
+    titles = {hit.url or hit.id for hit in hits} - {""}
+    return {"entries": entries, "titles": sorted(titles), "names": sorted(names), "grams": dump_grams(grams)}
+
+
 class Traces:
     """Recognizes the strings that quote or name a removed document."""
 
-    def __init__(self, rules: Rules, hits: Sequence[DocumentHit]) -> None:
-        self._rules = rules
-        self._titles = {hit.url or hit.id for hit in hits} - {""}
-        self._names = {name for hit in hits for name in (hit.url, hit.id) if len(name) >= _MIN_ID_CHARACTERS}
-        self._grams = np.unique(np.concatenate([np.zeros(0, np.uint64), *(hit.grams for hit in hits)]))
+    def __init__(self, values: Mapping[str, Any]) -> None:
+        self._rules = Rules(**values["entries"])
+        self._titles = set(values["titles"])
+        self._names = set(values["names"])
+        self._grams = load_grams(values["grams"])
 
     def is_quoted(self, text: str) -> bool:
         """Return whether a pattern or text matches a string, or most of it is from a removed document."""

@@ -10,6 +10,8 @@ from typing import Literal
 
 from tokenmill import storage
 from tokenmill.object_store.names import MANIFEST_JSON, RUN_JSON
+from tokenmill.operations.passes.folders import PASS_PATH
+from tokenmill.operations.passes.steps import StepItem
 from tokenmill.run_folder.files.paths import (
     JobPath,
     is_job,
@@ -34,7 +36,7 @@ _ROWS = r".*\.((jsonl|ndjson)(\.gz|\.zst)?|parquet|arrow)"
 _TEXT = r".*\.(jsonl?|ya?ml|txt|html|md|csv|tsv)"
 _PARTIAL = r"(.*/)?\.[^/]+\.[0-9a-f]+\.partial"
 _RUN_KINDS: dict[Kind, str] = {
-    "other": rf"({'|'.join(_UNSEARCHED)})/.*",
+    "other": rf"({'|'.join(_UNSEARCHED)})/.*|driver\.json|drivers/\d+\.json",
     "cache": rf"report\.(json|html)|inspect\.html|inspect/.*\.zip|{_PARTIAL}",
     "log": r"(events|alerts)/.*\.jsonl?|.*\.(log|out)",
     "tokens": r".*\.(tokens|textindex)",
@@ -80,6 +82,10 @@ class RunFile:
     def is_leftover(self) -> bool:
         """Whether it is an output that no commit record names: of a dead attempt, or withdrawn."""
         return not self.name and bool(self.port)
+
+    def to_item(self, *more: object, share: float = 1.0) -> StepItem:
+        """Return the item of a step that works on a share of its bytes: its fields, then further values."""
+        return StepItem([vars(self), *more], int(share * self.num_bytes), [self.url])
 
 
 def path_in_run(url: str) -> str:
@@ -128,7 +134,7 @@ class RunFiles:
         self._outputs: dict[str, tuple[str, str]] = {}
         for name, folder in self.jobs.items():
             self._read_records(name, folder)
-        sizes = dict(sorted(self._walk()))
+        sizes = {path: size for path, size in sorted(self._walk()) if not re.match(f"{PASS_PATH}/", path)}
         self.inner_runs = self._find_inner_runs(sizes)
         foreign = tuple(f"{path}/" for path in self.inner_runs)
         self.links = [path for path in self.links if not path.startswith(foreign)]
@@ -184,7 +190,7 @@ class RunFiles:
             with os.scandir(pending.pop()) as scanned:
                 entries = {entry.path[len(root) + 1 :]: entry for entry in scanned}
             for path, entry in entries.items():
-                if path in _UNSEARCHED:
+                if path in _UNSEARCHED or re.fullmatch(PASS_PATH, path):
                     continue
                 if entry.is_symlink():
                     self.links.append(path)

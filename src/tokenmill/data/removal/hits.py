@@ -13,11 +13,13 @@ hit *announces* keys, and every document that *answers* to one of them is a hit 
 Ids without a URL, such as 5, recur in other files. A name or a whole then counts only if the texts overlap.
 """
 
+import base64
 import hashlib
 import re
 import zlib
-from collections.abc import Iterator, Set
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Mapping, Sequence, Set
+from dataclasses import dataclass, field, fields
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -75,6 +77,29 @@ class DocumentHit:
     def is_removed(self) -> bool:
         """False for a survivor, which stays."""
         return self.causes[0][0] != "survivor"
+
+    def to_plain(self) -> dict[str, Any]:
+        """Return it as JSON values."""
+        return {each.name: getattr(self, each.name) for each in fields(self)} | {
+            "grams": dump_grams(self.grams)
+        }
+
+    @classmethod
+    def of(cls, values: Mapping[str, Any]) -> "DocumentHit":
+        """Return the hit that ``to_plain`` has described."""
+        typed: dict[str, Any] = {key: tuple(values[key]) for key in ("keys", "members")}
+        typed |= {"causes": tuple(map(tuple, values["causes"])), "grams": load_grams(values["grams"])}
+        return cls(**{**values, **typed})
+
+
+def dump_grams(grams: Grams) -> str:
+    """Return hashes as a text."""
+    return base64.b64encode(grams.tobytes()).decode()
+
+
+def load_grams(text: str) -> Grams:
+    """Return the hashes of ``dump_grams``."""
+    return np.frombuffer(base64.b64decode(text), np.uint64)
 
 
 def hash_grams(text: str) -> Grams:
@@ -149,19 +174,38 @@ def _is_dropped_duplicate(document: Document) -> bool:
 class Matcher:
     """The rules of a removal, and the keys that its hits have announced so far."""
 
-    rules: Rules
+    entries: Mapping[str, Sequence[str]]
+    """The arguments of its ``rules``."""
     duplicates: Set[int] = frozenset()
     """The ``hash_signed`` of the duplicates of what earlier runs have removed."""
     keys: dict[int, list[Grams]] = field(default_factory=dict)
     """With the n-grams of each hit without a URL that has announced it."""
 
+    def __post_init__(self) -> None:
+        self.rules = Rules(**self.entries)
+
+    def to_plain(self) -> dict[str, Any]:
+        """Return it as JSON values."""
+        keys = [(key, list(map(dump_grams, known))) for key, known in self.keys.items()]
+        return {"entries": self.entries, "duplicates": sorted(self.duplicates), "keys": keys}
+
+    @classmethod
+    def of(cls, values: Mapping[str, Any]) -> "Matcher":
+        """Return the matcher that ``to_plain`` has described."""
+        keys = {key: list(map(load_grams, known)) for key, known in values["keys"]}
+        return cls(entries=values["entries"], duplicates=set(values["duplicates"]), keys=keys)
+
     def announce(self, hit: DocumentHit) -> list[int]:
-        """Add the keys of a hit; return those that are new."""
-        new = [key for key in hit.keys if key not in self.keys]
+        """Add the keys of a hit; return those to which more documents may answer than before."""
+        new = []
         for key in (*hit.keys, hit.text_key) if hit.is_removed else ():
+            is_new = key not in self.keys
             known = self.keys.setdefault(key, [])
             if not hit.url and not any(np.array_equal(hit.grams, grams) for grams in known):
                 known.append(hit.grams)
+                is_new |= key != hit.text_key
+            if is_new and key != hash_key("text", ""):  # no document answers to an empty text
+                new.append(key)
         return new
 
     def is_named(self, document_id: str, url: str) -> bool:

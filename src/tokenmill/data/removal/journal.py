@@ -5,7 +5,8 @@
     3. removals/journal.json                                    what to move and delete; it can be repeated
     4. the moves and deletions, the report, the finished record, and no more marks
 
-Without a journal, a removal begins again with the scan, and one that fails is withdrawn.
+Without a journal, a removal begins again with the scan, whose jobs keep their finished shards. One that fails
+is withdrawn.
 """
 
 import contextlib
@@ -19,10 +20,10 @@ from tokenmill import storage
 from tokenmill.data.removal import derived
 from tokenmill.data.removal.record import Removal, ShardCut, read_removals, write_removal
 from tokenmill.data.removal.request import Request
-from tokenmill.data.removal.scan import LoadTokenizer, ScanResult
+from tokenmill.data.removal.scan import ScanResult
 from tokenmill.data.removal.staging import Staged, stage_changes
-from tokenmill.data.removal.workers import Workers
 from tokenmill.errors import FormatError
+from tokenmill.operations.passes.steps import StepRunner
 from tokenmill.run_folder.files.latest import show_latest
 from tokenmill.run_folder.files.marks import mark_url
 from tokenmill.run_folder.files.paths import JobPath, locate_job_folder
@@ -86,17 +87,15 @@ def list_deleted(findings: ScanResult) -> list[str]:
     ]
 
 
-def prepare_removal(
-    findings: ScanResult,
-    removal: Removal,
-    load_tokenizer: LoadTokenizer,
-    workers: Workers,
-) -> None:
+def prepare_removal(findings: ScanResult, removal: Removal, runner: StepRunner) -> None:
     """Stage all changes and write the journal; raises FormatError if a file to rewrite is damaged."""
     files = findings.files
     folder = storage.join(files.url, _STAGED)
-    _discard_staged(files.url)
-    staged = stage_changes(findings, folder, load_tokenizer, workers)
+    Remover(files.url).check_inside(_STAGED)
+    staged = stage_changes(findings, folder, removal.started_at, runner)
+    # The journal takes a missing file for one that has been moved.
+    if lost := set(staged.moves.values()).difference(storage.list_names(folder)):
+        raise FormatError("a file that the removal has staged is gone", where=storage.join(folder, min(lost)))
     released = derived.list_released(findings)
     for job, port in released:
         staged.write(mark_url(locate_job_folder("", job), port), RELEASED_MARK)

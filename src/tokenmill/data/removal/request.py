@@ -44,10 +44,9 @@ class Request:
         """Return the stored forms of one kind: ``domain``, ``url``, ``pattern``, ``text`` or ``id``."""
         return tuple(entry for its_kind, entry in self.entries if its_kind == kind)
 
-    def build_rules(self) -> Rules:
-        """Return the rules that match these entries."""
-        kinds = ("domain", "url", "pattern", "text", "id")
-        return Rules(**{f"{kind}s": self.list_entries(kind) for kind in kinds})
+    def list_rules(self) -> dict[str, tuple[str, ...]]:
+        """Return the arguments of the ``Rules`` that match these entries; no text is among them."""
+        return {f"{kind}s": self.list_entries(kind) for kind in ("domain", "url", "pattern", "text", "id")}
 
     def add_addresses(self, domains: Sequence[str], urls: Sequence[str], files: Sequence[str]) -> None:
         """Add domains, URLs, and files of both; raises ConfigError for one that could never match."""

@@ -2,38 +2,36 @@
 
     rules over all documents ──► hits ──► their keys, until none is new ──► token shards ──► records and logs
 
-The first pass notes on local disk which keys the documents of each file answer to, so later passes read only
+The first step stores the keys that the documents of each file answer to, so later steps read only
 the files that have a copy. Memory grows with the hits and the number of files, not with the documents.
 """
 
 import contextlib
 import functools
-import os
-import tempfile
 import zlib
 from array import array
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Set
+from collections.abc import Callable, Iterable, Iterator, Set
 from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
 
 import numpy as np
 import zstandard
-from numpy.typing import NDArray
 
 from tokenmill import storage
 from tokenmill.data.document import Document
-from tokenmill.data.removal.earlier import EarlierDuplicates, find_earlier_duplicates
-from tokenmill.data.removal.excerpts import Traces
+from tokenmill.data.removal.earlier import EarlierDuplicates, find_earlier_duplicates, measure_comparisons
+from tokenmill.data.removal.excerpts import Traces, describe_traces
 from tokenmill.data.removal.files import RunFile, RunFiles, path_in_run
-from tokenmill.data.removal.hits import DocumentHit, Grams, Matcher, hash_key, list_answered_keys, list_wholes
+from tokenmill.data.removal.hits import DocumentHit, Grams, Matcher, list_answered_keys, list_wholes
 from tokenmill.data.removal.ledgers import read_ledger_file
 from tokenmill.data.removal.request import Request
 from tokenmill.data.removal.rows import read_any_rows, read_rows
 from tokenmill.data.removal.rules import Rules, find_url, list_strings
-from tokenmill.data.removal.shards import TokenJob, TokenSearch
-from tokenmill.data.removal.workers import Workers
+from tokenmill.data.removal.shards import TokenJob, TokenSearch, list_named_rows
 from tokenmill.data.selection.copies import original_id
 from tokenmill.errors import FormatError, TokenmillError
+from tokenmill.operations.passes.steps import Step, StepItem, StepLoad, StepPart, StepRunner, pass_step
 from tokenmill.run_folder.files.paths import is_job, parse_job_path, split_job_url
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.lineage import list_ancestors
@@ -48,12 +46,32 @@ ReadExamples = Callable[[str, Callable[[str], Tokenizer]], Iterator[tuple[Docume
 """Decodes a file of examples and counts their tokens, given a loader of tokenizers; its header is first."""
 
 
+KEYS_SHARE = 0.02
+"""The bytes of keys for a stored byte of documents."""
+NAMES_SHARE = 0.04
+"""The time to search the provenance of tokens, against that to decode them."""
+
+
+class Decoders(NamedTuple):
+    """The steps that need tokenizers, which only a higher layer can find."""
+
+    decode: Step
+    tokens: Step
+    """Both call ``search_tokens``."""
+    examples: Step
+    """Calls ``search_examples``."""
+    tokenizer: str
+    """The user's file, which they get under this key of their shared value."""
+
+
 @dataclass(kw_only=True)
 class _FileResult:
     """The hits in one file, and the counts of ``ScanResult.gaps``."""
 
     hits: list[DocumentHit] = field(default_factory=list)
     gaps: Counter[str] = field(default_factory=Counter)
+    more: Any = None
+    """For the next step."""
 
 
 @dataclass(kw_only=True)
@@ -61,7 +79,7 @@ class ScanResult:
     """The result of a scan."""
 
     files: RunFiles
-    rules: Rules
+    matcher: Matcher
     earlier: EarlierDuplicates = field(default_factory=EarlierDuplicates)
     hits: dict[str, dict[int, DocumentHit]] = field(default_factory=dict)
     """By path and position."""
@@ -75,6 +93,11 @@ class ScanResult:
     """Paths of other text files with excerpts, which are never changed."""
     gaps: dict[str, Counter[str]] = field(default_factory=dict)
     """By path, the documents without a ``URL`` or an ``id`` to match, and the ``other`` rows."""
+
+    @property
+    def rules(self) -> Rules:
+        """The rules of the request."""
+        return self.matcher.rules
 
     def list_hits(self) -> list[DocumentHit]:
         """Return all hits, file by file."""
@@ -93,10 +116,17 @@ class ScanResult:
             groups.setdefault(name if hit.id else first, []).append(hit)
         return list(groups.values())
 
-    def check_intact(self, workers: Workers) -> None:
+    def check_intact(self, runner: StepRunner) -> None:
         """Raise FormatError if a file with hits is damaged."""
-        for _ in workers.map(check_intact, [self.files.files[path] for path in self.hits], "checking"):
-            pass
+        list(runner.run(run_check, None, [self.files.files[path].to_item() for path in self.hits]))
+
+
+@pass_step("check", seconds_per_gb=2)
+def run_check(part: StepPart) -> Iterable[None]:
+    """Entry: raise FormatError if a file is damaged."""
+    for (file,) in part.items:
+        check_intact(RunFile(**file))
+    return ()
 
 
 def check_intact(file: RunFile) -> None:
@@ -111,81 +141,202 @@ def check_intact(file: RunFile) -> None:
         )
 
 
-def scan_run(
-    run_url: str,
-    request: Request,
-    load_tokenizer: LoadTokenizer,
-    read_examples: ReadExamples,
-    workers: Workers,
-) -> ScanResult:
+def scan_run(run_url: str, request: Request, decoders: Decoders, runner: StepRunner) -> ScanResult:
     """Search all files of a run.
 
     Raises:
         InputError: the folder is not a run.
         FormatError: a committed file is damaged.
     """
-    rules = request.build_rules()
-    findings = ScanResult(files=RunFiles(run_url), rules=rules)
-    findings.earlier = find_earlier_duplicates(findings.files, request)
-    matcher = Matcher(rules=rules, duplicates=findings.earlier.signed)
-    rows, tokens = findings.files.list_files("rows"), findings.files.list_files("tokens")
-    jobs = {
-        name: describe_job(findings.files, name, load_tokenizer) for name in {each.job for each in tokens}
-    }
-
-    def run(work: Callable[[RunFile], _FileResult], files: list[RunFile], label: str) -> list[int]:
-        readable = [file for file in files if file.path not in findings.unreadable]
-        return _add_hits(findings, matcher, workers.map(functools.partial(_guard, work), readable, label))
-
-    unsearched = {name for name in jobs if not _has_searched_input(findings.files, name)}
-    with tempfile.TemporaryDirectory(prefix="tokenmill-remove-") as folder:
-        new = run(functools.partial(_match_rules, matcher, folder), rows, "searching documents")
-        if rules.reads_text:
-            files = [file for file in tokens if file.job in unsearched]
-            new += run(_SearchTokens(jobs, matcher, by_text=True), files, "decoding tokens")
-        while new:
-            keys = np.array(new, np.uint64)
-            files = [file for file in rows if _answers_to(folder, file, keys)]
-            new = run(functools.partial(_match_keys, matcher), files, "searching copies")
-    run(_SearchTokens(jobs, matcher, by_text=False, counted=unsearched), tokens, "searching tokens")
-    search = functools.partial(_match_examples, matcher, read_examples, load_tokenizer)
-    run(search, findings.files.list_files("examples"), "decoding examples")
+    files = RunFiles(run_url)
+    earlier = find_earlier_duplicates(files, request, runner)
+    matcher = Matcher(entries=request.list_rules(), duplicates=earlier.signed)
+    findings = ScanResult(files=files, matcher=matcher, earlier=earlier)
+    scan = _Scan(findings, decoders, runner)
+    scan.search_documents()
+    scan.search_tokens()
+    scan.run(decoders.examples, [file.to_item() for file in files.list_files("examples")])
     findings.quoting += [path for path, gaps in findings.gaps.items() if gaps["header"]]
     # Such as the details of an evaluation, or chats.
     others = [findings.files.files[path] for path, gaps in findings.gaps.items() if gaps["other"]]
     findings.survivors = [
         hit for hit in findings.survivors if hit.position not in findings.hits.get(hit.path, ())
     ]
-    _find_excerpts(findings, [*findings.files.list_files("ledger", "log", "text"), *others], workers)
+    quotable = [*files.list_files("ledger", "log", "text"), *others]
+    traces = describe_traces(matcher.entries, findings.list_hits())
+    for path in runner.run(run_excerpts, traces, [file.to_item() for file in quotable]):
+        (findings.excerpts if files.files[path].kind in ("ledger", "log") else findings.quoting).append(path)
     return findings
 
 
-def _find_excerpts(findings: ScanResult, files: list[RunFile], workers: Workers) -> None:
-    has_trace = functools.partial(_has_trace, Traces(findings.rules, findings.list_hits()))
-    for file, is_found in workers.map(has_trace, files, "searching records and logs"):
-        if is_found:
-            (findings.excerpts if file.kind in ("ledger", "log") else findings.quoting).append(file.path)
+def measure_scan(files: RunFiles, request: Request, decoders: Decoders) -> Iterator[StepLoad]:
+    """Yield the size of each step that does not depend on the hits."""
+    rows = [file.num_bytes for file in files.list_files("rows")]
+    tokens = files.list_files("tokens")
+    unsearched = _list_unsearched(files) if Rules(**request.list_rules()).reads_text else []
+    yield from measure_comparisons(files)
+    yield StepLoad.of(run_rules, rows)
+    yield StepLoad.of(decoders.decode, (file.num_bytes for file in tokens if file.job in unsearched))
+    yield StepLoad.of(run_keys, (KEYS_SHARE * size for size in rows))
+    yield StepLoad.of(run_names, (file.num_bytes for file in tokens if _may_host(files, file)))
+    yield StepLoad.of(decoders.tokens, (_to_token_item(file).num_bytes for file in tokens))
+    yield StepLoad.of(decoders.examples, (file.num_bytes for file in files.list_files("examples")))
+    yield StepLoad.of(run_excerpts, (file.num_bytes for file in files.list_files("ledger", "log", "text")))
 
 
-def _add_hits(
-    findings: ScanResult, matcher: Matcher, results: Iterable[tuple[RunFile, _FileResult | None]]
-) -> list[int]:
-    """Note the hits of some files; return the keys that are new."""
-    new = []
-    grams: dict[tuple[int, bool], Grams] = {}  # most stages of a document have the same text
-    for file, result in results:
-        if result is None:
-            findings.unreadable.append(file.path)
-            continue
-        if result.gaps.total():
-            findings.gaps[file.path] = result.gaps
-        for found in result.hits:
-            hit = replace(found, grams=grams.setdefault((found.text_key, not found.url), found.grams))
-            if not hit.is_removed:
-                findings.survivors.append(hit)
-            elif findings.hits.setdefault(hit.path, {}).setdefault(hit.position, hit) is hit:
-                new += matcher.announce(hit)
-    return new
+class _Scan:
+    """Runs the steps that find hits. Each gets the keys as they were when it began."""
+
+    def __init__(self, findings: ScanResult, decoders: Decoders, runner: StepRunner) -> None:
+        self._findings = findings
+        self._decoders = decoders
+        self._runner = runner
+        self._tokens = findings.files.list_files("tokens")
+        names = sorted({file.job for file in self._tokens})
+        self._jobs = {name: describe_job(findings.files, name) for name in names}
+        self._unsearched = _list_unsearched(findings.files)
+        self._new_keys: set[int] = set()
+        self._has_news = False
+        """Whether a key is new, that of a text included."""
+        self._grams: dict[tuple[int, bool], Grams] = {}  # most stages of a document have the same text
+
+    def search_documents(self) -> None:
+        """Find the documents that the rules match, and then their copies."""
+        files = self._findings.files
+        keys = self.run(run_rules, [file.to_item() for file in files.list_files("rows")])
+        if self._findings.rules.reads_text:
+            items = [file.to_item() for file in self._tokens if file.job in self._unsearched]
+            self.run(self._decoders.decode, items, jobs=self._describe_jobs(), counted=[])
+        stored = [StepItem([path, reference], size) for path, (reference, size) in keys.items() if size]
+        while new := sorted(self._new_keys):
+            self._new_keys.clear()
+            paths = self._runner.run(run_keys, new, stored)
+            self.run(run_copies, [files.files[path].to_item() for path in paths])
+
+    def search_tokens(self) -> None:
+        """Find the hits in tokens; one whose document is released may lead to a copy in other tokens."""
+        hosts = {url for job in self._jobs.values() for url in job.hosts.values()}
+        self._has_news = True
+        while self._has_news:
+            self._has_news = False
+            named = self.run(run_names, [file.to_item() for file in self._tokens if file.url in hosts])
+            for path, rows in named.items():
+                self._jobs[self._findings.files.files[path].job].named.update(rows)
+            items = list(map(_to_token_item, self._tokens))
+            self.run(self._decoders.tokens, items, jobs=self._describe_jobs(), counted=self._unsearched)
+
+    def _describe_jobs(self) -> dict[str, Any]:
+        return {name: job.to_plain() for name, job in self._jobs.items()}
+
+    def run(self, step: Step, items: list[StepItem], **shared: Any) -> dict[str, Any]:
+        """Note the hits that a step finds; return by path what it has for the next step."""
+        findings = self._findings
+        unreadable = set(findings.unreadable)
+        items = [item for item in items if item.value[0]["path"] not in unreadable]
+        shared |= findings.matcher.to_plain() | {"tokenizer": self._decoders.tokenizer}
+        more = {}
+        for path, result in self._runner.run(step, shared, items):
+            if result is None:
+                findings.unreadable.append(path)
+                continue
+            more[path] = result["more"]
+            if any(result["gaps"].values()):
+                findings.gaps[path] = Counter(result["gaps"])
+            for hit in result["hits"]:
+                self._add_hit(DocumentHit.of(hit))
+        return more
+
+    def _add_hit(self, found: DocumentHit) -> None:
+        hit = replace(found, grams=self._grams.setdefault((found.text_key, not found.url), found.grams))
+        if not hit.is_removed:
+            self._findings.survivors.append(hit)
+        elif self._findings.hits.setdefault(hit.path, {}).setdefault(hit.position, hit) is hit:
+            new = self._findings.matcher.announce(hit)
+            self._has_news |= bool(new)
+            self._new_keys.update(key for key in new if key != hit.text_key)
+
+
+def _to_token_item(file: RunFile) -> StepItem:
+    if file.path.endswith(".tokens"):
+        return file.to_item()
+    # An index stands for documents, and an .idx for tokens, of a hundred times its size; all are read.
+    return file.to_item(share=100 / NAMES_SHARE)
+
+
+def _search_files(part: StepPart, work: Callable[[RunFile], _FileResult]) -> Iterator[Any]:
+    """Yield the path of each file with its result, as ``_Scan.run`` takes them."""
+    for (values,) in part.items:
+        result = _guard(work, RunFile(**values))
+        yield values["path"], result and vars(result) | {"hits": [hit.to_plain() for hit in result.hits]}
+
+
+@pass_step("documents", seconds_per_gb=100, memory_per_byte=0.1, stored_share=KEYS_SHARE)
+def run_rules(part: StepPart) -> Iterator[Any]:
+    """Entry: match the rules with all documents, and store the keys that these answer to."""
+    return _search_files(part, functools.partial(_match_rules, Matcher.of(part.shared), part))
+
+
+@pass_step("keys", seconds_per_gb=5, memory_per_byte=5)
+def run_keys(part: StepPart) -> Iterator[str]:
+    """Entry: yield the paths of the files in which a document answers to one of some sorted keys."""
+    wanted = np.array(part.shared, np.uint64)
+    for path, reference in part.items:
+        keys = np.frombuffer(part.load(reference), np.uint64)
+        if (wanted.take(np.searchsorted(wanted, keys), mode="clip") == keys).any():
+            yield path
+
+
+@pass_step("copies", seconds_per_gb=20)
+def run_copies(part: StepPart) -> Iterator[Any]:
+    """Entry: find the documents that answer to a key."""
+    return _search_files(part, functools.partial(_match_keys, Matcher.of(part.shared)))
+
+
+@pass_step("names", seconds_per_gb=4)
+def run_names(part: StepPart) -> Iterator[Any]:
+    """Entry: find the rows of hits in the tables that merged shards host."""
+    matcher = Matcher.of(part.shared)
+
+    def search(file: RunFile) -> _FileResult:
+        rows = {
+            each.digest: list_named_rows(each, matcher) for each in TokenShard(file.url).origin_tables[1:]
+        }
+        return _FileResult(more={digest: own for digest, own in rows.items() if own is not None})
+
+    return _search_files(part, search)
+
+
+@pass_step("excerpts", seconds_per_gb=500, memory_per_byte=10)
+def run_excerpts(part: StepPart) -> Iterator[str]:
+    """Entry: yield the paths of the files that quote or name a hit."""
+    traces = Traces(part.shared)
+    return (file["path"] for (file,) in part.items if _has_trace(traces, RunFile(**file)))
+
+
+def search_examples(part: StepPart, read: ReadExamples, load_tokenizer: LoadTokenizer) -> Iterator[Any]:
+    """Match the rules with the decoded examples of some files."""
+    return _search_files(
+        part, functools.partial(_match_examples, Matcher.of(part.shared), read, load_tokenizer)
+    )
+
+
+def search_tokens(part: StepPart, load_tokenizer: LoadTokenizer, *, by_text: bool) -> Iterator[Any]:
+    """Search files of tokens, as ``TokenSearch.search`` does."""
+    matcher = Matcher.of(part.shared)
+
+    @functools.lru_cache(maxsize=1)
+    def open_job(name: str) -> TokenSearch:
+        job = TokenJob.of(part.shared["jobs"][name])
+        return TokenSearch(job, matcher, functools.partial(load_tokenizer, job.url))
+
+    def search(file: RunFile) -> _FileResult:
+        result = _FileResult(hits=open_job(file.job).search(file.url, file.path, by_text=by_text))
+        # The run lacks the documents of these jobs, so only the tokens can have their URLs.
+        if file.job in part.shared["counted"] and matcher.rules.reads_url:
+            result.gaps["URL"] = open_job(file.job).count_without_url(file.url)
+        return result
+
+    return _search_files(part, search)
 
 
 def _guard(work: Callable[[RunFile], _FileResult], file: RunFile) -> _FileResult | None:
@@ -201,20 +352,18 @@ def _guard(work: Callable[[RunFile], _FileResult], file: RunFile) -> _FileResult
         raise FormatError("a file cannot be searched", where=file.url, got=str(error), fix=fix) from error
 
 
-def _locate_keys(folder: str, file: RunFile) -> str:
-    return os.path.join(folder, f"{hash_key(file.path):016x}")
-
-
-def _match_rules(matcher: Matcher, folder: str, file: RunFile) -> _FileResult:
+def _match_rules(matcher: Matcher, part: StepPart, file: RunFile) -> _FileResult:
     result = _FileResult()
-    rows = read_any_rows(file.url, takes_all=file.has_tuning_rows, skips_tables=file.content == "numbers")
-    with open(_locate_keys(folder, file), "wb") as keys:
-        for row in rows:
-            if isinstance(row, Document):
-                array("Q", list_answered_keys(row, file.job)).tofile(keys)
-                _match_document(matcher, row, file, result)
-            elif any(list_strings(row)):
-                result.gaps["other"] += 1
+    keys = array("Q")
+    for row in read_any_rows(
+        file.url, takes_all=file.has_tuning_rows, skips_tables=file.content == "numbers"
+    ):
+        if isinstance(row, Document):
+            keys.extend(list_answered_keys(row, file.job))
+            _match_document(matcher, row, file, result)
+        elif any(list_strings(row)):
+            result.gaps["other"] += 1
+    result.more = (part.store(keys.tobytes()), len(keys) * keys.itemsize)
     return result
 
 
@@ -243,41 +392,16 @@ def _match_examples(
     return result
 
 
-def _answers_to(folder: str, file: RunFile, keys: NDArray[np.uint64]) -> bool:
-    return bool(np.isin(np.fromfile(_locate_keys(folder, file), np.uint64), keys).any())
-
-
 def _match_keys(matcher: Matcher, file: RunFile) -> _FileResult:
     rows = read_rows(file.url, takes_all=file.has_tuning_rows)
     return _FileResult(hits=[hit for each in rows if (hit := matcher.match_keys(each, file.path, file.job))])
-
-
-@dataclass
-class _SearchTokens:
-    """Searches files of tokens, and keeps what it has learned about the last job."""
-
-    jobs: Mapping[str, TokenJob]
-    matcher: Matcher
-    by_text: bool
-    counted: Set[str] = frozenset()
-    """The jobs whose documents the run lacks, so that only the tokens can have their URLs."""
-    _last: dict[str, TokenSearch] = field(default_factory=dict)
-
-    def __call__(self, file: RunFile) -> _FileResult:
-        if file.job not in self._last:
-            self._last = {file.job: TokenSearch(self.jobs[file.job], self.matcher)}
-        search = self._last[file.job]
-        result = _FileResult(hits=search.search(file.url, file.path, by_text=self.by_text))
-        if file.job in self.counted and self.matcher.rules.reads_url:
-            result.gaps["URL"] = search.count_without_url(file.url)
-        return result
 
 
 def _list_inputs(files: RunFiles, job: str) -> Iterator[tuple[Piece, RunFile | None]]:
     """Yield the files that a job turns into tokens, each with the file of this run that it is, if any."""
     folder = files.jobs[job]
     tokenizer = folder.job.config.get("tokenizer_input", "tokenizer")
-    for key in files.read_planned(job).keys() - {tokenizer}:
+    for key in sorted(files.read_planned(job).keys() - {tokenizer}):
         parent = split_job_url(folder.sources[key].folder).folder_name
         for index, (url, name) in enumerate(folder.planned_files(key).items()):
             # A file that was released and computed again has another path than the plan says.
@@ -319,23 +443,33 @@ def _has_searched_input(files: RunFiles, job: str) -> bool:
     return bool(inputs) and all(inputs)
 
 
-def describe_job(files: RunFiles, job: str, load_tokenizer: LoadTokenizer) -> TokenJob:
-    """Return what the search and the rewriting of a job's tokens need."""
-    own = [file for file in files.list_files("tokens") if file.job == job]
+def _list_unsearched(files: RunFiles) -> list[str]:
+    jobs = {file.job for file in files.list_files("tokens")}
+    return sorted(name for name in jobs if not _has_searched_input(files, name))
+
+
+def list_indexed(files: RunFiles, job: str) -> dict[str, Piece]:
+    """Return the documents behind a job's indexes, by logical name."""
+    own = (file for file in files.list_files("tokens") if file.job == job)
     has_indexes = bool(job) and any(file.path.endswith(".textindex") for file in own)
-    documents = {piece.name: piece for piece, _ in _list_inputs(files, job)} if has_indexes else {}
-    return TokenJob(
-        name=job,
-        shard_urls=[file.url for file in own if file.path.endswith(".tokens") and _is_whole_shard(file)],
-        documents=documents,
-        load_tokenizer=functools.partial(load_tokenizer, files.jobs[job].url if job else ""),
-    )
+    return {piece.name: piece for piece, _ in _list_inputs(files, job)} if has_indexes else {}
 
 
-def _is_whole_shard(file: RunFile) -> bool:
-    with contextlib.suppress(FormatError):
-        return bool(file.name or TokenShard(file.url).has_provenance)
-    return False
+def describe_job(files: RunFiles, job: str) -> TokenJob:
+    """Return what the search of a job's tokens needs."""
+    hosts: dict[str, str] = {}
+    for file in files.list_files("tokens"):
+        if file.job == job and _may_host(files, file):
+            with contextlib.suppress(FormatError):  # its own search reports it
+                hosts |= {table.digest: file.url for table in TokenShard(file.url).origin_tables[1:]}
+    url = files.jobs[job].url if job else ""
+    return TokenJob(name=job, url=url, hosts=hosts, documents=list_indexed(files, job))
+
+
+def _may_host(files: RunFiles, file: RunFile) -> bool:
+    """Return whether a file may be a merged shard."""
+    is_unmerged = bool(file.job) and files.jobs[file.job].job.kind.is_built_in_for("tokens")
+    return file.path.endswith(".tokens") and not is_unmerged
 
 
 def _has_trace(traces: Traces, file: RunFile) -> bool:

@@ -2,8 +2,8 @@
 
 import functools
 import itertools
-from collections.abc import Callable, Iterator, Mapping, Sequence, Set
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterator, Mapping, Set
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
@@ -40,32 +40,71 @@ class TokenJob:
 
     name: str
     """Of its folder; empty for files in no job."""
-    shard_urls: Sequence[str]
-    """All its shards, since a merge spreads the provenance over them."""
+    url: str
+    hosts: Mapping[str, str]
+    """The shard into which a merge has copied each table of provenance, by the table's digest."""
     documents: Mapping[str, Piece]
     """Its input by logical name, if it writes indexes."""
-    load_tokenizer: Callable[[str], Tokenizer]
-    """Takes the digest; that is empty for a pair of Megatron."""
+    named: dict[str, list[int]] = field(default_factory=dict)
+    """The ``list_named_rows`` of those tables. Every merged shard has chunks of hundreds of them."""
+
+    def to_plain(self) -> dict[str, Any]:
+        """Return it as JSON values."""
+        return vars(self) | {"documents": [vars(piece) for piece in self.documents.values()]}
+
+    @classmethod
+    def of(cls, values: Mapping[str, Any]) -> "TokenJob":
+        """Return the job that ``to_plain`` has described."""
+        return cls(**{**values, "documents": {each["name"]: Piece(**each) for each in values["documents"]}})
+
+
+def _find_named(block: Mapping[str, Any], matcher: Matcher) -> Numbers:
+    names = zip(block.get("ids", ()), block.get("urls", ()), strict=True)
+    return np.flatnonzero([not name or matcher.is_named(name, url) for name, url in names])
+
+
+def list_named_rows(table: OriginTable, matcher: Matcher) -> list[int] | None:
+    """Return the rows that a removal names, or that have no name; None for a table of chunks."""
+    rows: list[int] = []
+    first = 0
+    for block in table.read_blocks():
+        if "chunks" in block:
+            return None
+        rows += (first + _find_named(block, matcher)).tolist()
+        first += len(block["ids"])
+    return rows
 
 
 class TokenSearch:
-    """Searches the tokens of one job; a text is decoded only where the provenance does not decide."""
+    """Searches the tokens of one job; a text is decoded only where the provenance does not decide.
 
-    def __init__(self, job: TokenJob, matcher: Matcher) -> None:
+    ``load_tokenizer`` takes a digest, which is empty for a pair of Megatron.
+    """
+
+    def __init__(self, job: TokenJob, matcher: Matcher, load_tokenizer: Callable[[str], Tokenizer]) -> None:
         self._job = job
         self._matcher = matcher
-        self._load_tokenizer = functools.cache(job.load_tokenizer)
-        self._find_rows = functools.cache(self._list_rows)
+        self._load_tokenizer = functools.cache(load_tokenizer)
+        self._find_rows = functools.cache(self._list_hosted_rows)
 
-    @functools.cached_property
-    def _tables(self) -> dict[str, OriginTable]:
-        return {
-            table.digest: table for url in self._job.shard_urls for table in TokenShard(url).origin_tables
-        }
+    def _open_table(self, digest: str) -> OriginTable:
+        return {table.digest: table for table in TokenShard(self._job.hosts[digest]).origin_tables}[digest]
 
-    def _list_tables(self) -> Iterator[OriginTable]:
-        """Yield the job's tables; none is read unless a merged shard asks for one."""
-        yield from self._tables.values()
+    def _list_hosted_rows(self, digest: str) -> Numbers:
+        rows = self._job.named.get(digest)
+        return self._list_rows(self._open_table(digest)) if rows is None else np.array(rows, np.int64)
+
+    def _list_tables(self, shard: TokenShard) -> Iterator[OriginTable]:
+        """Yield the tables that a shard's chunks lead to; none is read unless a hit asks for one."""
+        tables = shard.origin_tables[:1]
+        seen = set()
+        for table in tables:
+            blocks = itertools.takewhile(lambda block: "chunks" in block, table.read_blocks())
+            for digest, *_ in (chunk for block in blocks for chunk in block["chunks"]):
+                if digest in self._job.hosts and digest not in seen:
+                    seen.add(digest)
+                    tables.append(self._open_table(digest))
+                    yield tables[-1]
 
     def _decode(self, ids: NDArray[Any], sha256: str) -> str:
         return self._load_tokenizer(sha256).decode(ids.tolist(), skip_special=True)
@@ -100,7 +139,7 @@ class TokenSearch:
         return sum(bool(name) and not page for name, page in names)  # a removal blanks both
 
     def _read_shard(self, shard: TokenShard, by_text: bool) -> Iterator[Document]:
-        finder = OriginFinder(self._list_tables())
+        finder = OriginFinder(self._list_tables(shard))
         is_all = by_text or not shard.has_provenance
         for number in range(len(shard)) if is_all else self._list_rows(shard.origin_tables[0]).tolist():
             text = self._decode(shard.document(number), shard.tokenizer_sha256) if by_text else ""
@@ -119,16 +158,14 @@ class TokenSearch:
             for chunk in map(MergedChunk._make, block.get("chunks", ())):
                 found.append(first + self._find_in_chunk(chunk))
                 first += chunk.last - chunk.first
-            names = zip(block.get("ids", ()), block.get("urls", ()), strict=True)
-            is_named = [not name or self._matcher.is_named(name, url) for name, url in names]
-            found.append(first + np.flatnonzero(is_named))
-            first += len(is_named)
+            found.append(first + _find_named(block, self._matcher))
+            first += len(block.get("ids", ()))
         return np.concatenate(found)
 
     def _find_in_chunk(self, chunk: MergedChunk) -> Numbers:
-        if chunk.digest not in self._tables:
+        if chunk.digest not in self._job.hosts:
             return np.arange(chunk.last - chunk.first)
-        rows = self._find_rows(self._tables[chunk.digest])
+        rows = self._find_rows(chunk.digest)
         places = np.arange(chunk.first, chunk.last if len(rows) else chunk.first)
         if chunk.key is not None:
             places = permutation(chunk.num_documents, chunk.key, places)

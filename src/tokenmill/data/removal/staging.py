@@ -1,9 +1,9 @@
 """Writes every file that a removal changes beside the run's own, which stay as they are meanwhile."""
 
 import functools
-from collections import defaultdict
-from collections.abc import Mapping, Set
-from dataclasses import dataclass, field
+import uuid
+from collections.abc import Iterator, Mapping, Set
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from numpy.typing import NDArray
@@ -12,17 +12,22 @@ from tokenmill import storage
 from tokenmill.data import text_index
 from tokenmill.data.removal import shards
 from tokenmill.data.removal.derived import DEDUP_ROLES
-from tokenmill.data.removal.excerpts import Traces
+from tokenmill.data.removal.excerpts import Traces, describe_traces
 from tokenmill.data.removal.files import RunFile, RunFiles
 from tokenmill.data.removal.frames import locate_layout
-from tokenmill.data.removal.hits import hash_key
 from tokenmill.data.removal.ledgers import FileChange, LedgerEditor
 from tokenmill.data.removal.record import ShardCut
 from tokenmill.data.removal.rows import cut_rows, read_rows
-from tokenmill.data.removal.scan import LoadTokenizer, ScanResult, check_intact, describe_job
-from tokenmill.data.removal.workers import Workers
-from tokenmill.run_folder.files.paths import JobPath, has_manifest
+from tokenmill.data.removal.scan import (
+    ScanResult,
+    check_intact,
+    list_indexed,
+    run_check,
+)
+from tokenmill.operations.passes.steps import Step, StepItem, StepLoad, StepPart, StepRunner, pass_step
+from tokenmill.run_folder.files.paths import JobPath, has_manifest, locate_job_folder
 from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.ledger import JobFolder
 
 __all__: list[str] = []
 
@@ -39,13 +44,21 @@ class Staged:
 
     def create(self, path: str) -> storage.OutputFile:
         """Open the new content of a path."""
-        self.moves[path] = f"{hash_key(path):016x}"
+        self.moves[path] = uuid.uuid4().hex  # two attempts may write the same path at once
         return storage.create(storage.join(self.folder, self.moves[path]))
 
     def write(self, path: str, data: bytes) -> None:
         """Store the new content of a path."""
         with self.create(path) as file:
             file.write(data)
+
+    def add(self, values: Mapping[str, Any]) -> None:
+        """Add the files of another, which a step has yielded."""
+        self.moves |= values["moves"]
+        self.changes |= {path: FileChange(**change) for path, change in values["changes"].items()}
+        self.cuts += [
+            ShardCut(**cut | {"documents": tuple(map(tuple, cut["documents"]))}) for cut in values["cuts"]
+        ]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -136,47 +149,96 @@ def _needs_positions(files: RunFiles, path: str) -> bool:
     )
 
 
-def stage_changes(
-    findings: ScanResult, folder: str, load_tokenizer: LoadTokenizer, workers: Workers
-) -> Staged:
+@pass_step("rewrite", seconds_per_gb=10)
+def run_rewrite(part: StepPart) -> Iterator[Any]:
+    """Entry: stage files of documents and tokens without the hits."""
+    shared = part.shared
+    rewriter = _Rewriter(
+        folder=shared["folder"],
+        run_url=shared["run_url"],
+        positions={path: set(found) for path, found in shared["positions"].items()},
+        names=set(map(tuple, shared["names"])),
+        positional={file["path"] for file, is_positional in part.items if is_positional},
+        indexed={
+            job: {each["name"]: Piece(**each) for each in own} for job, own in shared["indexed"].items()
+        },
+    )
+    return (asdict(rewriter(RunFile(**file))) for file, _ in part.items)
+
+
+@pass_step("records", seconds_per_gb=500, memory_per_byte=2)
+def run_records(part: StepPart) -> Iterator[Any]:
+    """Entry: stage the plan and the records of each job, with the new checksums and without excerpts."""
+    traces = Traces(part.shared["traces"])
+    changes = {path: FileChange(**change) for path, change in part.shared["changes"].items()}
+    for job, files in part.items:
+        staged = Staged(folder=part.shared["folder"])
+        editor = LedgerEditor(JobFolder(locate_job_folder(part.shared["run_url"], job)), changes, traces)
+        for path, data in editor.edit([RunFile(**file) for file in files]):
+            staged.write(path, data)
+        yield asdict(staged)
+
+
+@pass_step("logs", seconds_per_gb=500, memory_per_byte=10)
+def run_logs(part: StepPart) -> Iterator[Any]:
+    """Entry: stage logs without their excerpts."""
+    traces = Traces(part.shared["traces"])
+    for (file,) in part.items:
+        staged = Staged(folder=part.shared["folder"])
+        with staged.create(file["path"]) as sink:
+            sink.write(traces.purge_log(file["path"], storage.read_bytes(file["url"])))
+        staged.changes[file["path"]] = FileChange(num_bytes=sink.num_bytes, sha256=sink.sha256)
+        yield asdict(staged)
+
+
+def measure_staging(files: RunFiles) -> list[StepLoad]:
+    """Return the size of the steps that follow a scan, if every file has a hit."""
+    sizes = [file.num_bytes for file in files.list_files("rows", "tokens", "examples")]
+    records = StepLoad.of(run_records, (item.num_bytes for item in _list_ledgers(files)))
+    return [StepLoad.of(run_check, sizes), StepLoad.of(run_rewrite, sizes), records]
+
+
+def stage_changes(findings: ScanResult, folder: str, started_at: str, runner: StepRunner) -> Staged:
     """Write the new documents, tokens, records and logs into a folder."""
     files = findings.files
-    token_jobs = {files.files[path].job for path in findings.hits if files.files[path].kind == "tokens"}
-    rewriter = _Rewriter(
-        folder=folder,
-        run_url=files.url,
-        positions={path: set(found) for path, found in findings.hits.items()},
-        names={(hit.id, hit.url) for hit in findings.list_hits() if hit.id},
-        positional={path for path in findings.hits if _needs_positions(files, path)},
-        indexed={job: describe_job(files, job, load_tokenizer).documents for job in token_jobs},
-    )
-    beside = [
-        each
-        for each in files.list_files("tokens")
-        if each.job in token_jobs and each.path.endswith(".tokens")
-    ]
-    paths = {*findings.hits, *(file.path for file in beside)} - set(findings.unreadable)
     staged = Staged(folder=folder)
-    for _, part in workers.map(rewriter, [files.files[path] for path in sorted(paths)], "rewriting"):
-        staged.moves |= part.moves
-        staged.changes |= part.changes
-        staged.cuts += part.cuts
-    _stage_records(findings, staged)
+
+    def run(step: Step, items: list[StepItem], **shared: Any) -> None:
+        # With the time, no results are taken from a removal that was withdrawn with its staged files.
+        shared |= {"folder": folder, "run_url": files.url, "started_at": started_at}
+        for values in runner.run(step, shared, items):
+            staged.add(values)
+
+    token_jobs = sorted(
+        {files.files[path].job for path in findings.hits if files.files[path].kind == "tokens"}
+    )
+    tokens = (file.path for file in files.list_files("tokens") if file.job in token_jobs)
+    paths = {*findings.hits, *(path for path in tokens if path.endswith(".tokens"))} - set(
+        findings.unreadable
+    )
+    run(
+        run_rewrite,
+        [
+            files.files[path].to_item(path in findings.hits and _needs_positions(files, path))
+            for path in sorted(paths)
+        ],
+        positions={path: sorted(found) for path, found in findings.hits.items()},
+        names=sorted({(hit.id, hit.url) for hit in findings.list_hits() if hit.id}),
+        indexed={job: list(map(vars, list_indexed(files, job).values())) for job in token_jobs},
+    )
+    traces = describe_traces(findings.matcher.entries, findings.list_hits())
+    quoting = (files.files[path] for path in findings.excerpts)
+    run(run_logs, [file.to_item() for file in quoting if file.kind == "log"], traces=traces)
+    changes = {path: vars(change) for path, change in staged.changes.items()}
+    run(run_records, _list_ledgers(files), traces=traces, changes=changes)
     return staged
 
 
-def _stage_records(findings: ScanResult, staged: Staged) -> None:
-    files = findings.files
-    traces = Traces(findings.rules, findings.list_hits())
-    for file in (files.files[path] for path in findings.excerpts):
-        if file.kind == "log":
-            data = traces.purge_log(file.path, storage.read_bytes(file.url))
-            with staged.create(file.path) as sink:
-                sink.write(data)
-            staged.changes[file.path] = FileChange(num_bytes=sink.num_bytes, sha256=sink.sha256)
-    ledgers: dict[str, list[RunFile]] = defaultdict(list)
+def _list_ledgers(files: RunFiles) -> list[StepItem]:
+    ledgers: dict[str, list[RunFile]] = {job: [] for job in files.jobs}
     for file in files.list_files("ledger"):
         ledgers[file.job].append(file)
-    for name, folder in files.jobs.items():
-        for path, data in LedgerEditor(folder, staged.changes, traces).edit(ledgers[name]):
-            staged.write(path, data)
+    return [
+        StepItem([job, list(map(vars, own))], sum(file.num_bytes for file in own), [file.url for file in own])
+        for job, own in ledgers.items()
+    ]

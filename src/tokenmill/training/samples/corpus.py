@@ -2,7 +2,7 @@
 
 import itertools
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol, runtime_checkable
 
@@ -125,9 +125,16 @@ def open_input(folder: JobFolder, inputs: Mapping[str, list[Piece]], name: str) 
     pieces = list_pieces(inputs, name)
     if not pieces[0].name.endswith(".textindex"):
         return open_shards([piece.url for piece in pieces])
+    return list(map(make_index_opener(folder, inputs, name), (piece.url for piece in pieces)))
+
+
+def make_index_opener(
+    folder: JobFolder, inputs: Mapping[str, list[Piece]], name: str
+) -> Callable[[str], TokenSource]:
+    """Return the function that opens an index of a source which is tokenized on the fly."""
     from tokenmill.data.text_index import TextShard  # the readers of documents are slow to import
 
     config = folder.job.config
     tokenizer = load_job_tokenizer(folder, inputs[config["tokenizer_input"]])
     documents = {piece.name: piece for piece in inputs[config["documents"][name]]}
-    return [TextShard(piece.url, documents, tokenizer) for piece in pieces]
+    return lambda url: TextShard(url, documents, tokenizer)

@@ -116,8 +116,10 @@ def _find_windows(corpus: TrainedCorpus, name: str, documents: Documents) -> NDA
         if not (numbers := documents.get(resolve_links(shard.url))):
             continue
         firsts, ends = _locate_documents(shard, sorted(numbers))
-        own = stream.windows_of(number)
-        windows = np.arange(own.start, own.stop)
+        near = {
+            stream.windows_near(number, *span) for span in zip(firsts.tolist(), ends.tolist(), strict=True)
+        }
+        windows = np.unique(np.concatenate([np.arange(each.start, each.stop) for each in near]))
         places, starts, stops = stream.locate_inputs(number, windows)
         following = np.searchsorted(ends, starts, side="right")
         is_read = np.append(firsts, shard.num_tokens)[following] < stops

@@ -1,0 +1,116 @@
+"""The passes as functions; each returns what ``--json`` prints, or its plan."""
+
+import contextlib
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict
+from typing import Any
+
+from tokenmill.api.arguments import (
+    PathLike,
+    PlacementKeywords,
+    build_options,
+    called_from_python,
+    check_keywords,
+)
+from tokenmill.api.options import output_of_function
+from tokenmill.api.passes.runner import PassOptions, PassPlace
+from tokenmill.api.placement import PlacementOptions
+from tokenmill.api.removal.entries import RemovalEntries
+from tokenmill.errors import ConfigError
+from tokenmill.operations import verify
+from tokenmill.operations.progress import verify_progress
+from tokenmill.run_folder.removals import is_unfinished
+
+__all__: list[str] = []
+
+
+class PassKeywords(PlacementKeywords, total=False):
+    """The options of every pass."""
+
+    tasks: int
+    plan: bool
+    work_dir: PathLike
+    quiet: bool
+    trust_run: bool
+
+
+class RemovalKeywords(PassKeywords, total=False):
+    """Those, and the fields of ``RemovalEntries``."""
+
+    domain: str | Sequence[str]
+    url: str | Sequence[str]
+    text: str | Sequence[str]
+    pattern: str | Sequence[str]
+    id: str | Sequence[str]
+    urls_from: PathLike | Sequence[PathLike]
+    texts_from: PathLike | Sequence[PathLike]
+    patterns_from: PathLike | Sequence[PathLike]
+    ids_from: PathLike | Sequence[PathLike]
+    reason: str
+    tokenizer: PathLike
+
+
+@contextlib.contextmanager
+def open_place(
+    run_url: str, options: Mapping[str, Any], where: str, keywords: type[Any] = PassKeywords
+) -> Iterator[PassPlace]:
+    """Return the place that the keywords of a method describe; raises ConfigError for a wrong one."""
+    check_keywords(options, keywords, where)
+    placement = build_options(PlacementOptions, options, where)
+    output = output_of_function(quiet=options.get("quiet", False))
+    with called_from_python(where, trust_run=options.get("trust_run", False)):
+        yield PassPlace(run_url, placement, build_options(PassOptions, options, where), output)
+
+
+def verify_run(place: PassPlace, job: str, *, repair: bool) -> dict[str, Any]:
+    """Verify a run or one job, and with ``repair`` withdraw what is damaged."""
+    run_dir = place.run_url
+    if place.options.plan:
+        return place.show_plan("verify", [verify.measure_verification(run_dir, job)])
+    on_progress = verify_progress(silent=place.output.quiet or place.output.json)
+    with place.open("verify", job) as runner:
+        result = verify.verify(run_dir, job, on_progress, runner)
+    withdrawn: list[str] = []
+    if repair and not all(damage.is_unreadable for damage in result.damages):
+        withdrawn = verify.repair(run_dir, result.damages, place.make_idle_executor())
+        withdrawn.append(f"`tokenmill resume {shlex.quote(run_dir)}` makes it again")
+    return {"run": run_dir, **asdict(result), "withdrawn": withdrawn}
+
+
+def summarize_training(
+    place: PassPlace, job: str, step: int | None, *, sme: bool, all_domains: bool
+) -> dict[str, Any]:
+    """Count what a model has read."""
+    # Here and below: the readers of documents need the extra data, which `verify` must not.
+    from tokenmill.training_summary.facts import SummaryRequest, collect_facts, measure_summary
+
+    request = SummaryRequest(run_url=place.run_url, job=job, step=step, is_sme=sme, all_domains=all_domains)
+    if place.options.plan:
+        return place.show_plan("training-summary", measure_summary(request))
+    with place.open("training-summary", [job, step]) as runner:
+        return collect_facts(request, runner)
+
+
+def search_run(place: PassPlace, job: str, query: str, limit: int) -> dict[str, Any]:
+    """Search the indexes that jobs have made, or else the documents of the named job."""
+    from tokenmill.data.inspect.run_search import RunSearch
+
+    search = RunSearch(place.run_url, job)
+    if place.options.plan:
+        return place.show_plan("search", search.measure())
+    with place.open("search", [job, query]) as runner:
+        total, hits = search.find(query, limit, runner)
+    return {"query": query, "matches": total, "hits": [asdict(hit) for hit in hits]}
+
+
+def remove_documents(place: PassPlace, entries: RemovalEntries, *, is_confirmed: bool) -> dict[str, Any]:
+    """List the documents that match, or remove them."""
+    from tokenmill.api.removal.running import RemovalTask, build_request
+
+    request = build_request(entries)
+    if not request.entries and not (is_confirmed and is_unfinished(place.run_url)):
+        raise ConfigError(
+            "nothing to remove is named", where="Run.remove", fix="pass domain, url, id, text or pattern"
+        )
+    return RemovalTask(place=place, tokenizer=entries.tokenizer).carry_out(request, is_confirmed=is_confirmed)

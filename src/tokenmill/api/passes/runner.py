@@ -1,0 +1,327 @@
+"""Runs the steps of a pass: small ones in this process, and the others as the jobs of a run of their own."""
+
+import contextlib
+import functools
+import hashlib
+import json
+import os
+import shlex
+import tempfile
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import Annotated, Any
+
+import typer
+
+from tokenmill import storage
+from tokenmill.api.options import Output, print_warning, stdout_to_stderr
+from tokenmill.api.placement import (
+    PlacementOptions,
+    executor_class,
+    load_placement,
+    make_executor,
+    make_idle_executor,
+    redactor_of,
+    save_placement,
+)
+from tokenmill.backends.stopping import interruptible
+from tokenmill.errors import ConfigError, JobError, StorageError, SubmissionError, TokenmillError
+from tokenmill.executors.control.driver import run_recipe
+from tokenmill.executors.control.driver_lock import lock_run
+from tokenmill.executors.control.polling import RunObserver
+from tokenmill.executors.control.trust import confirm_run
+from tokenmill.executors.launch import Executor
+from tokenmill.executors.run_state import JobStatus
+from tokenmill.html import units
+from tokenmill.operations.billing.text import print_bill
+from tokenmill.operations.passes.folders import PassFolder, list_passes, name_pass
+from tokenmill.operations.passes.steps import (
+    Step,
+    StepConfig,
+    StepItem,
+    StepLoad,
+    StepRunner,
+    plan_jobs,
+    read_results,
+    write_items,
+)
+from tokenmill.operations.progress import progress
+from tokenmill.operations.report import write_report
+from tokenmill.operations.tables import print_table
+from tokenmill.operations.watch import Watcher
+from tokenmill.run_folder import secrets
+from tokenmill.run_folder.files.paths import find_run, has_manifest, is_job, is_run
+from tokenmill.run_folder.files.versions import code_digest
+from tokenmill.run_folder.graph import lay_out
+from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.system import count_cores
+
+__all__: list[str] = []
+
+MAX_PROCESSES = 16
+"""Unless more are asked for; the command may run on a login node."""
+_MAX_OWN_SECONDS = 5.0
+"""A shorter step is done before other processes would have started."""
+_MAX_UNQUEUED_SECONDS = 300.0
+"""A shorter step is done by the processes of this machine before a queue would have started it."""
+_RESUMABLE = (KeyboardInterrupt, JobError, SubmissionError, StorageError, OSError)
+
+
+@dataclass(frozen=True, kw_only=True)
+class PassOptions:
+    """Options of every pass."""
+
+    tasks: Annotated[
+        int, typer.Option("--tasks", min=0, help="Tasks of each job; 0: they follow from its size.")
+    ] = 0
+    plan: Annotated[
+        bool, typer.Option("--plan", help="Show the jobs, their time and their cost, and stop.")
+    ] = False
+    work_dir: Annotated[
+        str,
+        typer.Option("--work-dir", metavar="FOLDER", help="For the files of the jobs; default: the run's."),
+    ] = ""
+
+
+@dataclass(frozen=True)
+class PassPlace:
+    """The run that a pass reads, and where the user wants its jobs."""
+
+    run_url: str
+    placement: PlacementOptions
+    options: PassOptions
+    output: Output
+
+    @property
+    def base_url(self) -> str:
+        """The folder that gets ``passes/``."""
+        return storage.absolute(self.options.work_dir or self.run_url).rstrip("/")
+
+    @property
+    def is_chosen(self) -> bool:
+        """Whether the user has asked for jobs, so that even a small step is one."""
+        return bool(self.placement.executor or self.placement.site or self.options.tasks)
+
+    def choose_placement(self, seconds: float) -> PlacementOptions:
+        """Return where a step runs: as typed; else in the run's queue if it is long; else on this machine."""
+        given = self.placement
+        if given.executor == "torchrun":  # its ranks serve one gang
+            print_warning("warning: a pass has no gang for torchrun, and runs in processes of this machine")
+        elif given.executor or given.site:
+            return load_placement(self.run_url, given)
+        elif not given.workers and (self.options.tasks or seconds > _MAX_UNQUEUED_SECONDS) and self._queue:
+            return self._queue
+        workers = given.workers or min(self.options.tasks or MAX_PROCESSES, count_cores())
+        return PlacementOptions(executor="processes", workers=workers)
+
+    @functools.cached_property
+    def _queue(self) -> PlacementOptions | None:
+        """The run's own placement, if it has a queue that can be used from here."""
+        try:
+            saved = load_placement(self.run_url, self.placement)
+            if not getattr(executor_class(saved.executor), "queues", False):
+                return None
+            confirm_run(self.run_url)  # its site has commands
+            make_executor(saved, only_look=self.options.plan)
+        except TokenmillError as error:
+            print_warning(f"warning: the pass runs on this machine, not in the run's queue: {error.what}")
+            return None
+        return saved
+
+    def make_idle_executor(self) -> Executor:
+        """Return the executor that knows whether tasks of the run itself are alive."""
+        return make_idle_executor(load_placement(self.run_url, replace(self.placement, workers=0)))
+
+    def _find_folder(self, name: str, arguments: object) -> PassFolder:
+        return PassFolder(self.base_url, name_pass(name, storage.absolute(self.run_url), arguments))
+
+    @contextlib.contextmanager
+    def open(self, name: str, arguments: object, *, is_alone: bool = False) -> Iterator[StepRunner]:
+        """Return the runner of a pass, which continues an interrupted one with the same arguments.
+
+        One that ``is_alone`` first deletes all other passes, and raises as ``PassFolder.delete``.
+        """
+        folder = self._find_folder(name, arguments)
+        if is_alone:
+            self.delete_passes(but=folder.url)
+        with contextlib.ExitStack() as stack:
+            yield _JobRunner(self, name, folder, stack)
+
+    def delete_passes(self, but: str = "") -> None:
+        """Delete the interrupted passes in the run's folder; raises as ``PassFolder.delete``."""
+        for folder in list_passes(storage.absolute(self.run_url).rstrip("/")):
+            if folder.url != but:
+                folder.delete()
+
+    def show_plan(self, name: str, loads: Iterable[StepLoad]) -> dict[str, Any]:
+        """Show the plan of some steps, and return it as plain values."""
+        from tokenmill.api.plan_view import PlanView, show_plan
+
+        loads = [load for load in loads if load.num_items]
+        if not loads:
+            self.output.show({"jobs": []}, lambda: print("There is no file to read, so no job would run."))
+            return {"jobs": {}}
+        placement = self.choose_placement(max(load.seconds for load in loads))
+        recipe = Recipe(name=name, inputs={}, jobs=plan_jobs(loads, self.options.tasks))
+        if not (self.output.json or self.output.quiet):
+            rows = [
+                [each.name, f"{each.num_items:,}", *map(units.size, (each.num_bytes, each.stored_bytes))]
+                for each in loads
+            ]
+            print_table(["step", "files", "size", "temporary files"], rows)
+            print()
+        view = PlanView(has_details=not self.output.is_brief(details=False))
+        executor = make_executor(placement, only_look=True)
+        run_url = self._find_folder(name, None).run_url
+        return asdict(show_plan(self.output, recipe, run_url, executor, view=view))
+
+
+class _JobRunner(StepRunner):
+    """Adds a job to the run of a pass for each large step; the folder is made for the first."""
+
+    def __init__(self, place: PassPlace, name: str, folder: PassFolder, stack: contextlib.ExitStack) -> None:
+        self._place = place
+        self._name = name
+        self._folder = folder
+        self._stack = stack
+        self._jobs: list[Job] = []
+        self._is_temporary = False
+        self._is_silent = place.output.quiet or place.output.json
+        self._queue: Executor | None = None
+
+    def is_job(self, load: StepLoad) -> bool:
+        return load.num_items > 0 and (self._place.is_chosen or load.seconds > _MAX_OWN_SECONDS)
+
+    def run(self, step: Step, shared: Any, items: Sequence[StepItem]) -> Iterator[Any]:
+        load = StepLoad.of(step, (item.num_bytes for item in items))
+        if not self.is_job(load):
+            return super().run(step, shared, items)
+        placement = self._place.choose_placement(load.seconds)
+        executor = make_executor(placement, self._folder.run_url)
+        if not self.work_url:
+            self._stack.enter_context(self._hold_folder())
+        if self._is_temporary and executor.name not in ("local", "processes"):
+            raise ConfigError(
+                "the jobs of a pass need a folder that their nodes share, and the run's cannot be written",
+                where=self._place.run_url,
+                fix="add --work-dir FOLDER; or --workers N, for processes of this machine",
+            )
+        firsts = {url.rpartition("/")[0]: url for item in items for url in item.urls if storage.is_local(url)}
+        reads = {storage.absolute(self._place.run_url), *(find_run(url) or up for up, url in firsts.items())}
+        digest = _digest_step(load.name, shared, items)
+        config = StepConfig(folder=self.work_url, digest=digest, reads=tuple(sorted(reads)))
+        job = load.build_job(config, self._place.options.tasks)
+        if num_before := sum(each.entry == job.entry for each in self._jobs):
+            job = replace(job, name=f"{job.name}-{num_before + 1}")
+        self._jobs.append(job)
+        recipe = Recipe(name=self._name, inputs={}, jobs=tuple(self._jobs))
+        folder = lay_out(recipe, self._folder.run_url)[job.name].folder
+        if not is_job(folder.url):
+            write_items(config, load, shared, items)
+        if executor.queues:
+            self._queue = executor
+        if not has_manifest(folder.url):
+            self._drive(recipe, placement, executor)
+        return read_results(config, folder)
+
+    def _drive(self, recipe: Recipe, placement: PlacementOptions, executor: Executor) -> None:
+        from tokenmill.api.driving import with_secrets
+        from tokenmill.api.estimates import admit_run
+
+        run_url = self._folder.run_url
+        if executor.queues:  # the tasks of other executors inherit the keys of this process
+            confirm_run(self._place.run_url)
+            files = secrets.files_of_run(self._place.run_url)
+            readable = {name: path for name, path in files.items() if os.access(path, os.R_OK)}
+            recipe = replace(recipe, secrets=readable)
+        for line in admit_run(recipe, run_url, executor, "process", detach=False):
+            print_warning(f"warning: {line}")
+        with interruptible(), stdout_to_stderr(), progress(silent=self._is_silent) as display:
+            watcher = functools.cache(lambda: Watcher(run_url))  # the run exists from the first change on
+
+            def on_change(statuses: Sequence[JobStatus]) -> None:
+                is_due = display.wants_views and (watcher().is_due() or statuses[-1].state == "complete")
+                display.tick(statuses[-1:], watcher().poll(statuses)[-1:] if is_due else None)
+
+            observer = RunObserver(lambda: save_placement(run_url, placement), on_change)
+            recipe = with_secrets(recipe, executor)
+            run_recipe(recipe, run_url, executor, retry_failed=True, on_change=observer)
+
+    @contextlib.contextmanager
+    def _hold_folder(self) -> Iterator[None]:
+        """Lock the folder; delete it at the end, unless the same command can continue in it."""
+        with contextlib.ExitStack() as temporary, contextlib.ExitStack() as lock:
+            try:
+                lock.enter_context(lock_run(self._folder.url))
+            except (StorageError, OSError):  # the run is read-only, or its disk is full
+                if self._place.options.work_dir:
+                    raise
+                base = temporary.enter_context(tempfile.TemporaryDirectory(prefix="tokenmill-pass-"))
+                self._folder = PassFolder(base, self._folder.name)
+                self._is_temporary = True
+            self._begin()
+            is_kept = False
+            try:
+                yield
+            except _RESUMABLE as error:
+                is_kept = not self._is_temporary
+                for note in self._list_next_steps() if is_kept else ():
+                    error.add_note(note)
+                raise
+            finally:
+                if not is_kept:
+                    self._folder.end(self._queue)
+                    self._keep_bill()
+                    self._folder.empty()
+                    lock.close()
+                    self._folder.delete()
+
+    def _begin(self) -> None:
+        self.work_url = self._folder.work_url
+        began = self._folder.find_start()
+        if began is None:
+            self._folder.begin()
+        elif not self._place.output.quiet:
+            print_warning(f"the pass that began at {units.moment(began)} continues in {self._folder.url}")
+
+    def _list_next_steps(self) -> Iterator[str]:
+        yield f"the same command continues the pass, whose files are in {self._folder.url}"
+        if self._queue:
+            run = shlex.quote(self._folder.run_url)
+            yield f"tasks in the queue keep running until `tokenmill cancel {run}`"
+
+    def _keep_bill(self) -> None:
+        run_url = self._folder.run_url
+        if not (self._queue and is_run(run_url)):
+            return
+        write_report(run_url, redactor_of(run_url))
+        if bill := storage.read_json(storage.join(run_url, "report.json"))["bill"]:
+            name = f"{self._name}-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}.json"
+            url = storage.join(self._folder.url.rpartition("/")[0], name)
+            storage.write_atomic(url, storage.dump_json(bill, indent=1))
+            with stdout_to_stderr():
+                print_bill(None if self._is_silent else bill)
+
+
+def _digest_step(name: str, shared: Any, items: Sequence[StepItem]) -> str:
+    """Return the digest of all that the results of a step depend on."""
+
+    @functools.cache
+    def list_versions(folder: str) -> dict[str, object]:
+        return {info.url: (info.num_bytes, info.version) for info in storage.list_files(folder)}
+
+    def find_state(url: str) -> object:
+        try:
+            if storage.is_local(url):
+                status = storage.local_path(url).stat()
+                return status.st_size, status.st_mtime_ns, status.st_ctime_ns
+            # The items that name an input outside any run have the version that was planned.
+            return list_versions(run_url).get(url) if (run_url := find_run(url)) else None
+        except OSError as error:  # the step reports it
+            return error.errno
+
+    digest = hashlib.sha256(json.dumps([code_digest(), name, shared]).encode())
+    for item in items:
+        digest.update(json.dumps([item.value, item.num_bytes, *map(find_state, item.urls)]).encode())
+    return digest.hexdigest()[:16]

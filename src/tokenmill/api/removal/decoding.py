@@ -1,0 +1,102 @@
+"""The steps of a scan that decode tokens, and so need the tokenizers of a run."""
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.alignment.examples import Example, read_file
+from tokenmill.data.document import Document
+from tokenmill.data.removal.rules import list_strings
+from tokenmill.data.removal.scan import Decoders, search_examples, search_tokens
+from tokenmill.errors import InputError
+from tokenmill.operations.passes.steps import StepPart, pass_step
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.tokens.files import load_tokenizer
+from tokenmill.tokens.shards import TokenShard
+from tokenmill.tokens.tokenizer import Tokenizer
+from tokenmill.training.samples.decoding import find_tokenizer
+from tokenmill.training.samples.job_files import read_inputs
+
+__all__: list[str] = []
+
+
+@pass_step("decode", seconds_per_gb=100)
+def run_decode(part: StepPart) -> Iterator[Any]:
+    """Entry: match texts and patterns with tokens whose documents the run lacks."""
+    return search_tokens(part, TokenizerFinder(given=part.shared["tokenizer"]), by_text=True)
+
+
+@pass_step("tokens", seconds_per_gb=4)
+def run_tokens(part: StepPart) -> Iterator[Any]:
+    """Entry: find the hits in tokens, by their provenance where they have one."""
+    return search_tokens(part, TokenizerFinder(given=part.shared["tokenizer"]), by_text=False)
+
+
+@pass_step("examples", seconds_per_gb=100, memory_per_byte=3)
+def run_examples(part: StepPart) -> Iterator[Any]:
+    """Entry: match the rules with the examples of fine-tunings."""
+    return search_examples(part, _decode_examples, TokenizerFinder(given=part.shared["tokenizer"]))
+
+
+def list_decoders(tokenizer: str) -> Decoders:
+    """Return these steps, with the file that the user has named, if any."""
+    return Decoders(run_decode, run_tokens, run_examples, tokenizer and storage.absolute(tokenizer))
+
+
+@dataclass(frozen=True, kw_only=True)
+class TokenizerFinder:
+    """Loads the tokenizer of a job's tokens: from the jobs that lead to it, or else the user's file."""
+
+    given: str = ""
+
+    def __call__(self, job_url: str, sha256: str) -> Tokenizer:
+        """Raises InputError if neither has it."""
+        found = None
+        if job_url:
+            folder = JobFolder(job_url)
+            sha256 = sha256 or _read_input_digest(folder)
+            found = find_tokenizer(folder, sha256)
+        if found is None and self.given:
+            found = load_tokenizer(_list_tokenizer(self.given), where=self.given, end_token="")
+        if found is None or sha256 not in ("", found.sha256):
+            raise InputError(
+                "tokens must be decoded for the search, and their tokenizer is not found",
+                where=job_url or "token shards outside the run's jobs",
+                expected=f"the tokenizer {sha256[:12]}",
+                fix="add --tokenizer FILE, with the tokenizer.json that made them",
+            )
+        return found
+
+
+@dataclass(frozen=True)
+class _TokenizerFile:
+    name: str
+    url: str
+
+
+def _list_tokenizer(url: str) -> list[_TokenizerFile]:
+    return [_TokenizerFile(info.url, info.url) for info in storage.list_files(storage.absolute(url))]
+
+
+def _decode_examples(url: str, load: Callable[[str], Tokenizer]) -> Iterator[tuple[Document, int]]:
+    """Yield the header and each example as a document, whose position is its line, with its tokens."""
+    header, lines = read_file(url)
+    yield Document("", "", metadata=header), 0
+    if not lines:
+        return
+    tokenizer = load(header["tokenizer_sha256"])
+    for number, example in enumerate(map(Example.parse, lines), 1):
+        columns = dict(example.columns)
+        sequences = [[*example.prompt, *answer.ids] for answer in example.answers] or [list(example.prompt)]
+        text = "\n".join([*map(tokenizer.decode, sequences), *list_strings(columns)])
+        yield (
+            Document(str(columns.get("id", "")), text, metadata=columns, position=number),
+            example.num_tokens,
+        )
+
+
+def _read_input_digest(folder: JobFolder) -> str:
+    urls = (piece.url for pieces in read_inputs(folder).values() for piece in pieces)
+    shards = (TokenShard(url) for url in urls if url.endswith(".tokens") and storage.exists(url))
+    return next((shard.tokenizer_sha256 for shard in shards), "")

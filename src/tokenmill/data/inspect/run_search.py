@@ -1,0 +1,130 @@
+"""The search of ``tokenmill inspect``, as a pass.
+
+    files of documents ──index──► RUN/inspect/JOB-IDENTITY/NNNNN/DIGEST.zip ──query──► the best hits
+
+Each file has an index of its own, named after its checksum. A query joins consecutive ones, so that BM25
+counts words over all their documents.
+"""
+
+import hashlib
+import tempfile
+from collections.abc import Iterator
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.data.inspect import search
+from tokenmill.data.inspect.page import document_files, make_search_index
+from tokenmill.errors import ConfigError
+from tokenmill.operations.passes.steps import StepItem, StepLoad, StepPart, StepRunner, pass_step
+from tokenmill.run_folder.files.layout import PER_GROUP, group_name
+from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of
+from tokenmill.run_folder.removals import refuse_unfinished
+
+__all__: list[str] = []
+
+INDEX_SHARE = 3
+"""The bytes of an index for a stored byte of documents."""
+_MAX_JOINED_BYTES = 1_000_000_000
+"""A task unpacks the indexes that it joins into its temporary folder."""
+_MAX_JOINED_FILES = 2000
+"""Tantivy maps six files for each, and Linux allows a process 65,530 maps."""
+
+
+@pass_step("index", seconds_per_gb=80, memory_per_byte=3 * INDEX_SHARE)
+def run_index(part: StepPart) -> Iterator[None]:
+    """Entry: index files of documents."""
+    for piece, url in part.items:
+        if not storage.exists(url):
+            make_search_index({"": [Piece(**piece)]}, url)
+        yield None
+
+
+@pass_step("query", seconds_per_gb=2)
+def run_query(part: StepPart) -> Iterator[Any]:
+    """Entry: yield the number of matches and the best hits of each group of indexes."""
+    for urls in part.items:
+        with search.open_index(*urls) as folder:
+            count, hits = search.search_folder(folder, *part.shared)
+        yield count, list(map(asdict, hits))
+
+
+class RunSearch:
+    """The indexes that the jobs of a run have written, or else those of a named job's documents.
+
+    Raises:
+        ConfigError: there are none.
+    """
+
+    def __init__(self, run_url: str, job: str) -> None:
+        self._run_url = run_url
+        self._files: list[StepItem] = []
+        self._groups: list[StepItem] = []
+        jobs = folders_of(run_url, job)
+        for folder in jobs.values():
+            for output in (folder.manifest() or {}).get("outputs", ()):
+                if output["name"].startswith("index/"):
+                    self._add_group([folder.at(output["path"])], output["bytes"])
+        if job and not self._groups:
+            self._add_documents(*jobs.popitem())
+        if not self._groups:
+            raise ConfigError(
+                "no job of the run has made a search index",
+                where=run_url,
+                expected=f"a job: {', '.join(name for name, one in jobs.items() if document_files(one))}",
+                fix="name one of these after the run: an index of its documents is made at once",
+            )
+
+    def _add_group(self, urls: list[str], num_bytes: int) -> None:
+        self._groups.append(StepItem(urls, num_bytes, urls))
+
+    def _add_documents(self, name: str, folder: JobFolder) -> None:
+        pieces = [piece for port in document_files(folder).values() for piece in port]
+        if not pieces:
+            raise ConfigError(
+                "the job has no documents to search",
+                where=f"{self._run_url} {name}",
+                fix="name a complete job that writes some",
+            )
+        identity = folder.record["identity"][:12]
+        base = storage.join(storage.absolute(self._run_url), "inspect", f"{name}-{identity}")
+        if whole := storage.list_files(f"{base}.zip"):  # earlier releases made one index of all files
+            self._add_group([whole[0].url], whole[0].num_bytes)
+            return
+        checksums = {each["name"]: each["sha256"] for each in (folder.manifest() or {})["outputs"]}
+        for number, piece in enumerate(pieces):
+            digest = hashlib.sha256(f"{piece.name} {checksums[piece.name]}".encode()).hexdigest()
+            url = storage.join(base, group_name(number // PER_GROUP), f"{digest[:16]}.zip")
+            self._files.append(StepItem([asdict(piece), url], piece.num_bytes, [piece.url]))
+            urls, num_bytes, _ = self._groups[-1] if self._groups else StepItem([], _MAX_JOINED_BYTES)
+            if num_bytes < _MAX_JOINED_BYTES and len(urls) < _MAX_JOINED_FILES:
+                self._groups.pop()
+                self._add_group([*urls, url], num_bytes + INDEX_SHARE * piece.num_bytes)
+            else:
+                self._add_group([url], INDEX_SHARE * piece.num_bytes)
+        made = {info.url.rpartition("/")[2] for info in storage.list_files(base)}
+        self._files = [item for item in self._files if item.value[1].rpartition("/")[2] not in made]
+
+    def measure(self) -> list[StepLoad]:
+        """Return the size of each step."""
+        steps = ((run_index, self._files), (run_query, self._groups))
+        return [StepLoad.of(step, (item.num_bytes for item in items)) for step, items in steps]
+
+    def find(self, query: str, limit: int, runner: StepRunner) -> tuple[int, list[search.Hit]]:
+        """Make the missing indexes; return the number of documents that match, and the best of them."""
+        if any(map(runner.is_job, self.measure())):  # a faulty query is refused before any queue
+            with tempfile.TemporaryDirectory(prefix="tokenmill-index-") as folder:
+                search.make_index((), Path(folder))
+                search.search_folder(Path(folder), query, limit)
+        if self._files:
+            refuse_unfinished(self._run_url)  # an index that is made now would outlast the removal
+        list(runner.run(run_index, None, self._files))
+        total = 0
+        hits: list[search.Hit] = []
+        for count, found in runner.run(run_query, [query, limit], self._groups):
+            total += count
+            hits = search.best([*hits, *(search.Hit(**each) for each in found)], limit)
+        return total, hits

@@ -1,0 +1,115 @@
+"""The folders of passes, which exist only while one is running or interrupted.
+
+RUN/passes/NAME-DIGEST/begun.json   written first and deleted first: without it, nothing here is used
+                       drivers/     the lock of the command
+                       run/         a run with a job for each step so far
+                       work/        their items and results
+RUN/passes/NAME-TIME.json           the bill of a pass on SLURM, which stays
+"""
+
+import contextlib
+import hashlib
+import json
+import os
+import re
+import time
+from collections.abc import Iterator
+
+from tokenmill import storage
+from tokenmill.backends.queues import recipe_status
+from tokenmill.errors import IdentityError, TokenmillError
+from tokenmill.executors.launch import Executor
+from tokenmill.operations.cancel import end_tasks
+from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.files.removal import Remover
+from tokenmill.run_folder.reading import driver_of
+
+__all__: list[str] = []
+
+FOLDER = "passes"
+PASS_PATH = rf"{FOLDER}/[a-z-]+-[0-9a-f]{{16}}"
+"""Pattern of the path of a pass's folder in its run."""
+MAX_AGE_SECONDS = 3 * 86_400
+"""An older pass begins anew, since a disk may damage a file without changing its time. It spans a weekend."""
+_BEGUN = "begun.json"
+
+
+def name_pass(name: str, run_url: str, arguments: object) -> str:
+    """Return the name of a pass's folder. Each account has its own, since a folder holds code."""
+    digest = hashlib.sha256(json.dumps([run_url, os.getuid(), arguments]).encode()).hexdigest()
+    return f"{name}-{digest[:16]}"
+
+
+class PassFolder:
+    """The folder of a pass, below a run's folder or one that the user has named."""
+
+    def __init__(self, base_url: str, name: str) -> None:
+        self.name = name
+        self._path = f"{FOLDER}/{name}"
+        self._remover = Remover(base_url, f"{PASS_PATH}/.+")
+        self.url = storage.join(base_url, self._path)
+        self.run_url = storage.join(self.url, "run")
+        self.work_url = storage.join(self.url, "work")
+
+    def find_start(self) -> float | None:
+        """Return the time at which the pass began, if it may be continued."""
+        with contextlib.suppress(TokenmillError, LookupError, TypeError):
+            began = float(storage.read_json(storage.join(self.url, _BEGUN))["time"])
+            if abs(time.time() - began) < MAX_AGE_SECONDS:
+                return began
+        return None
+
+    def is_idle(self) -> bool:
+        """Return whether neither a command nor a task works on it, and no link leads to it."""
+        if not self._remover.is_inside(self._path) or driver_of(self.url) or driver_of(self.run_url):
+            return False
+        statuses = recipe_status(self.run_url) if is_run(self.run_url) else ()
+        return not any(each.activity in ("queued", "running", "silent") for each in statuses)
+
+    def begin(self) -> None:
+        """Delete what an earlier pass has left, and record the time."""
+        self.empty()
+        storage.write_atomic(storage.join(self.url, _BEGUN), storage.dump_json({"time": time.time()}))
+
+    def end(self, executor: Executor | None = None) -> None:
+        """Keep its results from being used again, and end its tasks; raises as ``cancel``."""
+        self._remover.check_inside(self._path)
+        self._remover.remove(f"{self._path}/{_BEGUN}")
+        if is_run(self.run_url):
+            end_tasks(self.run_url, executor)
+
+    def empty(self) -> None:
+        """End it, and delete all but the lock."""
+        self.end()
+        self._remover.remove(f"{self._path}/run/run.json")  # first, since half a run cannot be cancelled
+        self._delete(f"{self._path}/work")
+        self._delete(f"{self._path}/run")
+
+    def delete(self) -> None:
+        """End it, and delete the folder; raises IdentityError if a command works on it."""
+        if driver := driver_of(self.url):
+            raise IdentityError(
+                "another command is reading the files of this run",
+                where=self.url,
+                got=f"process {driver['pid']} on {driver['host']}",
+                fix="wait until it has ended, or end that process",
+            )
+        self.empty()
+        self._delete(self._path)
+        if storage.is_local(self.url):
+            with contextlib.suppress(OSError):  # it has bills, or other passes
+                storage.local_path(self.url).parent.rmdir()
+
+    def _delete(self, path: str) -> None:
+        if storage.is_local(self.url):
+            self._remover.remove_tree(path, with_links=True)
+            return
+        for info in storage.list_files(storage.join(self._remover.url, path)):
+            storage.remove(info.url)
+
+
+def list_passes(base_url: str) -> Iterator[PassFolder]:
+    """Yield the passes that are running or interrupted."""
+    for name in storage.list_names(storage.join(base_url, FOLDER)):
+        if re.fullmatch(PASS_PATH, f"{FOLDER}/{name}"):
+            yield PassFolder(base_url, name)

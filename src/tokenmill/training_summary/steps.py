@@ -1,0 +1,247 @@
+"""The steps of a summary, which do all the work that grows with the documents.
+
+    count ──► trace, once for each merge ──► metadata ──► domains
+
+A row is a document, the tokens that were read of it, and the distinct ones. ``count`` and ``trace`` store
+rows by the table or the file that they are from. ``metadata`` stores its domains in parts by their hashes.
+"""
+
+import contextlib
+import functools
+import json
+import re
+import zlib
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from tokenmill.data.formats.reading import ReaderConfig
+from tokenmill.data.removal.record import ShardCut
+from tokenmill.data.stats.groups import domain_of
+from tokenmill.data.text_index import EXTENSION, TextShard
+from tokenmill.operations.passes.steps import StepPart, pass_step
+from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.tokens.foreign import is_foreign, split_input
+from tokenmill.tokens.mixture import permutation
+from tokenmill.tokens.packing import Array
+from tokenmill.tokens.provenance import MergedChunk, OriginTable
+from tokenmill.tokens.shards import TokenShard, TokenSource, open_shard
+from tokenmill.training.samples.corpus import list_pieces, make_index_opener
+from tokenmill.training.samples.former import UncutShard
+from tokenmill.training.samples.job_files import read_inputs
+from tokenmill.training.streams import ShardWindows
+from tokenmill.training_summary.metadata import hash_names, sum_by_traits
+from tokenmill.training_summary.samples import SourceReading, count_by_document
+from tokenmill.values import build
+
+__all__: list[str] = []
+
+ROW_BYTES = 24
+"""The workloads of ``count`` and ``trace`` refer to so many bytes for each document."""
+DOMAINS_SHARE = 0.005
+"""The bytes of counted domains for a stored byte of documents."""
+_MAX_DOMAIN_PARTS = 256
+"""Each is read in one piece for every shard of ``metadata``."""
+_DOMAIN_PART_BYTES = 100_000_000
+_SITE = re.compile(r"(?:[^/?#]*//)?[^/?#]*")
+_DOMAIN = re.compile(r"\w[\w-]*(\.[\w-]+)+")
+
+
+@pass_step("count", seconds_per_gb=100, memory_per_byte=10, stored_share=2)
+def run_count(part: StepPart) -> Iterator[Any]:
+    """Entry: count what was read of each token shard, and trace its documents by its own table."""
+    find_opener = functools.cache(_find_opener)
+    for item in part.items:
+        url = item["url"]
+        shard = TokenShard(url) if url.endswith(".tokens") else find_opener(*item["source"])(url)
+        yield _count_shard(part, shard, item)
+
+
+def _find_opener(job_url: str, name: str) -> Callable[[str], TokenSource]:
+    """Return the function that opens one shard of a training's source, without the others."""
+    folder = JobFolder(job_url)
+    inputs = read_inputs(folder)
+    pieces = list_pieces(inputs, name)
+    if pieces[0].name.endswith(EXTENSION):
+        return make_index_opener(folder, inputs, name)
+    return functools.partial(open_shard, declared=split_input([piece.url for piece in pieces])[1])
+
+
+def _count_shard(part: StepPart, shard: TokenSource, item: Mapping[str, Any]) -> dict[str, Any]:
+    cuts = [ShardCut(**cut) for cut in item["cuts"]]
+    version = shard
+    for cut in reversed(cuts):
+        version = UncutShard(version, cut)
+    spans = [
+        SourceReading(*part.shared[number]).find_spans(version, ShardWindows(*windows))
+        for number, windows in item["readings"]
+    ]
+    result: dict[str, Any] = {"tokens": [own.num_tokens for own in spans], "removed": []}
+    if not any(result["tokens"]):
+        return result
+    if is_foreign(shard.url) and not cuts:  # to find its documents, all ids may be needed
+        [[_, tokens, distinct]] = count_by_document(spans, np.array([shard.num_tokens])).tolist()
+        return result | {"unknown": (tokens, distinct, None)}
+    rows = count_by_document(spans, version.ends.astype(np.int64))
+    for cut in cuts:
+        numbers = np.array([number for number, _, _ in cut.documents], np.int64)
+        is_removed = np.isin(rows[:, 0], numbers)
+        result["removed"].append(_sum_rows(rows[is_removed]))
+        rows = rows[~is_removed]
+        rows[:, 0] -= np.searchsorted(numbers, rows[:, 0])
+    if isinstance(shard, TextShard):
+        return result | {"traced": _trace_index(part, shard, rows)}
+    if isinstance(shard, TokenShard) and shard.has_provenance:
+        return result | {"traced": trace_rows(part, shard.origin_tables[0], rows)}
+    return result | {"unknown": _sum_rows(rows)} if len(rows) else result
+
+
+def _sum_rows(rows: Array) -> list[int]:
+    """Return the tokens, the distinct tokens and the documents."""
+    return [*rows[:, 1:].sum(axis=0).tolist(), len(rows)]
+
+
+def _parse_rows(data: bytes) -> Array:
+    return np.frombuffer(data, np.int64).reshape(-1, 3)
+
+
+@pass_step("trace", seconds_per_gb=100, memory_per_byte=10, stored_share=2)
+def run_trace(part: StepPart) -> Iterator[Any]:
+    """Entry: trace the rows of each table that a merge has copied."""
+    for url, digest, references in part.items:
+        tables = {table.digest: table for table in TokenShard(url).origin_tables}
+        rows = _parse_rows(b"".join(map(part.load, references)))
+        yield trace_rows(part, tables[digest], rows[np.argsort(rows[:, 0])])
+
+
+class _SortedRows:
+    """The rows of one table, by the table or the file of documents that they are from."""
+
+    def __init__(self) -> None:
+        self._chunks: dict[str, list[Array]] = defaultdict(list)
+        self._named: dict[str, list[Array]] = defaultdict(list)
+        self._domains: dict[str, Counter[str]] = defaultdict(Counter)
+
+    def add_chunk(self, chunk: MergedChunk, rows: Array) -> None:
+        if chunk.key is not None:
+            rows[:, 0] = permutation(chunk.num_documents, chunk.key, rows[:, 0])
+        self._chunks[chunk.digest].append(rows)
+
+    def add_named(self, source: str, names: Sequence[tuple[str, str]], rows: Array) -> None:
+        domains = self._domains[source]
+        for (_, url), tokens in zip(names, rows[:, 1].tolist(), strict=True):
+            if domain := find_domain(url):
+                domains[domain] += tokens
+        rows[:, 0] = [hash_names(*each) for each in names]
+        self._named[source].append(rows)
+
+    def store(self, part: StepPart, digest: str) -> dict[str, Any]:
+        def describe(key: str, parts: list[Array], head: str = "") -> tuple[str, str, list[int]]:
+            rows = np.concatenate(parts)
+            return key, part.store(head.encode() + rows.tobytes()), _sum_rows(rows)
+
+        named = [
+            describe(key, own, json.dumps(self._domains[key]) + "\n") for key, own in self._named.items()
+        ]
+        return {
+            "digest": digest,
+            "chunks": [describe(*pair) for pair in self._chunks.items()],
+            "named": named,
+        }
+
+
+def _trace_index(part: StepPart, shard: TextShard, rows: Array) -> dict[str, Any]:
+    found = _SortedRows()
+    origins = [shard.read_origin(number) for number in rows[:, 0].tolist()]
+    for name in dict.fromkeys(origin.source for origin in origins):
+        own = [place for place, origin in enumerate(origins) if origin.source == name]
+        found.add_named(name, [(origins[place].id, origins[place].url) for place in own], rows[own])
+    return found.store(part, "")
+
+
+def trace_rows(part: StepPart, table: OriginTable, rows: Array) -> dict[str, Any]:
+    """Store sorted rows by where a table says they are from; raises FormatError if it is damaged.
+
+    ``chunks`` of the result has the digest of each table, and ``named`` the name of each file, with the
+    reference and the sums of its rows. Those of a file follow a line with their domains.
+    """
+    found = _SortedRows()
+    numbers = np.ascontiguousarray(rows[:, 0])
+    done = 0
+    while done < len(rows):
+        start, end, within = table.find_block(int(numbers[done]))
+        block = table.read_block(start, end)
+        first = int(numbers[done]) - within
+        chunks = list(map(MergedChunk._make, block.get("chunks", ())))
+        sizes = [each.last - each.first for each in chunks] or [size for _, size in block["sources"]]
+        starts = np.cumsum([first, *sizes])
+        borders = np.searchsorted(numbers, starts)
+        for run in np.flatnonzero(np.diff(borders)).tolist():
+            own = rows[borders[run] : borders[run + 1]].copy()
+            if chunks:
+                own[:, 0] += chunks[run].first - starts[run]
+                found.add_chunk(chunks[run], own)
+            else:
+                names = [(block["ids"][each], block["urls"][each]) for each in (own[:, 0] - first).tolist()]
+                found.add_named(block["sources"][run][0], names, own)
+        assert borders[-1] > done
+        done = int(borders[-1])
+    return found.store(part, table.digest)
+
+
+def count_domain_parts(document_bytes: float) -> int:
+    """Return the number of parts in which the domains of so many bytes of documents are added up."""
+    return min(_MAX_DOMAIN_PARTS, 1 + int(document_bytes * DOMAINS_SHARE / _DOMAIN_PART_BYTES))
+
+
+@pass_step("metadata", seconds_per_gb=20, memory_per_byte=0.2, stored_share=DOMAINS_SHARE)
+def run_metadata(part: StepPart) -> Iterator[Any]:
+    """Entry: sum the rows of each file by the traits of its documents, and those of all files by domain."""
+    domains: dict[bool, Counter[str]] = defaultdict(Counter)
+    sums = []
+    for files, is_public, references in part.items:
+        stored = [part.load(reference).split(b"\n", 1) for reference in references]
+        for head, _ in stored:
+            domains[is_public].update(json.loads(head))
+        if files:
+            pieces = [(Piece(**piece), build(ReaderConfig, reader, piece["url"])) for piece, reader in files]
+            sums.append(
+                list(sum_by_traits(pieces, _parse_rows(b"".join(rows for _, rows in stored))).items())
+            )
+    parts: dict[tuple[bool, int], dict[str, int]] = defaultdict(dict)
+    for is_public, own in domains.items():
+        for domain, tokens in own.items():
+            parts[is_public, zlib.crc32(domain.encode()) % part.shared][domain] = tokens
+    dumped = ((key, json.dumps(own).encode()) for key, own in parts.items())
+    yield {"sums": sums, "domains": [(*key, part.store(data), len(data)) for key, data in dumped]}
+
+
+@pass_step("domains", seconds_per_gb=20)
+def run_domains(part: StepPart) -> Iterator[Any]:
+    """Entry: add up each part of the domains."""
+    for is_public, references in part.items:
+        domains: Counter[str] = Counter()
+        for reference in references:
+            domains.update(json.loads(part.load(reference)))
+        yield is_public, domains
+
+
+def find_domain(url: str) -> str:
+    """Return the registered domain of a URL; empty if it has none.
+
+    >>> find_domain("https://docs.example.co.uk/a?b"), find_domain("file:///a.txt"), find_domain("src/a.py")
+    ('example.co.uk', '', '')
+    """
+    site = _SITE.match(url.strip())
+    return _find_domain_of_site(site[0]) if site else ""
+
+
+@functools.lru_cache(maxsize=1 << 18)
+def _find_domain_of_site(site: str) -> str:
+    domain = domain_of(site)
+    with contextlib.suppress(UnicodeError):  # a crawl has both spellings of a name
+        domain = domain.encode("idna").decode()
+    return domain if _DOMAIN.fullmatch(domain) else ""
