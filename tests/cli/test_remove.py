@@ -698,3 +698,17 @@ def test_a_preference_leaves_the_reference_and_its_tuning_is_named_after_a_renam
     remove(run, "--continue-training")
     invoke("resume", run, "--quiet")
     assert "examples were removed" in invoke("training-summary", run, "--job", "dpo", "--json").stdout
+
+
+@pytest.mark.slow
+def test_jobs_remove_what_one_process_removes(tmp_path):
+    run = start(tmp_path, make_jobs(), make_pages())
+    shutil.copytree(run, tmp_path / "kept/away/a", symlinks=True)
+    results = []
+    for options in ((), ("--executor", "local")):
+        shutil.rmtree(run)
+        shutil.copytree(tmp_path / "kept/away/a", run, symlinks=True)
+        found = remove(run, "--text", SECRET, "--domain", "site1.test", "--yes", *options)
+        results.append((found, {path: path.read_bytes() for path in list_files(run / "jobs")}))
+    assert results[0] == results[1]
+    assert not (run / "passes").exists()

@@ -50,7 +50,8 @@ _SITE = re.compile(r"(?:[^/?#]*//)?[^/?#]*")
 _DOMAIN = re.compile(r"\w[\w-]*(\.[\w-]+)+")
 
 
-@pass_step("count", seconds_per_gb=100, memory_per_byte=10, stored_share=2)
+# The workload is that of a shard that is not merged, for which this step does the work of ``trace`` too.
+@pass_step("count", seconds_per_gb=400, memory_per_byte=10, stored_share=2)
 def run_count(part: StepPart) -> Iterator[Any]:
     """Entry: count what was read of each token shard, and trace its documents by its own table."""
     find_opener = functools.cache(_find_opener)
@@ -108,7 +109,7 @@ def _parse_rows(data: bytes) -> Array:
     return np.frombuffer(data, np.int64).reshape(-1, 3)
 
 
-@pass_step("trace", seconds_per_gb=100, memory_per_byte=10, stored_share=2)
+@pass_step("trace", seconds_per_gb=300, memory_per_byte=10, stored_share=2)
 def run_trace(part: StepPart) -> Iterator[Any]:
     """Entry: trace the rows of each table that a merge has copied."""
     for url, digest, references in part.items:
@@ -197,7 +198,7 @@ def count_domain_parts(document_bytes: float) -> int:
     return min(_MAX_DOMAIN_PARTS, 1 + int(document_bytes * DOMAINS_SHARE / _DOMAIN_PART_BYTES))
 
 
-@pass_step("metadata", seconds_per_gb=20, memory_per_byte=0.2, stored_share=DOMAINS_SHARE)
+@pass_step("metadata", seconds_per_gb=13, memory_per_byte=0.2, stored_share=DOMAINS_SHARE)
 def run_metadata(part: StepPart) -> Iterator[Any]:
     """Entry: sum the rows of each file by the traits of its documents, and those of all files by domain."""
     domains: dict[bool, Counter[str]] = defaultdict(Counter)
@@ -219,7 +220,7 @@ def run_metadata(part: StepPart) -> Iterator[Any]:
     yield {"sums": sums, "domains": [(*key, part.store(data), len(data)) for key, data in dumped]}
 
 
-@pass_step("domains", seconds_per_gb=20)
+@pass_step("domains", seconds_per_gb=30)
 def run_domains(part: StepPart) -> Iterator[Any]:
     """Entry: add up each part of the domains."""
     for is_public, references in part.items:

@@ -103,14 +103,15 @@ class PassPlace:
         """Whether the user has asked for jobs, so that even a small step is one."""
         return bool(self.placement.executor or self.placement.site or self.options.tasks)
 
-    def choose_placement(self, seconds: float) -> PlacementOptions:
+    def choose_placement(self, seconds: float, *, may_queue: bool = True) -> PlacementOptions:
         """Return where a step runs: as typed; else in the run's queue if it is long; else on this machine."""
         given = self.placement
+        is_long = self.options.tasks > 0 or seconds > _MAX_UNQUEUED_SECONDS
         if given.executor == "torchrun":  # its ranks serve one gang
             print_warning("warning: a pass has no gang for torchrun, and runs in processes of this machine")
         elif given.executor or given.site:
             return load_placement(self.run_url, given)
-        elif not given.workers and (self.options.tasks or seconds > _MAX_UNQUEUED_SECONDS) and self._queue:
+        elif may_queue and is_long and not given.workers and self._queue:
             return self._queue
         workers = given.workers or min(self.options.tasks or MAX_PROCESSES, count_cores())
         return PlacementOptions(executor="processes", workers=workers)
@@ -187,6 +188,8 @@ class _JobRunner(StepRunner):
         self._stack = stack
         self._jobs: list[Job] = []
         self._is_temporary = False
+        self._is_mistyped = False
+        """Whether an option was wrong, which must not cost the work of an interrupted pass."""
         self._is_silent = place.output.quiet or place.output.json
         self._queue: Executor | None = None
 
@@ -197,10 +200,14 @@ class _JobRunner(StepRunner):
         load = StepLoad.of(step, (item.num_bytes for item in items))
         if not self.is_job(load):
             return super().run(step, shared, items)
-        placement = self._place.choose_placement(load.seconds)
-        executor = make_executor(placement, self._folder.run_url)
         if not self.work_url:
             self._stack.enter_context(self._hold_folder())
+        placement = self._place.choose_placement(load.seconds, may_queue=not self._is_temporary)
+        try:
+            executor = make_executor(placement, self._folder.run_url)
+        except TokenmillError:
+            self._is_mistyped = True
+            raise
         if self._is_temporary and executor.name not in ("local", "processes"):
             raise ConfigError(
                 "the jobs of a pass need a folder that their nodes share, and the run's cannot be written",
@@ -253,6 +260,7 @@ class _JobRunner(StepRunner):
         """Lock the folder; delete it at the end, unless the same command can continue in it."""
         with contextlib.ExitStack() as temporary, contextlib.ExitStack() as lock:
             try:
+                storage.share_with_group(self._place.base_url)  # a colleague's removal must delete it
                 lock.enter_context(lock_run(self._folder.url))
             except (StorageError, OSError):  # the run is read-only, or its disk is full
                 if self._place.options.work_dir:
@@ -260,12 +268,17 @@ class _JobRunner(StepRunner):
                 base = temporary.enter_context(tempfile.TemporaryDirectory(prefix="tokenmill-pass-"))
                 self._folder = PassFolder(base, self._folder.name)
                 self._is_temporary = True
+                print_warning(
+                    "warning: the run's folder cannot be written. Without --work-dir FOLDER, the pass runs "
+                    "only on this machine, and begins anew if it is stopped"
+                )
             self._begin()
             is_kept = False
             try:
                 yield
-            except _RESUMABLE as error:
-                is_kept = not self._is_temporary
+            except BaseException as error:
+                can_continue = self._is_mistyped or isinstance(error, _RESUMABLE)
+                is_kept = can_continue and not self._is_temporary and is_run(self._folder.run_url)
                 for note in self._list_next_steps() if is_kept else ():
                     error.add_note(note)
                 raise

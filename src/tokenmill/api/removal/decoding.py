@@ -21,7 +21,7 @@ from tokenmill.training.samples.job_files import read_inputs
 __all__: list[str] = []
 
 
-@pass_step("decode", seconds_per_gb=100)
+@pass_step("decode", seconds_per_gb=200)
 def run_decode(part: StepPart) -> Iterator[Any]:
     """Entry: match texts and patterns with tokens whose documents the run lacks."""
     return search_tokens(part, TokenizerFinder(given=part.shared["tokenizer"]), by_text=True)

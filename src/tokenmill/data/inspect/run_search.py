@@ -34,7 +34,7 @@ _MAX_JOINED_FILES = 2000
 """Tantivy maps six files for each, and Linux allows a process 65,530 maps."""
 
 
-@pass_step("index", seconds_per_gb=80, memory_per_byte=3 * INDEX_SHARE)
+@pass_step("index", seconds_per_gb=260, memory_per_byte=3 * INDEX_SHARE)
 def run_index(part: StepPart) -> Iterator[None]:
     """Entry: index files of documents."""
     for piece, url in part.items:
@@ -106,7 +106,9 @@ class RunSearch:
             else:
                 self._add_group([url], INDEX_SHARE * piece.num_bytes)
         made = {info.url.rpartition("/")[2] for info in storage.list_files(base)}
-        self._files = [item for item in self._files if item.value[1].rpartition("/")[2] not in made]
+        # All or none, so that an interrupted job keeps its items; its tasks skip the indexes that exist.
+        if all(item.value[1].rpartition("/")[2] in made for item in self._files):
+            self._files = []
 
     def measure(self) -> list[StepLoad]:
         """Return the size of each step."""

@@ -99,7 +99,7 @@ def run_bands(part: StepPart) -> Iterator[Any]:
     yield missing, _list_bands(bands)
 
 
-@pass_step("earlier-duplicates", seconds_per_gb=5, memory_per_byte=1)
+@pass_step("earlier-duplicates", seconds_per_gb=2, memory_per_byte=1)
 def run_duplicates(part: StepPart) -> Iterator[Any]:
     """Entry: yield the missing files, and the documents with one of those hashes."""
     missing: list[str] = []

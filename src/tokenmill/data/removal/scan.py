@@ -30,7 +30,7 @@ from tokenmill.data.removal.rows import read_any_rows, read_rows
 from tokenmill.data.removal.rules import Rules, find_url, list_strings
 from tokenmill.data.removal.shards import TokenJob, TokenSearch, list_named_rows
 from tokenmill.data.selection.copies import original_id
-from tokenmill.errors import FormatError, TokenmillError
+from tokenmill.errors import FormatError, InputError, TokenmillError
 from tokenmill.operations.passes.steps import Step, StepItem, StepLoad, StepPart, StepRunner, pass_step
 from tokenmill.run_folder.files.paths import is_job, parse_job_path, split_job_url
 from tokenmill.run_folder.jobs.job import Piece
@@ -48,8 +48,10 @@ ReadExamples = Callable[[str, Callable[[str], Tokenizer]], Iterator[tuple[Docume
 
 KEYS_SHARE = 0.02
 """The bytes of keys for a stored byte of documents."""
-NAMES_SHARE = 0.04
-"""The time to search the provenance of tokens, against that to decode them."""
+_DECODING_FACTOR = 50
+"""The time to decode tokens, against that to search their provenance."""
+_INDEXED_FACTOR = 100
+"""The bytes of documents or tokens behind a byte of an index, or of an .idx."""
 
 
 class Decoders(NamedTuple):
@@ -179,7 +181,7 @@ def measure_scan(files: RunFiles, request: Request, decoders: Decoders) -> Itera
     yield StepLoad.of(decoders.decode, (file.num_bytes for file in tokens if file.job in unsearched))
     yield StepLoad.of(run_keys, (KEYS_SHARE * size for size in rows))
     yield StepLoad.of(run_names, (file.num_bytes for file in tokens if _may_host(files, file)))
-    yield StepLoad.of(decoders.tokens, (_to_token_item(file).num_bytes for file in tokens))
+    yield StepLoad.of(decoders.tokens, (item.num_bytes for item in _list_token_items(files)))
     yield StepLoad.of(decoders.examples, (file.num_bytes for file in files.list_files("examples")))
     yield StepLoad.of(run_excerpts, (file.num_bytes for file in files.list_files("ledger", "log", "text")))
 
@@ -222,7 +224,7 @@ class _Scan:
             named = self.run(run_names, [file.to_item() for file in self._tokens if file.url in hosts])
             for path, rows in named.items():
                 self._jobs[self._findings.files.files[path].job].named.update(rows)
-            items = list(map(_to_token_item, self._tokens))
+            items = list(_list_token_items(self._findings.files))
             self.run(self._decoders.tokens, items, jobs=self._describe_jobs(), counted=self._unsearched)
 
     def _describe_jobs(self) -> dict[str, Any]:
@@ -256,11 +258,17 @@ class _Scan:
             self._new_keys.update(key for key in new if key != hit.text_key)
 
 
-def _to_token_item(file: RunFile) -> StepItem:
-    if file.path.endswith(".tokens"):
-        return file.to_item()
-    # An index stands for documents, and an .idx for tokens, of a hundred times its size; all are read.
-    return file.to_item(share=100 / NAMES_SHARE)
+def _list_token_items(files: RunFiles) -> Iterator[StepItem]:
+    """Yield the files of tokens, weighted by their time; a job's first shard stands for all its shards."""
+    has_names: dict[str, bool] = {}
+    for file in files.list_files("tokens"):
+        if not file.path.endswith(".tokens"):
+            yield file.to_item(share=_INDEXED_FACTOR * _DECODING_FACTOR)
+            continue
+        if file.job not in has_names:
+            with contextlib.suppress(FormatError):  # its search reports it
+                has_names[file.job] = TokenShard(file.url).has_provenance
+        yield file.to_item(share=1 if has_names.get(file.job) else _DECODING_FACTOR)
 
 
 def _search_files(part: StepPart, work: Callable[[RunFile], _FileResult]) -> Iterator[Any]:
@@ -270,13 +278,13 @@ def _search_files(part: StepPart, work: Callable[[RunFile], _FileResult]) -> Ite
         yield values["path"], result and vars(result) | {"hits": [hit.to_plain() for hit in result.hits]}
 
 
-@pass_step("documents", seconds_per_gb=100, memory_per_byte=0.1, stored_share=KEYS_SHARE)
+@pass_step("documents", seconds_per_gb=120, memory_per_byte=0.1, stored_share=KEYS_SHARE)
 def run_rules(part: StepPart) -> Iterator[Any]:
     """Entry: match the rules with all documents, and store the keys that these answer to."""
     return _search_files(part, functools.partial(_match_rules, Matcher.of(part.shared), part))
 
 
-@pass_step("keys", seconds_per_gb=5, memory_per_byte=5)
+@pass_step("keys", seconds_per_gb=12, memory_per_byte=5)
 def run_keys(part: StepPart) -> Iterator[str]:
     """Entry: yield the paths of the files in which a document answers to one of some sorted keys."""
     wanted = np.array(part.shared, np.uint64)
@@ -286,13 +294,13 @@ def run_keys(part: StepPart) -> Iterator[str]:
             yield path
 
 
-@pass_step("copies", seconds_per_gb=20)
+@pass_step("copies", seconds_per_gb=16)
 def run_copies(part: StepPart) -> Iterator[Any]:
     """Entry: find the documents that answer to a key."""
     return _search_files(part, functools.partial(_match_keys, Matcher.of(part.shared)))
 
 
-@pass_step("names", seconds_per_gb=4)
+@pass_step("names", seconds_per_gb=3)
 def run_names(part: StepPart) -> Iterator[Any]:
     """Entry: find the rows of hits in the tables that merged shards host."""
     matcher = Matcher.of(part.shared)
@@ -306,11 +314,17 @@ def run_names(part: StepPart) -> Iterator[Any]:
     return _search_files(part, search)
 
 
-@pass_step("excerpts", seconds_per_gb=500, memory_per_byte=10)
+@pass_step("excerpts", seconds_per_gb=300, memory_per_byte=10)
 def run_excerpts(part: StepPart) -> Iterator[str]:
     """Entry: yield the paths of the files that quote or name a hit."""
     traces = Traces(part.shared)
-    return (file["path"] for (file,) in part.items if _has_trace(traces, RunFile(**file)))
+    for (file,) in part.items:
+        try:
+            if _has_trace(traces, RunFile(**file)):
+                yield file["path"]
+        except InputError:
+            if storage.exists(file["url"]):  # else a job that is running has folded or deleted it
+                raise
 
 
 def search_examples(part: StepPart, read: ReadExamples, load_tokenizer: LoadTokenizer) -> Iterator[Any]:

@@ -149,7 +149,7 @@ def _needs_positions(files: RunFiles, path: str) -> bool:
     )
 
 
-@pass_step("rewrite", seconds_per_gb=10)
+@pass_step("rewrite", seconds_per_gb=8)
 def run_rewrite(part: StepPart) -> Iterator[Any]:
     """Entry: stage files of documents and tokens without the hits."""
     shared = part.shared
@@ -179,7 +179,7 @@ def run_records(part: StepPart) -> Iterator[Any]:
         yield asdict(staged)
 
 
-@pass_step("logs", seconds_per_gb=500, memory_per_byte=10)
+@pass_step("logs", seconds_per_gb=1500, memory_per_byte=10)
 def run_logs(part: StepPart) -> Iterator[Any]:
     """Entry: stage logs without their excerpts."""
     traces = Traces(part.shared["traces"])

@@ -1,0 +1,227 @@
+"""Passes as jobs; ``tools/faults/passes`` kills them on SLURM."""
+
+import json
+import os
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+import yaml
+from faults.removal_search import find_traces, list_files
+from lib.pass_plans import CorpusSize, Files, plan_passes
+
+import tokenmill
+from tokenmill import storage
+from tokenmill.api.passes import runner
+from tokenmill.backends.local import LocalExecutor
+from tokenmill.data.inspect import page, search
+from tokenmill.errors import ConfigError, FormatError, IdentityError, StorageError
+from tokenmill.executors.control.driver_lock import lock_run
+from tokenmill.executors.control.preview import preview_recipe
+from tokenmill.operations import verify
+from tokenmill.operations.gc import gc
+from tokenmill.run_folder.reading import folders_of
+from tokenmill.tokens.shards import ShardWriter, TokenShard
+from tokenmill.training.streams import PackedStream, TokenStream
+
+pytestmark = pytest.mark.not_quick
+JOBS = {"executor": "local", "quiet": True}
+
+
+def start(folder, run_dir):
+    pages = [
+        {"id": f"{n}", "url": f"https://site{n}.test/", "text": f"page {n}{' word' * (n % 4)}"}
+        for n in range(24)
+    ]
+    (folder / "pages.jsonl").write_text("".join(f"{json.dumps(each)}\n" for each in pages))
+    job = {
+        "entry": "tokenmill.data.pipeline.run",
+        "inputs": {"input": "pages"},
+        "sharding": {"target_bytes": 500},
+    }
+    recipe = {"name": "small", "inputs": {"pages": str(folder / "pages.jsonl")}, "jobs": {"clean": job}}
+    (folder / "small.yaml").write_text(yaml.safe_dump(recipe))
+    return tokenmill.run(folder / "small.yaml", run_dir, **JOBS)
+
+
+@pytest.fixture
+def run(tmp_path):
+    return start(tmp_path, tmp_path / "runs/a")
+
+
+@pytest.fixture
+def hashed(monkeypatch):
+    """The files that `verify` has read."""
+    urls = []
+    read = verify._hash_file
+    monkeypatch.setattr(verify, "_hash_file", lambda url, count: urls.append(url) or read(url, count))
+    return urls
+
+
+def interrupt(method, **options):
+    """Stop a pass after its first job."""
+
+    def stop(*_):
+        raise KeyboardInterrupt
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(runner, "read_results", stop)
+        with pytest.raises(KeyboardInterrupt):
+            method(**JOBS, **options)
+
+
+def damage(run):
+    """Change a file, but neither its size nor the time of its last modification."""
+    path = Path(run.outputs("clean", "documents")[1])
+    before = path.stat()
+    path.write_bytes(path.read_bytes()[::-1])
+    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+def test_an_interrupted_pass_continues_and_a_finished_one_is_not_used_again(run, hashed):
+    before = list_files(Path(run))
+    interrupt(run.verify)
+    count = len(hashed)
+    with pytest.raises(ConfigError):
+        run.verify(executor="locl")
+    assert run.verify(**JOBS, tasks=3)["num_files"] == len(hashed) == count > 2
+    assert run.verify(**JOBS)["damages"] == []
+    assert len(hashed) == 2 * count
+    assert list_files(Path(run)) == before
+
+
+def test_a_changed_file_and_an_old_pass_are_read_again(run, hashed, monkeypatch):
+    interrupt(run.verify)
+    damage(run)
+    assert [each["shard"] for each in run.verify(**JOBS)["damages"]] == [1]
+    interrupt(run.verify)
+    hashed.clear()
+    monkeypatch.setattr("tokenmill.operations.passes.folders.MAX_AGE_SECONDS", 0)
+    assert run.verify(**JOBS)["num_files"] == len(hashed)
+
+
+def test_damaged_results_are_refused_once(run):
+    interrupt(run.verify)
+    next(Path(run).glob("passes/*/work/*/00000/*")).write_bytes(b"cut")
+    with pytest.raises(FormatError, match="a file of a pass is damaged"):
+        run.verify(**JOBS)
+    assert run.verify(**JOBS)["damages"] == []
+
+
+def test_the_error_of_a_task_is_that_of_the_command(run):
+    damage(run)
+    messages = set()
+    for options in ({}, JOBS):
+        with pytest.raises(FormatError) as raised:
+            run.remove(text="page", yes=True, **options)
+        messages.add(str(raised.value))
+    assert len(messages) == 1
+    assert not Path(run, "passes").exists()
+
+
+def test_interrupted_passes_are_deleted_and_their_jobs_name_no_entry(run):
+    interrupt(run.remove, domain="site7.test", text="page 13")
+    [folder] = Path(run).glob("passes/*")
+    assert find_traces(folder / "run", ["site7.test", "site13.test", "page 13"]) == []
+    with lock_run(str(folder)):
+        assert "pass" not in {each.kind for each in gc(run.path, LocalExecutor())}
+        with pytest.raises(IdentityError, match="another command is reading"):
+            run.remove(id="1", yes=True)
+    assert {each.kind for each in gc(run.path, LocalExecutor(), dry_run=True)} == {"pass"}
+    assert run.remove(id="1", yes=True)["left"] == []
+    assert not folder.parent.exists()
+    interrupt(run.verify)
+    Path(run, "passes/notes.txt").touch()
+    gc(run.path, LocalExecutor())
+    assert os.listdir(folder.parent) == ["notes.txt"]
+
+
+def test_a_run_that_cannot_be_written(run, tmp_path, monkeypatch):
+    def lock(url):
+        if url.startswith(run.path):
+            raise StorageError("read-only file system")
+        return lock_run(url)
+
+    monkeypatch.setattr(runner, "lock_run", lock)
+    assert run.verify(**JOBS) == run.verify(**JOBS, work_dir=tmp_path / "mine") == run.verify()
+    assert os.listdir(tmp_path / "mine") == []
+
+
+@pytest.mark.slow
+def test_on_an_object_store(tmp_path, s3_base, monkeypatch):
+    monkeypatch.setattr("tokenmill.executors.control.polling._STORE_PAUSE_SECONDS", 0.1)
+    monkeypatch.setattr("tokenmill.executors.control.polling._PAUSE_FACTOR", 0.0)
+    run = start(tmp_path, storage.join(s3_base, "run"))
+    assert run.search("word", "clean")["matches"] == 18
+    interrupt(run.verify)
+    assert run.remove(domain="site1.test", yes=True, **JOBS)["left"] == []
+    assert run.search("word", "clean")["matches"] == 17
+    interrupt(run.verify)
+    url = run.outputs("clean", "documents")[1]
+    storage.write_atomic(url, storage.read_bytes(url)[::-1])
+    assert [each["shard"] for each in run.verify(**JOBS)["damages"]] == [1]
+    assert storage.list_files(storage.join(run.path, "passes")) == []
+
+
+def test_the_indexes_of_the_files_answer_as_one_index(run, tmp_path, monkeypatch):
+    whole = str(tmp_path / "whole.zip")
+    page.make_search_index(page.document_files(folders_of(run.path)["clean"]), whole)
+    for limit in (2, 8, 30):  # the first two cut through equal scores
+        count, hits = search.search([whole], "word", limit)
+        found = run.search("word", "clean", limit=limit, **JOBS)
+        assert (found["matches"], found["hits"]) == (count, list(map(vars, hits)))
+    monkeypatch.setattr("tokenmill.data.inspect.run_search._MAX_JOINED_FILES", 2)
+    assert run.search("word", "clean")["matches"] == 18
+    [parts] = Path(run, "inspect").iterdir()
+    shutil.rmtree(parts)
+    shutil.copy(whole, f"{parts}.zip")
+    assert run.search("word", "clean")["matches"] == 18
+    assert not parts.exists()
+
+
+def test_a_plan_writes_nothing(run):
+    before = list_files(Path(run))
+    options = {"plan": True, "executor": "slurm", "site": "example", "tasks": 3, "quiet": True}
+    assert run.verify(**options)["jobs"]["checksums"]["tasks"] == 3
+    assert list(run.search("word", "clean", **options)["jobs"]) == ["index", "query"]
+    assert "rewrite" in run.remove(id="1", yes=True, **options)["jobs"]
+    assert list_files(Path(run)) == before
+
+
+def test_no_shard_of_a_large_corpus_takes_hours(tmp_path):
+    size = CorpusSize(
+        outputs=Files(10**6, 3e14),
+        documents=Files(600_000, 2e14),
+        tokenized=Files(100_000, 3e13),
+        tokens=Files(130_000, 6e13),
+        merged=Files(30_000, 3e13),
+        num_documents=2e10,
+        num_jobs=12,
+        num_shards=10**6,
+    )
+    for recipe in plan_passes(size):
+        for job in preview_recipe(recipe, str(tmp_path), LocalExecutor()):
+            assert 1 < job.size.seconds / job.shards < 3600, job.name
+
+
+@pytest.mark.parametrize("packing", ["cut", "whole", "blocks"])
+def test_a_shard_alone_has_the_windows_of_its_stream(tmp_path, packing):
+    shards = []
+    for number in range(3):
+        writer = ShardWriter(vocab_size=2, tokenizer_sha256="00" * 32, end_id=0)
+        for length in np.random.default_rng(number).integers(1, 20 + 20 * number, 400):
+            writer.add([1] * length)
+        with storage.create(str(tmp_path / f"{number}.tokens")) as file:
+            writer.write(file)
+        shards.append(TokenShard(file.url))
+    stream = PackedStream(shards, seq_len=8, in_blocks=packing == "blocks")
+    if packing == "cut":
+        stream = TokenStream(shards, seq_len=8)
+    for number, shard in enumerate(shards):
+        windows = np.array(stream.windows_of(number))
+        places, starts, ends = spans = stream.locate_inputs(number, windows)
+        assert np.array_equal(stream.describe_shard(number).locate_inputs(shard, windows), spans)
+        for first, end in zip([0, *shard.ends.tolist()], shard.ends.tolist(), strict=False):
+            read = windows[places[(starts < end) & (ends > first)]].tolist()
+            assert all(each in stream.windows_near(number, first, end) for each in read)
