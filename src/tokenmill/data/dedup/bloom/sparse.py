@@ -53,9 +53,8 @@ def count_cell_words(num_bits: int) -> int:
 
 
 def _digest_pieces(pieces: Sequence[Piece]) -> bytes:
-    return hashlib.sha256(
-        np.array([(each.file_index, each.start, each.end) for each in pieces], "<u8")
-    ).digest()
+    spans = np.array([(each.file_index, each.start, each.end) for each in pieces], "<u8")
+    return hashlib.sha256(spans.tobytes()).digest()
 
 
 def _write_end(output: storage.OutputFile, numbers: Positions, count: int, num_set: int = 0) -> None:
