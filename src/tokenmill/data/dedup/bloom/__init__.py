@@ -48,18 +48,16 @@ import numpy.typing as npt
 
 from tokenmill import storage, values
 from tokenmill.data.dedup import workloads
-from tokenmill.data.dedup.bloom import sparse
+from tokenmill.data.dedup.bloom import kernels, sparse
 from tokenmill.data.dedup.bloom.kernels import (
     Bits,
     Positions,
     find_positions,
     find_ranks,
     index_positions,
-    insert,
     insert_lines,
     line_hashes,
     line_ngrams,
-    look_up,
 )
 from tokenmill.data.dedup.bloom_size import COUNTS, read_num_items
 from tokenmill.data.dedup.compared import compared_words
@@ -204,11 +202,11 @@ class Bloom:
 
     def has(self, items: Hashes) -> npt.NDArray[np.bool_]:
         """Whether each item was seen."""
-        return look_up(self.bits, self.locate(items))
+        return kernels.look_up(self.bits, self.locate(items))
 
     def add(self, items: Hashes, key: int) -> npt.NDArray[np.bool_]:
         """Add a document's items one by one; whether each was seen before, in this document or another."""
-        seen = insert(self.bits, self.locate(items))
+        seen = kernels.insert(self.bits, self.locate(items))
         self._note_added(int((~seen).sum()), key)
         return seen
 
