@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 
 from tokenmill import storage
 from tokenmill.cli import app
-from tokenmill.data.removal import journal, workers
+from tokenmill.data.removal import journal
 from tokenmill.data.text_index import TextShard
 from tokenmill.executors.control.driver_lock import lock_run
 from tokenmill.run_folder.reading import folders_of
@@ -439,7 +439,7 @@ def test_processes_and_search_indexes(tmp_path, monkeypatch):
         "search": job("tokenmill.data.inspect.search.run", {"documents": "clean.documents"})
     }
     run = start(tmp_path, jobs, make_pages())
-    monkeypatch.setattr(workers, "_BYTES_PER_PROCESS", 1)
+    monkeypatch.setattr("tokenmill.api.passes.runner._MAX_OWN_SECONDS", 0)
     remove(run, "--domain", "site0.test", "--yes", "--processes", 2)
     found = json.loads(invoke("inspect", run, "--search", "*", "--limit", 100, "--json").stdout)
     assert {hit["id"] for hit in found["hits"]} == {f"page-{n}" for n in range(30) if n % 10}
@@ -699,3 +699,17 @@ def test_a_preference_leaves_the_reference_and_its_tuning_is_named_after_a_renam
     remove(run, "--continue-training")
     invoke("resume", run, "--quiet")
     assert "examples were removed" in invoke("training-summary", run, "--job", "dpo", "--json").stdout
+
+
+@pytest.mark.slow
+def test_jobs_remove_what_one_process_removes(tmp_path):
+    run = start(tmp_path, make_jobs(), make_pages())
+    shutil.copytree(run, tmp_path / "kept/away/a", symlinks=True)
+    results = []
+    for options in ((), ("--executor", "local")):
+        shutil.rmtree(run)
+        shutil.copytree(tmp_path / "kept/away/a", run, symlinks=True)
+        found = remove(run, "--text", SECRET, "--domain", "site1.test", "--yes", *options)
+        results.append((found, {path: path.read_bytes() for path in list_files(run / "jobs")}))
+    assert results[0] == results[1]
+    assert not (run / "passes").exists()

@@ -100,6 +100,10 @@ class SimulatedFolder(JobFolder):
         self.reads += 1
         return dict(self.taken.get(launch, {}))
 
+    def heartbeats(self, launch: str) -> dict[int, dict[str, Any]]:
+        """Task index -> last heartbeat, for a launch."""
+        return self.heartbeat_files.read(launch, self.heartbeat_files.list_senders(launch))
+
     def started_tasks(self, launch: str) -> list[int]:
         """Indices of the tasks of a launch that have written a heartbeat."""
         self.reads += 1

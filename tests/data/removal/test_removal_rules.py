@@ -81,7 +81,7 @@ def test_addresses_match_as_in_the_url_filter(kind, entry):
     block = Url(UrlConfig(**{kind: (entry,)}))
     request = Request()
     request.add_addresses(**{"domains": (), "urls": (), "files": (), kind: (entry,)})
-    rules = request.build_rules()
+    rules = Rules(**request.list_rules())
     ours = [next((found for found, _ in rules.match_url(url)), None) for url in URLS]
     assert ours == [block.judge(Document("a", "", url)) for url in URLS]
     assert any(ours)
@@ -107,7 +107,7 @@ def test_anchors_find_what_a_search_finds():
     request.add_texts(needles, [])
     for name in list(request.anchors)[::50]:  # as in the list of an earlier release
         del request.anchors[name]
-    rules = request.build_rules()
+    rules = Rules(**request.list_rules())
     for part in (text, text[:100], text[-32:], ""):
         expected = {fingerprint_text(needle) for needle in needles if needle in part}
         assert {name for _, name in rules.match_text(part)} == expected
@@ -155,7 +155,7 @@ def test_a_plain_pattern_is_not_stored_and_keeps_its_case():
     request.add_patterns([r"Dr\. Rose", r"Rose\d"], [])
     assert request.list_entries("pattern") == (r"Rose\d",)
     assert "Rose" not in request.list_entries("text")[0]
-    assert [bool(request.build_rules().match_text(text)) for text in ("Dr. Rose", "dr. rose")] == [
+    assert [bool(Rules(**request.list_rules()).match_text(text)) for text in ("Dr. Rose", "dr. rose")] == [
         True,
         False,
     ]
@@ -274,7 +274,7 @@ def test_an_escaped_url_names_its_own_page_and_no_other(tmp_path, title):
     request = Request()
     request.add_addresses([], [f"https://a.test/{title}"], [])
     write_removal(str(tmp_path), Removal(number=1, started_at="", urls=request.list_entries("url")))
-    rules = Request.of(read_removals(str(tmp_path))[0]).build_rules()
+    rules = Rules(**Request.of(read_removals(str(tmp_path))[0]).list_rules())
     matched = [each for each in (title, "C", "CC", "D") if rules.match_url(f"https://a.test/{each}")]
     assert matched == [title]
 

@@ -8,13 +8,14 @@ from tokenmill import recipes
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.planning.forecast import JobSize
-from tokenmill.executors.planning.shortages import describe_memory_shortages
-from tokenmill.run_folder.jobs.job import Resources
+from tokenmill.executors.planning.shortages import describe_memory_shortages, describe_shortages
+from tokenmill.run_folder.jobs.job import Job, Resources
 
 
 def warnings(num_bytes, executor):
     sizes = {"ngrams": JobSize(input_bytes=num_bytes, num_shards=16)}
-    return describe_memory_shortages(recipes.load_recipe("dclm", need_inputs=False), sizes, executor)
+    whole = recipes.load_recipe("dclm", ["jobs.ngrams.config.sparse=false"], need_inputs=False)
+    return describe_memory_shortages(whole, sizes, executor)
 
 
 def test_a_bloom_filter_beyond_this_machine_is_named():
@@ -28,3 +29,10 @@ def test_on_a_cluster_the_known_size_of_its_nodes_counts(limit, count):
     executor = create_autospec(SlurmExecutor, instance=True)
     executor.bounded.return_value = Resources(max_memory_bytes=limit)
     assert len(warnings(1e12, executor)) == count
+
+
+def test_scratch_space_beyond_this_machine_is_named(monkeypatch):
+    monkeypatch.setattr("tokenmill.system.is_in_memory", lambda _: False)
+    little, much = (Job(name="a", entry="a.b", resources=Resources(scratch_bytes=n)) for n in (1, 10**18))
+    assert not describe_shortages(little, JobSize(), LocalExecutor())
+    assert "set TMPDIR to a larger disk" in describe_shortages(much, JobSize(), LocalExecutor())[0]

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 from tokenmill.data.filters.regex import compile_pattern
 from tokenmill.data.formats.lines import text_lines
@@ -46,10 +47,10 @@ class Request:
         """Return the stored forms of one kind: ``domain``, ``url``, ``pattern``, ``text`` or ``id``."""
         return tuple(entry for its_kind, entry in self.entries if its_kind == kind)
 
-    def build_rules(self) -> Rules:
-        """Return the rules that match these entries."""
+    def list_rules(self) -> dict[str, Any]:
+        """Return the arguments of the ``Rules`` that match these entries; no text is among them."""
         kinds = ("domain", "url", "pattern", "text", "id")
-        return Rules(**{f"{kind}s": self.list_entries(kind) for kind in kinds}, anchors=self.anchors)
+        return {**{f"{kind}s": self.list_entries(kind) for kind in kinds}, "anchors": self.anchors}
 
     def add_addresses(self, domains: Sequence[str], urls: Sequence[str], files: Sequence[str]) -> None:
         """Add domains, URLs, and files of both; raises ConfigError for one that could never match."""

@@ -23,7 +23,7 @@ from tokenmill.listing.input_files import InputFile
 from tokenmill.run_folder.files.paths import parse_job_path, split_job_url
 from tokenmill.run_folder.files.places import Relocator
 from tokenmill.run_folder.jobs.job import Job, Piece, Shard
-from tokenmill.run_folder.jobs.sizes import expected_shards, measured_input, target_bytes
+from tokenmill.run_folder.jobs.sizes import expected_shards, measured_input, target_bytes, with_other_inputs
 
 __all__ = ["SPLITTABLE", "Plan", "count_shards", "load_header", "make_plan", "remaining"]
 
@@ -104,6 +104,7 @@ def _parts(job: Job, inputs: Mapping[str, Sequence[InputFile]]) -> list[dict[str
     others = [name for name in inputs if name != sharding.each]
     sizes = {name: sum(file.num_bytes for file in files) for name, files in inputs.items()}
     if sharding.mode == "count":
+        job = with_other_inputs(job, sizes)
         return [{}] * (sharding.count or expected_shards(job, sizes.get(measured_input(job), 0)))
     if job.layout == "gang" or sharding.mode == "whole" or not (others or sharding.over):
         return [{}]
