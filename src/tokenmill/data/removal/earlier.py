@@ -59,7 +59,7 @@ def find_earlier_duplicates(files: RunFiles, request: Request, runner: StepRunne
     found = EarlierDuplicates()
     for own, index in _list_comparisons(files):
         removed: dict[str, list[int]] = {}
-        items = []
+        items: list[StepItem] = []
         for run_url in dict.fromkeys(find_run(item.value) for item in index):
             of_run = [item for item in index if find_run(item.value) == run_url]
             if not run_url:
