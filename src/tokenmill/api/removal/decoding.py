@@ -33,7 +33,7 @@ def run_tokens(part: StepPart) -> Iterator[Any]:
     return search_tokens(part, TokenizerFinder(given=part.shared["tokenizer"]), by_text=False)
 
 
-@pass_step("examples", seconds_per_gb=100, memory_per_byte=3)
+@pass_step("examples", seconds_per_gb=150, memory_per_byte=3)
 def run_examples(part: StepPart) -> Iterator[Any]:
     """Entry: match the rules with the examples of fine-tunings."""
     return search_examples(part, _decode_examples, TokenizerFinder(given=part.shared["tokenizer"]))
