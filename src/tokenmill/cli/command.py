@@ -57,7 +57,7 @@ app = typer.Typer(
 )
 
 
-def command(function: Callable[..., None], group: typer.Typer = app) -> Callable[..., None]:
+def command(function: Callable[..., None], group: typer.Typer = app, name: str = "") -> Callable[..., None]:
     """Register a function as a command of ``group``; its docstring is the help.
 
     Dataclass parameters are flattened into options, and errors are printed as one block on stderr.
@@ -91,7 +91,7 @@ def command(function: Callable[..., None], group: typer.Typer = app) -> Callable
             except ModuleNotFoundError as error:  # commands import late what needs an extra
                 raise missing_package(error.name or "", "this command") from error
 
-    wrapper.__name__, wrapper.__doc__ = function.__name__, function.__doc__
+    wrapper.__name__, wrapper.__doc__ = name or function.__name__, function.__doc__
     wrapper.__annotations__ = {item.name: item.annotation for item in flat}
     wrapper.__dict__["__signature__"] = inspect.Signature(flat)  # typer reads options from it
     group.command()(wrapper)

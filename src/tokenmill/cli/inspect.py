@@ -1,5 +1,6 @@
 """``tokenmill inspect``."""
 
+import functools
 import re
 from dataclasses import dataclass
 from html import unescape
@@ -35,8 +36,23 @@ class InspectOptions:
     ] = 10
 
 
-@command
 def inspect(
+    run_dir: str,
+    job: str = "",
+    query: str = "",
+    limit: int = 10,
+    domains: int = 20,
+    per_domain: int = 10,
+    *,
+    output: Output,
+) -> None:
+    """Run the command with the parameters that released programs pass."""
+    options = InspectOptions(query=query, limit=limit, domains=domains, per_domain=per_domain)
+    _inspect(run_dir, job, options=options, placement=PlacementOptions(), jobs=PassOptions(), output=output)
+
+
+@functools.partial(command, name="inspect")
+def _inspect(
     run_dir: RunArgument,
     job: Annotated[str, typer.Argument(metavar="[JOB]", help="Only this job.")] = "",
     *,

@@ -13,6 +13,8 @@ from tokenmill.operations.verify import Damage
 
 __all__: list[str] = []
 
+_USUAL_JOBS = PassOptions()
+
 
 @command
 def verify(
@@ -23,7 +25,7 @@ def verify(
     ] = False,
     *,
     placement: PlacementOptions,
-    jobs: PassOptions,
+    jobs: PassOptions = _USUAL_JOBS,
     output: Output,
 ) -> None:
     """Read every committed file and compare it with its record; exit code 1 if one is not intact."""
