@@ -25,7 +25,7 @@ _MIN_ID_CHARACTERS = 12
 _TOKEN = re.compile(r"""[^\s'"]+""")
 
 
-def describe_traces(entries: Mapping[str, Sequence[str]], hits: Sequence[DocumentHit]) -> dict[str, Any]:
+def describe_traces(entries: Mapping[str, Any], hits: Sequence[DocumentHit]) -> dict[str, Any]:
     """Return the argument of ``Traces``, as JSON values."""
     names = {name for hit in hits for name in (hit.url, hit.id) if len(name) >= _MIN_ID_CHARACTERS}
     grams = np.unique(np.concatenate([np.zeros(0, np.uint64), *(hit.grams for hit in hits)]))

@@ -17,7 +17,7 @@ import base64
 import hashlib
 import re
 import zlib
-from collections.abc import Iterator, Mapping, Sequence, Set
+from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass, field, fields
 from typing import Any
 
@@ -174,7 +174,7 @@ def _is_dropped_duplicate(document: Document) -> bool:
 class Matcher:
     """The rules of a removal, and the keys that its hits have announced so far."""
 
-    entries: Mapping[str, Sequence[str]]
+    entries: Mapping[str, Any]
     """The arguments of its ``rules``."""
     duplicates: Set[int] = frozenset()
     """The ``hash_signed`` of the duplicates of what earlier runs have removed."""
