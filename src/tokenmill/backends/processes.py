@@ -20,6 +20,7 @@ from multiprocessing.process import BaseProcess
 
 from tokenmill import storage
 from tokenmill.backends.pool.fork_server import ForkedProcess, ForkServers
+from tokenmill.backends.pool.preload import exit_task
 from tokenmill.backends.pool.workers import WorkerPool, locate_output
 from tokenmill.backends.stopping import record_killed, wait_for_stop
 from tokenmill.environment import set_defaults, variable
@@ -240,7 +241,7 @@ def _run_process(
         install_secrets(folder)
         log_to_stdout()
         collect_less_often()
-        sys.exit(run(folder, replace(place, scheduler_id=str(os.getpid())), stop))
+        exit_task(folder.job, run(folder, replace(place, scheduler_id=str(os.getpid())), stop))
     except TokenmillError as error:
         sys.exit(report_error(error))
 

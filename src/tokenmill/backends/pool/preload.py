@@ -4,6 +4,7 @@ A user's own modules are never loaded here, since the workers would share the fi
 generators that they make at import. A failure is left to the workers, which record it as that of an attempt.
 """
 
+import atexit
 import contextlib
 import gc
 import importlib.util
@@ -13,6 +14,7 @@ import signal
 import sys
 import warnings
 from collections.abc import Iterable, Iterator
+from typing import NoReturn
 
 from tokenmill import system, values
 from tokenmill.environment import variables
@@ -52,6 +54,26 @@ def fork() -> int:
         if torch := sys.modules.get("torch"):
             torch.default_generator.seed()
     return pid
+
+
+def exit_task(job: Job, code: int) -> NoReturn:
+    """End a task's process after its exit handlers.
+
+    To take all modules apart costs more than a small data job's work, since a fork must first copy their
+    pages. Only custom code and torch may rely on that, as for a file that is never closed.
+    """
+    if choose_family(job, has_gpus=False) != "data" or _name_custom_packages(job) or "torch" in sys.modules:
+        sys.exit(code)
+    atexit._run_exitfuncs()
+    with contextlib.suppress(OSError):
+        sys.stdout.flush()
+        sys.stderr.flush()
+    os._exit(code)
+
+
+def _name_custom_packages(job: Job) -> set[str]:
+    """Return the packages that a job's entry and options may name, other than tokenmill."""
+    return {name.partition(".")[0] for name in list_code_names(job)} - {"tokenmill"}
 
 
 def find_fork_hazard() -> str:
@@ -97,7 +119,7 @@ def preload(job: Job, *, has_gpus: bool, with_tables: bool = False) -> None:
 
 def preload_libraries(job: Job) -> None:
     """Import the well-known libraries that a job's custom code imports, as a trial in a child shows them."""
-    named = {name.partition(".")[0] for name in list_code_names(job)} - {"tokenmill", "__main__"}
+    named = _name_custom_packages(job) - {"__main__"}
     if not any(map(importlib.util.find_spec, named)):
         return
     reader, writer = os.pipe()

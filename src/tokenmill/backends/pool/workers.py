@@ -16,7 +16,7 @@ from tokenmill import storage, system
 from tokenmill.backends.pool.agent import PoolAgent
 from tokenmill.backends.pool.link import Order, PoolState, WorkerLink
 from tokenmill.backends.pool.memory import MemoryWatch
-from tokenmill.backends.pool.preload import fork
+from tokenmill.backends.pool.preload import exit_task, fork
 from tokenmill.backends.pool.task import PoolMember
 from tokenmill.errors import TokenmillError
 from tokenmill.executors import worker
@@ -180,7 +180,7 @@ class WorkerPool:
         link.has_returned = link.has_ended = True
         # The notice may come from SLURM and again from the pool, when the exiting Python has no handler.
         signal.signal(signal.SIGUSR1, signal.SIG_IGN)
-        sys.exit(code)  # not os._exit, which would skip the exit handlers of the entry's libraries
+        return exit_task(self._folder.job, code)
 
     def _start(self, member: _PoolWorker, prepare: Callable[[], None] = lambda: None) -> None:
         link = member.link
