@@ -484,6 +484,27 @@ def write_atomic(url: str, data: bytes, *, durable: bool = True) -> None:
             local.sync_folder(target)
 
 
+def copy_atomic(source: str, url: str) -> str:
+    """Replace a file by a copy of another, as ``write_atomic`` but block by block; return its SHA-256."""
+    digest = hashlib.sha256()
+
+    def read_blocks() -> Iterator[bytes]:
+        with open_input(source, span=(0, None)) as file, input_errors(source):
+            while block := file.read(1 << 20):
+                digest.update(block)
+                yield block
+
+    if is_local(url):
+        with _storage_errors(url, "write a file"):
+            target = _path_of(url)
+            os.replace(local.write_partial(target, read_blocks(), durable=True), target)
+            local.sync_folder(target)
+    else:
+        with OutputFile(url, replaces=True) as output:
+            output.writelines(read_blocks())
+    return digest.hexdigest()
+
+
 def publish_once(url: str, data: bytes, *, durable: bool = True, sync_name: bool = True) -> bool:
     """Create a file unless it exists; of racing writers exactly one gets True.
 
@@ -589,10 +610,12 @@ class OutputFile(io.RawIOBase):
     """A new file under a private name, hashed while it is written.
 
     ``url`` must not be in use. Use it as a context manager: an exception inside removes the file.
+    With ``replaces`` it may be an object of a store, which stays until the new one is whole.
     """
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, *, replaces: bool = False) -> None:
         self.url = url
+        self._replaces = replaces
         self.num_bytes = 0
         self._digest = hashlib.sha256()
         with _storage_errors(url, "create a file"), contextlib.ExitStack() as on_failure:
@@ -668,6 +691,8 @@ class OutputFile(io.RawIOBase):
             elif isinstance(self._file, _buffered_file()):
                 self._file.discard()  # aborts the upload
                 self._file.closed = True  # else the garbage collector would finish it
+                if self._replaces:
+                    return
         with contextlib.suppress(OSError):
             remove(self.url)
 

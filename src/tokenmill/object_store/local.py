@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import os
+from collections.abc import Iterator
 from pathlib import Path
 
 from tokenmill.errors import StorageError
@@ -49,7 +50,13 @@ def create(path: str, mode: int = 0o666) -> int:
     return descriptor
 
 
-def write_partial(path: str, data: bytes, durable: bool) -> str:
+def _write_all(descriptor: int, data: bytes) -> None:
+    left = memoryview(data)
+    while left:
+        left = left[os.write(descriptor, left) :]
+
+
+def write_partial(path: str, data: bytes | Iterator[bytes], durable: bool) -> str:
     """Write a hidden temporary file beside ``path``; with ``durable`` fsync it."""
     # strings and descriptors, not Path and open: these few lines are a third of what a small shard costs
     start = path.rfind("/") + 1
@@ -57,9 +64,8 @@ def write_partial(path: str, data: bytes, durable: bool) -> str:
     try:
         descriptor = create(partial, sharing.choose_mode(path))
         try:
-            left = memoryview(data)
-            while left:
-                left = left[os.write(descriptor, left) :]
+            for block in data if isinstance(data, Iterator) else (data,):
+                _write_all(descriptor, block)
             if durable:
                 os.fsync(descriptor)
         finally:

@@ -1,7 +1,6 @@
 """The place of a published data set: a folder, here or in an object store, or a repository of the Hub."""
 
 import contextlib
-import hashlib
 import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, BinaryIO
@@ -137,10 +136,9 @@ def copy_checked(piece: Piece, url: str) -> str:
     Raises:
         StorageError: the copy reads back as something else.
     """
-    data = storage.read_bytes(piece.url)
-    digest = hashlib.sha256(data).hexdigest()
-    if not (storage.exists(url) and storage.sha256_of(url) == digest):
-        storage.write_atomic(url, data)
+    digest = storage.sha256_of(url) if storage.exists(url) else ""
+    if not digest or digest != storage.sha256_of(piece.url):
+        digest = storage.copy_atomic(piece.url, url)
         got = storage.sha256_of(url)
         if got != digest:
             raise StorageError("a copy differs", where=url, expected=digest, got=got, fix="run again")

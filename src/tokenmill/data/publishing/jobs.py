@@ -127,6 +127,7 @@ class _Publication:
     facts: CardFacts
     card: bytes
     is_pilot: bool
+    may_replace: bool
 
     @property
     def stale(self) -> list[str]:
@@ -145,8 +146,8 @@ class _Layout:
     """The destination that was checked."""
     card_sha256: str
     """Of the card that a folder had then; empty if it had none."""
-    has_files: bool
-    """Whether it had files of the split then."""
+    may_replace: bool
+    """Whether other files may be replaced: by ``overwrite``, or since that card is the run's former one."""
 
 
 @role("publication")
@@ -193,7 +194,7 @@ def _lay_out(config: DatasetPublishConfig, task: Task) -> _Layout:
         is_pilot=publication.is_pilot,
         folder=config.folder,
         card_sha256=card_sha256,
-        has_files=bool(publication.present),
+        may_replace=publication.may_replace,
     )
 
 
@@ -248,8 +249,11 @@ def _has_changed(folder: str, layout: _Layout, task: Task) -> bool:
         return False
     if (folder, _digest_card(folder)) != (layout.folder, layout.card_sha256):
         return True
-    urls = (storage.join(folder, path) for path in _place_shard(layout, task))
-    return not layout.has_files and any(map(storage.exists, urls))
+    sizes = {storage.join(folder, path): each.num_bytes for path, each in _place_shard(layout, task).items()}
+    return not layout.may_replace and any(
+        storage.exists(url) and [file.num_bytes for file in storage.list_files(url)] != [size]
+        for url, size in sizes.items()
+    )
 
 
 def _describe_commit(config: DatasetPublishConfig) -> Workload:
@@ -338,7 +342,8 @@ def _prepare(config: DatasetPublishConfig, task: Task) -> _Publication:
     card = write_card(facts)
     if not is_pilot:
         check_moved_destination(task.job_url, config.folder)
-    if not config.overwrite and not (CARD in present and _has_former_card(config.folder, task)):
+    may_replace = config.overwrite or (CARD in present and _has_former_card(config.folder, task))
+    if not may_replace:
         _refuse_other_data(config.folder, files, own, card if CARD in present else None)
     return _Publication(
         destination=destination,
@@ -348,6 +353,7 @@ def _prepare(config: DatasetPublishConfig, task: Task) -> _Publication:
         facts=facts,
         card=card,
         is_pilot=is_pilot,
+        may_replace=may_replace,
     )
 
 
