@@ -35,14 +35,13 @@ jobs:
     inputs: {dataset: parquet.dataset, schema: schema.schema}
     config: ${jobs.publish.config}
     sharding: {mode: whole}
-    resources: {section: "${jobs.publish.resources.section:-''}"}
   upload:
     entry: tokenmill.data.publishing.jobs.run_upload
     inputs: {dataset: parquet.dataset, schema: schema.schema, layout: destination.layout}
     config: ${jobs.publish.config}
     sharding: {over: dataset, split_files: false}
-    resources: {section: "${jobs.publish.resources.section:-''}"}
-  # One task makes the Hub's commits, removes stale files and writes the card.
+  # One task makes the Hub's commits, removes stale files and writes the card. Resources that are set here
+  # also go to the two jobs above.
   publish:
     entry: tokenmill.data.publishing.jobs.run_commit
     inputs: {dataset: parquet.dataset, schema: schema.schema, receipts: upload.receipts}

@@ -243,6 +243,39 @@ def test_released_documents_come_back_without_the_removed_and_get_new_tables(tmp
     invoke("verify", run)
 
 
+@pytest.mark.not_quick
+@pytest.mark.parametrize(
+    "released",
+    ["", "clean", "count", "ngrams", "bits", "clean ngrams", "ngrams bits", "clean count ngrams bits"],
+)
+def test_a_sparse_bloom_filter_works_after_a_removal(tmp_path, monkeypatch, released):
+    entry = "tokenmill.data.dedup.bloom"
+    monkeypatch.setattr(f"{entry}_size._MIN_ITEMS", 1)  # so that the removal changes the size of the filter
+    config = {"bloom": {"expected_items": 0}}
+    documents, counts = {"documents": "clean.documents"}, {"counts": "count.counts"}
+    tables = {"filters": "ngrams.filters", **counts}
+    jobs = only("clean") | {
+        "count": job(f"{entry}_size.run_count", documents),
+        "ngrams": job(f"{entry}.run_fill", documents | counts, config | {"sparse": True}),
+        "bits": job(f"{entry}.merge.run_merge", tables, config, sharding={"mode": "count"}),
+        "dedup": job(
+            f"{entry}.run_filter",
+            documents | tables | {"answers": "bits.answers"},
+            config | {"filters": "filters", "answers": "answers"},
+            sharding={"over": "documents", "target_bytes": 1000},
+        ),
+    }
+    ports = {"clean": "documents", "count": "counts", "ngrams": "filters", "bits": "answers"}
+    for name in released.split():
+        jobs[name]["release"] = [ports[name]]
+    run = start(tmp_path, jobs, make_pages())
+    expected = [name for name in read_ids(run, "dedup") if not name.endswith("3")]
+    remove(run, "--domain", "site3.test", "--yes")
+    invoke("resume", run, "--set", "jobs.dedup.config.writer.level=4", "--quiet")
+    assert read_ids(run, "dedup") == expected
+    invoke("verify", run)
+
+
 def test_tokens_alone_are_decoded_and_ids_without_a_url_are_not_trusted(tmp_path):
     pages = [{"id": str(n % 3), "text": make_text(n)} for n in range(6)]
     pages[1]["text"] += f" {SECRET}"

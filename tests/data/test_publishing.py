@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+import tracemalloc
 from contextlib import nullcontext
 from types import SimpleNamespace
 
@@ -477,3 +478,45 @@ def test_commits_keep_to_the_hourly_limit_and_wait_out_a_refusal(writable, tmp_p
     writable.fault = lambda path, first: busy if "/commit/" in path else None
     with pytest.raises(NetworkError, match="429"):
         target.upload({}, b"another card", [], lambda done: None)
+
+
+def test_the_resources_of_publish_reach_the_transfer():
+    given = {"memory_bytes": 30_000_000_000, "time_seconds": 9000, "max_attempts": 7}
+    settings = [f"jobs.publish.resources.{key}={value}" for key, value in given.items()]
+    settings += ["jobs.upload.resources.tasks=16", "jobs.publish.after=[survey]"]
+    jobs = recipes.load_recipe("publish", settings, need_inputs=False).jobs[-3:]
+    assert [job.resources.tasks for job in jobs] == [0, 16, 0]
+    for job in jobs:
+        assert job.after == ("survey",)
+        assert {key: getattr(job.resources, key) for key in given if key not in job.sized} == given
+
+
+def test_a_copy_holds_no_whole_file(tmp_path):
+    (tmp_path / "a").write_bytes(bytes(20_000_000))
+    tracemalloc.start()
+    try:
+        digest = destination.copy_checked(SimpleNamespace(url=f"{tmp_path}/a"), f"{tmp_path}/b")
+        assert tracemalloc.get_traced_memory()[1] < 5_000_000
+    finally:
+        tracemalloc.stop()
+    assert digest == storage.sha256_of(f"{tmp_path}/a") == storage.sha256_of(f"{tmp_path}/b")
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("is_own", [False, True])
+@pytest.mark.parametrize("had_files", [False, True])
+def test_a_shard_checks_all_only_for_a_file_of_another_size(
+    publish, interrupt, tmp_path, monkeypatch, had_files, is_own
+):
+    publish(tmp_path / "first")
+    first, _, last = sorted((tmp_path / "first/data").iterdir())
+    if had_files:
+        storage.copy_atomic(str(first), f"{tmp_path}/out/data/{first.name}")
+    interrupt(tmp_path / "out")
+    data = last.read_bytes() if is_own else b"another data set"
+    (tmp_path / "out/data" / last.name).write_bytes(data)
+    if is_own:
+        monkeypatch.delattr("tokenmill.data.publishing.jobs._lay_out")
+    result = invoke("resume", tmp_path / "run")
+    assert (result.exit_code == 0, "overwrite=true" in result.output) == (is_own, not is_own)
+    assert (tmp_path / "out/data" / last.name).read_bytes() == data

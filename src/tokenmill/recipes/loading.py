@@ -18,6 +18,7 @@ from tokenmill.recipes.building import build_job, build_recipe
 from tokenmill.recipes.code.inputs import list_by_repository
 from tokenmill.recipes.continued import drop_unused_tokenizing, move_partial_models
 from tokenmill.recipes.custom_layers import complete_custom_layers, share_allowed_code
+from tokenmill.recipes.divided_jobs import align_bloom_jobs, align_publishing_jobs
 from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.recipes.editions import file_of_edition, write_new_defaults
 from tokenmill.recipes.external_models import (
@@ -146,6 +147,9 @@ PASSES: tuple[Callable[[RecipeDraft], RecipeDraft], ...] = (
     apply_pending_overrides,
     # After the overrides, which may replace a list of blocks.
     write_new_defaults,
+    # After the overrides too, and before the budget, which sizes the jobs.
+    align_bloom_jobs,
+    align_publishing_jobs,
     # After the new defaults, which English keeps, and before the budget, which estimates a crawl's yield.
     _apply_language,
     # Before the budget, which lists the documents.

@@ -1,5 +1,6 @@
 """Bloom filters against theory, and their jobs against plain sets."""
 
+import hashlib
 import json
 import logging
 import random
@@ -111,7 +112,7 @@ class Chain:
         for index in range(count):
             task = self._make_task(f"merge{self.runs}", shard=index, num_shards=count, **inputs)
             task.job = replace(task.job, sharding=Sharding(mode="count", count=count))
-            run_merge(BloomMergeConfig(bloom=config, earlier="earlier"), task)
+            run_merge(BloomMergeConfig(bloom=config, earlier_input="earlier"), task)
             found += self._port_files(task, "answers")
         return found
 
@@ -418,13 +419,16 @@ def test_golden_sparse_files_of_a_filter_that_no_node_holds(chain, tmp_path, who
     position = int(line_hashes(letters_of("a"))[0]) % config.num_bits
     assert data[:48] == b"TMSPARS\0\1" + bytes(7) + config.sha256
     assert sum((byte & 127) << 7 * place for place, byte in enumerate(data[80:87])) == position
+    fingerprint = int(hashlib.sha256(data[:-24]).hexdigest()[:16], 16)
     numbers = np.frombuffer(data[87:], "<u8").tolist()
-    assert numbers[:2] + numbers[4096:] == [80, 0, 87, position, 0, 1, 0, len(data)]
+    assert numbers[:2] + numbers[4096:] == [0, 0, 7, position, 80, 0, 1, fingerprint, len(data)]
     small = replace(config, expected_items=1000)
-    data = chain.merge(chain.fill([whole(path)] * 2, small, sparse=True), small, 1)[0].read_bytes()
+    filters = chain.fill([whole(path)] * 2, small, sparse=True)
+    head = filters[0].read_bytes()[-16:-8] + b"\1" + bytes(7)
+    data = chain.merge(filters, small, 1)[0].read_bytes()
     assert data[:80] == b"TMANSWR\0\1" + bytes(7) + small.sha256 + bytes(32)
-    assert data[80:98] == b"\1" + bytes(8) + b"\1" + bytes(7) + b"\x80"
-    assert np.frombuffer(data[98:], "<u8").tolist() == [80, 89, 98, 2, 1, len(data)]
+    assert data[80:114] == head + b"\0" + head + b"\x80"
+    assert np.frombuffer(data[114:], "<u8").tolist() == [80, 97, 114, 2, 1, len(data)]
 
 
 def test_sparse_filters_that_do_not_fit_are_refused(chain, files, whole):
@@ -459,3 +463,31 @@ def test_an_overfull_sparse_filter_is_an_error(chain, files, whole):
     filters = chain.fill([whole(*files)], config, sparse=True)
     with pytest.raises(ConfigError, match="overfull"):
         chain.filter([whole(*files)], config, filters, answers=chain.merge(filters, config, 2))
+
+
+def test_answers_for_as_many_other_bits_are_refused(chain, tmp_path, whole):
+    path = tmp_path / "a.jsonl"
+    path.write_text('{"text": "a"}\n')
+    answers = chain.merge(chain.fill([whole(path)], EXACT, sparse=True), EXACT, 1)
+    path.write_text('{"text": "b"}\n')
+    with pytest.raises(FormatError, match="do not belong"):
+        chain.filter([whole(path)], EXACT, chain.fill([whole(path)], EXACT, sparse=True), answers=answers)
+
+
+def test_a_range_reads_a_group_of_batches_at_once(chain, files, whole, monkeypatch):
+    monkeypatch.setattr(sparse, "_BATCH_POSITIONS", 500)
+    shards = [whole(*files)]
+    one, _ = chain.filter(shards, EXACT)
+    reads = []
+    read = sparse._File.read
+    monkeypatch.setattr(sparse._File, "read", lambda *args: reads.append(args) or read(*args))
+    counts = []
+    for share in (0, 2, 1000):
+        monkeypatch.setattr(sparse, "BLOOM_GROUP_SHARE", share)
+        filters = chain.fill(shards, EXACT, sparse=True)
+        reads.clear()
+        answers = chain.merge(filters, EXACT, 3)
+        counts.append(len(reads) / 3)
+        many, _ = chain.filter(shards, EXACT, filters, answers=answers)
+        assert [d.text for d in many] == [d.text for d in one]
+    assert counts[0] > counts[1] > counts[2] == 4  # the trailer, two tables and the group

@@ -47,10 +47,12 @@ _MAX_SPARSE_SHARDS = 4000
 _MAX_BLOOM_RANGES = 500
 """Each range reads from the file of each shard, and each shard from that of each range."""
 _MIN_RANGE_BYTES = 1_000_000_000
-_GAP_BYTES = 3.0
-"""Stored bytes of a bit of a sparse filter for a dump; 1 for a small corpus, and 4 for ten dumps."""
+_GAP_BYTES = 4.0
+"""Stored bytes of a bit of a sparse filter for ten dumps; it is 3 for a dump, and 1 for a small corpus."""
+BLOOM_GROUP_SHARE = 0.25
+"""Bytes of gaps that both passes hold for each byte of their shard. The more, the fewer reads a range has."""
 _RANGE_SHARE = 0.07
-"""Bytes of a filter for each byte of its sparse filters: 1 / (8 ln 2) for each gap, and a margin."""
+"""Bytes of a filter for each byte of its sparse filters: 1 / (8 ln 2) for a gap of 3, and a margin."""
 _BATCH_BYTES = 500_000_000
 """Two batches of a sparse filter, while one replaces the other."""
 _MAX_INDEX_SHARDS = 1000
@@ -201,12 +203,12 @@ def bloom_fill(over: str, num_bits: int) -> Workload:
 
 
 def sparse_bloom_filter(over: str, writer: WriterConfig) -> Workload:
-    """Workload of the second pass with sparse filters, which holds a batch and the answers of its shard."""
+    """Workload of the second pass with sparse filters, which holds a group and the answers of its shard."""
     return replace(
         removal(over, "bloom", writer),
         max_shards=_MAX_SPARSE_SHARDS,
         memory_bytes=_PROCESS_BYTES + _BATCH_BYTES,
-        memory_per_byte=0.5,
+        memory_per_byte=0.5 + BLOOM_GROUP_SHARE,
     )
 
 
@@ -214,7 +216,9 @@ def sparse_bloom_fill(over: str, unit: str, rate: float) -> Workload:
     """Workload of writing sparse filters; its shards must be those of the second pass."""
     written = -math.log2(rate) * _GAP_BYTES / _ITEM_BYTES[unit]
     second = sparse_bloom_filter(over, WriterConfig())
-    return replace(second, memory_per_byte=0.0, outputs={"filters": written}, drops_duplicates=False)
+    return replace(
+        second, memory_per_byte=BLOOM_GROUP_SHARE, outputs={"filters": written}, drops_duplicates=False
+    )
 
 
 def find_bloom_range_bytes(shard_bytes: float) -> int:

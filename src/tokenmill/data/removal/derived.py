@@ -21,6 +21,8 @@ RELEASED_PORTS = {
 DEDUP_ROLES = ("minhash", "dedup_buckets", "dedup_tables", "dedup_filter")
 _TABLE_PORTS = ("signatures", "pairs", "clusters", "leaving", "hashes", "spans", "suffixes", "repeats")
 """They name documents by position."""
+_BLOOM_PORTS = frozenset({"counts", "filters", "answers"})
+"""Each fits only the very files that it was made from, and those come back otherwise after a removal."""
 
 
 def _list_ports(files: RunFiles, job: str) -> set[str]:
@@ -48,15 +50,18 @@ def list_released(findings: ScanResult) -> list[tuple[str, str]]:
 
 
 def list_stale_tables(files: RunFiles) -> dict[str, list[tuple[str, str]]]:
-    """Return for each job with released documents the tables that name those by position."""
+    """Return for each job the tables that no longer fit if its output is computed again."""
 
     def is_table_job(job: str) -> bool:
         ports = {*_list_ports(files, job), *released_ports(files.jobs[job].url)}
-        return files.jobs[job].job.kind.is_built_in_for(*DEDUP_ROLES) and ports <= set(_TABLE_PORTS)
+        is_built_in = files.jobs[job].job.kind.is_built_in_for(*DEDUP_ROLES)
+        # Filters that no job reads are a result, for later runs.
+        is_bloom = ports <= _BLOOM_PORTS and bool(files.list_children(job))
+        return is_built_in and (is_bloom or ports <= set(_TABLE_PORTS))
 
     stale = {}
     for job, folder in files.jobs.items():
-        if released_ports(folder.url) - {*_TABLE_PORTS, "rejected"}:
+        if released_ports(folder.url) - {*_TABLE_PORTS, "rejected"} or _list_ports(files, job) & _BLOOM_PORTS:
             jobs = set(_descend(files, job, is_table_job))
             stale[job] = sorted((each, port) for each in jobs for port in _list_ports(files, each))
     return {job: tables for job, tables in stale.items() if tables}

@@ -169,7 +169,7 @@ class BloomFilterConfig:
             fix = "--set jobs.JOB.config.filters=filters, with that input from the job of run_fill"
             raise ConfigError("answers need the sparse filters that they are for", where="filters", fix=fix)
         if self.answers and self.earlier:
-            fix = "give the option and the input earlier to the job of run_merge instead"
+            fix = "give that input to the job of run_merge instead, and name it in its option earlier_input"
             raise ConfigError("with answers, this job joins no filters", where="earlier", fix=fix)
 
 
@@ -282,8 +282,7 @@ class _SparseBloom(Bloom):
 def join_stored(url: str, config: BloomConfig, bits: Bits, cells: range) -> int:
     """Add some cells of a stored filter to ``bits``; return its items, or 0 for a sparse one."""
     if url.endswith(sparse.SUFFIX):
-        for _ in sparse.insert_sparse(url, config.sha256, config.num_bits, bits, cells):
-            pass
+        sparse.insert_sparse(url, config.sha256, config.num_bits, bits, cells)
         return 0
     header = read_header(url, config)
     first = min(config.num_bits // 64, cells.start * sparse.count_cell_words(config.num_bits))

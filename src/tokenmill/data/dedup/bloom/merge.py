@@ -22,13 +22,15 @@ class BloomMergeConfig:
 
     bloom: BloomConfig = field(default_factory=BloomConfig)
     """The filter."""
-    earlier: str = ""
+    earlier_input: str = ""  # named apart, so that the short key earlier fits only the second pass
     """Name of an input with filters of documents that came before all of these; empty: there are none."""
 
 
 @role("dedup_tables")
-@ports(lambda config: declare_ports(config.bloom, needs=("filters", config.earlier), gives=("answers",)))
-@workload(lambda config: workloads.bloom_merge("filters", config.earlier))
+@ports(
+    lambda config: declare_ports(config.bloom, needs=("filters", config.earlier_input), gives=("answers",))
+)
+@workload(lambda config: workloads.bloom_merge("filters", config.earlier_input))
 def run_merge(config: BloomMergeConfig, task: Task) -> None:
     """Entry: tell each sparse filter which of its bits were set before, in a range (sharding mode count).
 
@@ -53,7 +55,7 @@ def run_merge(config: BloomMergeConfig, task: Task) -> None:
     for start in range(first, end, step):
         cells = range(start, min(end, start + step))
         bits = np.zeros(len(cells) * cell_words, np.uint64)
-        for piece in pieces_of(task, config.earlier) if config.earlier else ():
+        for piece in pieces_of(task, config.earlier_input) if config.earlier_input else ():
             join_stored(piece.url, bloom, bits, cells)
         with task.output(f"answers/{start:05d}.answers") as output:
             write_answers(output, filters, bloom.sha256, bloom.num_bits, bits, cells)

@@ -3,22 +3,25 @@
 A *sparse filter* lists the bits that the documents of one shard set, batch by batch. A file of *answers* says
 for a range of bits which of those were set before their batch. Ranges consist of *cells*, equal parts of the
 filter, so that a sparse filter can be read by range without knowing how many ranges there will be.
+Consecutive batches form a *group*, which is stored cell by cell, so that a range takes one read of it.
 
 Both are of version 1 and little endian, and their numbers are uint64. They begin with magic (``TMSPARS`` or
 ``TMANSWR``, and a zero), version (uint32), four zeros, SHA-256 of the settings, and SHA-256 of the pieces of
 the shard (zeros in answers). They end with three numbers::
 
-    sparse    for each batch the gaps between its ascending positions, as LEB128
-              for each border of cells and each batch: offset of the next gap, position before it
+    sparse    for each group, cell and batch: the gaps between the batch's ascending positions, as LEB128
+              for each border of cells and each batch: bytes of the batch's gaps so far, position before it
+              for each batch the offset of its group
               for each batch its last document key
-              batches, 0, size of the file
-    answers   for each shard and each batch: the number of answers, and a bit for each
+              batches, fingerprint (64 bits of the SHA-256 of all before these three), size of the file
+    answers   for each shard its fingerprint, and for each batch: the number of answers, and a bit for each
               for each shard its offset; the end of the last
               shards, set bits of the range, size of the file
 """
 
 import hashlib
 import io
+import itertools
 import struct
 from collections.abc import Iterator, Sequence
 from typing import BinaryIO
@@ -27,6 +30,7 @@ import numpy as np
 
 from tokenmill import storage
 from tokenmill.data.dedup.bloom.kernels import Bits, Flags, Positions, decode_gaps, encode_gaps, insert
+from tokenmill.data.dedup.workloads import BLOOM_GROUP_SHARE
 from tokenmill.data.text.mapped import BinaryFormat, unpack_header
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.run_folder.jobs.job import Piece
@@ -40,7 +44,7 @@ SETTINGS_FIX = (
     "(counter bloom/expected_items_max); one of the first release needs numbers_alike: true"
 )
 _BATCH_POSITIONS = 1 << 24
-"""Bounds the memory of both passes. Smaller batches have larger gaps, and are read in smaller parts."""
+"""Bounds the memory of both passes. Smaller batches have larger gaps."""
 _HEADER = struct.Struct("<8sI4x32s32s")
 _TRAILER = struct.Struct("<QQQ")
 _SPARSE = BinaryFormat(name="a sparse Bloom filter", magic=b"TMSPARS\0", version=1, header=_HEADER)
@@ -57,13 +61,16 @@ def _digest_pieces(pieces: Sequence[Piece]) -> bytes:
     return hashlib.sha256(spans.tobytes()).digest()
 
 
-def _write_end(output: storage.OutputFile, numbers: Positions, count: int, num_set: int = 0) -> None:
-    output.write(numbers.astype("<u8").tobytes())
-    output.write(_TRAILER.pack(count, num_set, output.num_bytes + _TRAILER.size))
+def _write_trailer(output: storage.OutputFile, count: int, summary: int) -> None:
+    output.write(_TRAILER.pack(count, summary, output.num_bytes + _TRAILER.size))
 
 
 class _File:
-    """An open file of either kind, with its header and trailer checked."""
+    """An open file of either kind, with its header and trailer checked.
+
+    Attributes:
+        summary: the fingerprint of a sparse filter, or the set bits of a range.
+    """
 
     def __init__(self, file: BinaryIO, url: str, kind: BinaryFormat, settings: bytes) -> None:
         self._file = file
@@ -72,11 +79,13 @@ class _File:
         if found != settings:
             raise FormatError(f"{kind.name} of other settings", where=url, fix=SETTINGS_FIX)
         self._end = file.seek(0, 2) - _TRAILER.size
-        self.count, self.num_set, size = _TRAILER.unpack(self.read(self._end, self._end + _TRAILER.size))
+        self.count, self.summary, size = _TRAILER.unpack(self.read(self._end, self._end + _TRAILER.size))
         if size != self._end + _TRAILER.size:
             raise FormatError(f"{kind.name} is cut off", where=url, fix="tokenmill verify RUN --repair")
 
     def read(self, start: int, end: int) -> bytes:
+        if not 0 <= start <= end <= self._end + _TRAILER.size:
+            raise _damaged(self.url)
         self._file.seek(start)
         return self._file.read(end - start)
 
@@ -87,20 +96,30 @@ class _File:
 
     def read_batches(self, cells: range, num_bits: int) -> Iterator[Positions]:
         """Yield for each batch of a sparse filter its positions in some cells, counted from the first."""
-        starts, ends = (
-            self.read_numbers((2 * (NUM_CELLS - border) + 3) * self.count, 2 * self.count)
-            for border in (cells.start, cells.stop)
+        row_bytes = 16 * self.count
+        first = self._end - (NUM_CELLS + 2 - cells.start) * row_bytes
+        rows = self.read(first, first + (len(cells) + 1) * row_bytes)
+        borders = np.frombuffer(rows, "<u8").reshape(-1, self.count, 2)
+        groups = np.array(self.read_numbers(2 * self.count, self.count), np.uint64)
+        batches = itertools.chain.from_iterable(
+            self._read_group(int(start), borders[:, groups == start, 0]) for start in np.unique(groups)
         )
         cell_bits = 64 * count_cell_words(num_bits)
         low = cells.start * cell_bits
-        for start, before, end in zip(starts[::2], starts[1::2], ends[::2], strict=True):
-            gaps = np.frombuffer(self.read(start, end), np.uint8)
-            positions = decode_gaps(gaps, np.uint64((before - low) % 2**64))
+        for gaps, before in zip(batches, borders[0, :, 1].tolist(), strict=True):
+            positions = decode_gaps(np.frombuffer(gaps, np.uint8), np.uint64((before - low) % 2**64))
             # The kernels check no bounds.
             if len(positions) and low + int(positions.max()) >= min(num_bits, cells.stop * cell_bits):
-                fix = "tokenmill verify RUN --repair"
-                raise FormatError("a sparse Bloom filter is damaged", where=self.url, fix=fix)
+                raise _damaged(self.url)
             yield positions
+
+    def _read_group(self, start: int, offsets: Positions) -> Iterator[bytes]:
+        """Yield the gaps of each batch of a group, given their offsets as [borders, batches]."""
+        data = memoryview(self.read(start + int(offsets[0].sum()), start + int(offsets[-1].sum())))
+        sizes = np.diff(offsets, axis=0)
+        ends = sizes.cumsum().reshape(sizes.shape)
+        for spans in np.stack([ends - sizes, ends]).T:
+            yield b"".join(data[first:end] for first, end in spans.tolist())
 
 
 class SparseWriter:
@@ -113,39 +132,53 @@ class SparseWriter:
         self._cell_bits = np.uint64(64 * count_cell_words(num_bits))
         self._batch = bytearray()
         self._key = 0
-        self._borders = [np.empty((NUM_CELLS + 1, 0), np.uint64)]
+        self._group: list[bytes] = []
+        self._group_bytes = BLOOM_GROUP_SHARE * sum(piece.end - piece.start for piece in pieces)
+        self._group_starts: list[int] = []
+        self._borders: list[Positions] = []
         self._last_keys: list[int] = []
         output.write(_HEADER.pack(_SPARSE.magic, _SPARSE.version, settings, _digest_pieces(pieces)))
 
     def add(self, positions: Positions, key: int) -> None:
         """Add the bits of the next document."""
         if len(self._batch) >= 8 * _BATCH_POSITIONS:
-            self._write_batch()
+            self._end_batch()
+            if sum(map(len, self._group)) >= self._group_bytes:
+                self._write_group()
         self._batch += positions.tobytes()
         self._key = key
 
     def finish(self) -> None:
-        """Write the last batch, and the end of the file."""
-        self._write_batch()
-        numbers = np.append(np.hstack(self._borders), np.array(self._last_keys, np.uint64))
-        _write_end(self._output, numbers, len(self._last_keys))
+        """Write the last group, and the end of the file."""
+        self._end_batch()
+        self._write_group()
+        self._output.write(np.hstack(self._borders).astype("<u8", copy=False).tobytes())
+        self._output.write(np.array([self._group_starts, self._last_keys], "<u8").tobytes())
+        _write_trailer(self._output, len(self._last_keys), int(self._output.sha256[:16], 16))
 
-    def _write_batch(self) -> None:
+    def _write_group(self) -> None:
+        batches = list(zip(self._group, self._borders[-len(self._group) :], strict=True))
+        for cell in range(NUM_CELLS):
+            parts = (gaps[borders[cell, 0] : borders[cell + 1, 0]] for gaps, borders in batches)
+            self._output.write(b"".join(parts))
+        self._group = []
+
+    def _end_batch(self) -> None:
         positions = np.frombuffer(self._batch, np.uint64)
         positions.sort()
         gaps, borders = encode_gaps(positions, self._cell_bits, NUM_CELLS)
-        borders[:, 0] += np.uint64(self._output.num_bytes)
-        self._output.write(gaps.tobytes())
+        self._group.append(gaps.tobytes())
+        self._group_starts.append(self._output.num_bytes)
         self._borders.append(borders)
         self._last_keys.append(self._key)
         self._batch = bytearray()
 
 
-def insert_sparse(url: str, settings: bytes, num_bits: int, bits: Bits, cells: range) -> Iterator[Flags]:
-    """Set the bits of a sparse filter in ``bits``, which are some cells; yield the answers for each batch."""
+def insert_sparse(url: str, settings: bytes, num_bits: int, bits: Bits, cells: range) -> None:
+    """Set the bits of a sparse filter in ``bits``, which are some cells."""
     with storage.open_input(url) as file:
         for positions in _File(file, url, _SPARSE, settings).read_batches(cells, num_bits):
-            yield insert(bits, positions.reshape(-1, 1))
+            insert(bits, positions.reshape(-1, 1))
 
 
 def write_answers(
@@ -160,10 +193,15 @@ def write_answers(
     output.write(_HEADER.pack(_ANSWERS.magic, _ANSWERS.version, settings, b""))
     offsets = [output.num_bytes]
     for piece in _in_order(filters):
-        for answers in insert_sparse(piece.url, settings, num_bits, bits, cells):
-            output.write(len(answers).to_bytes(8, "little") + np.packbits(answers).tobytes())
+        with storage.open_input(piece.url) as file:
+            stored = _File(file, piece.url, _SPARSE, settings)
+            output.write(stored.summary.to_bytes(8, "little"))
+            for positions in stored.read_batches(cells, num_bits):
+                answers = insert(bits, positions.reshape(-1, 1))
+                output.write(len(answers).to_bytes(8, "little") + np.packbits(answers).tobytes())
         offsets.append(output.num_bytes)
-    _write_end(output, np.array(offsets, np.uint64), len(filters), int(np.bitwise_count(bits).sum()))
+    output.write(np.array(offsets, "<u8").tobytes())
+    _write_trailer(output, len(filters), int(np.bitwise_count(bits).sum()))
 
 
 def _in_order(files: Sequence[Piece]) -> list[Piece]:
@@ -195,7 +233,7 @@ class ShardAnswers:
                 self._ranges.append(
                     io.BytesIO(stored.read(*stored.read_numbers(stored.count + 1 - shard, 2)))
                 )
-                self.num_set += stored.num_set
+                self.num_set += stored.summary
 
     def read_batches(self, pieces: Sequence[Piece], num_bits: int) -> Iterator[tuple[int, Positions, Bits]]:
         """Yield for each batch its last key, its positions, and a bit for each: whether it was set before."""
@@ -203,6 +241,8 @@ class ShardAnswers:
             stored = _File(file, self._url, _SPARSE, self._settings)
             if stored.pieces != _digest_pieces(pieces):
                 raise _other_shards(self._url)
+            if any(int.from_bytes(each.read(8), "little") != stored.summary for each in self._ranges):
+                raise _other_answers(self._url)
             last_keys = stored.read_numbers(stored.count, stored.count)
             for key, positions in zip(
                 last_keys, stored.read_batches(range(NUM_CELLS), num_bits), strict=True
@@ -217,6 +257,11 @@ class ShardAnswers:
 def _read_answers(stream: BinaryIO) -> Flags:
     count = int.from_bytes(stream.read(8), "little")
     return np.unpackbits(np.frombuffer(stream.read(-(-count // 8)), np.uint8), count=count).view(np.bool_)
+
+
+def _damaged(url: str) -> FormatError:
+    fix = "tokenmill verify RUN --repair"
+    return FormatError("a file of a sparse Bloom filter is damaged", where=url, fix=fix)
 
 
 def _other_shards(url: str) -> ConfigError:

@@ -1,0 +1,123 @@
+"""Keeps the jobs of a sparse Bloom filter or a publication in step, when an option is set on only one."""
+
+import logging
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from tokenmill.recipes.draft import RecipeDraft, is_shipped
+from tokenmill.recipes.overrides import find_job_overrides
+
+__all__: list[str] = []
+
+_log = logging.getLogger(__name__)
+_BLOOM = "tokenmill.data.dedup.bloom"
+_PUBLISHING = "tokenmill.data.publishing.jobs"
+
+
+def align_publishing_jobs(draft: RecipeDraft) -> RecipeDraft:
+    """Give ``resources`` and ``after`` of the job that commits to those that reach the destination first."""
+    for entry, port in (("run_commit", "receipts"), ("run_upload", "layout")):
+        for name in _list_jobs(draft, f"{_PUBLISHING}.{entry}"):
+            parent = str(draft.inputs_of(name).get(port)).partition(".")[0]
+            if parent not in draft.jobs or draft.jobs[name].get("layout") == "gang":
+                continue
+            # The jobs differ in their number of shards.
+            resources = {key: each for key, each in _read(draft, name, "resources").items() if key != "tasks"}
+            draft = _fill_in(draft, parent, "resources", resources)
+            if isinstance(after := draft.jobs[name].get("after"), list):
+                others = [each for each in after if each != parent]
+                draft = draft.with_job(parent, {"after": others, **draft.jobs[parent]})
+    return draft
+
+
+def align_bloom_jobs(draft: RecipeDraft) -> RecipeDraft:
+    """Give both passes one sharding, and earlier filters to the job between them.
+
+    A shipped recipe goes back to a whole filter if its overrides fit no sparse one.
+    """
+    for merge in _list_jobs(draft, f"{_BLOOM}.merge.run_merge"):
+        first = str(draft.inputs_of(merge).get("filters")).partition(".")[0]
+        seconds = _list_second_passes(draft, first, merge) if first in draft.jobs else []
+        if len(seconds) != 1:
+            continue
+        second = seconds[0]
+        shared = _fill_in(draft, first, "sharding", _read(draft, second, "sharding"))
+        shared = _fill_in(shared, second, "sharding", _read(draft, first, "sharding"))
+        obstacle = _find_obstacle(shared, first, merge, second)
+        is_wanted = any(find_job_overrides(draft, merge))
+        if obstacle and is_shipped(draft.place.source) and not is_wanted:
+            message = "warning: every task of %s and %s holds the whole Bloom filter, because of their %s"
+            _log.warning(message, first, second, obstacle)
+            draft = _make_whole(draft, first, merge, second)
+        else:
+            draft = _move_earlier(shared, second, merge)
+    return draft
+
+
+def _list_second_passes(draft: RecipeDraft, first: str, merge: str) -> list[str]:
+    readers = [job for job in draft.jobs if f"{merge}.answers" in draft.inputs_of(job).values()]
+    # An override may have replaced all inputs.
+    return readers or [
+        job
+        for job in _list_jobs(draft, f"{_BLOOM}.run_filter")
+        if draft.inputs_of(job).get("documents") == draft.inputs_of(first).get("documents")
+    ]
+
+
+def _find_obstacle(draft: RecipeDraft, first: str, merge: str, second: str) -> str:
+    """Return the key of the two passes that may not fit a sparse filter; empty if there is none."""
+    one, other = draft.jobs[first], draft.jobs[second]
+    filling, judging = _read(draft, first, "config"), _read(draft, second, "config")
+    inputs = {**draft.inputs_of(first), "filters": f"{first}.filters", "answers": f"{merge}.answers"}
+    fits = {
+        "entry": (one.get("entry"), other.get("entry")) == (f"{_BLOOM}.run_fill", f"{_BLOOM}.run_filter"),
+        "config": filling.get("sparse") and all(judging.get(key) == key for key in ("filters", "answers")),
+        "config.reader": filling.get("reader") == judging.get("reader"),
+        "inputs": draft.inputs_of(merge).items() <= inputs.items() <= draft.inputs_of(second).items(),
+        "sharding": one.get("sharding") == other.get("sharding"),
+        "workload": one.get("workload") == other.get("workload"),
+    }
+    return next((key for key, is_fit in fits.items() if not is_fit), "")
+
+
+def _make_whole(draft: RecipeDraft, first: str, merge: str, second: str) -> RecipeDraft:
+    draft = _drop(draft, first, "config", "sparse")
+    draft = _drop(_drop(draft, second, "config", "answers"), second, "inputs", "answers")
+    return replace(draft, jobs={name: job for name, job in draft.jobs.items() if name != merge})
+
+
+def _move_earlier(draft: RecipeDraft, second: str, merge: str) -> RecipeDraft:
+    config = _read(draft, second, "config")
+    name = str(config.get("earlier"))
+    is_taken = "earlier_input" in _read(draft, merge, "config") or name in draft.inputs_of(merge)
+    if is_taken or not config.get("answers") or name not in draft.inputs_of(second):
+        return draft
+    draft = draft.rewired(merge, {name: draft.inputs_of(second)[name]})
+    draft = _fill_in(draft, merge, "config", {"earlier_input": name})
+    return _drop(_drop(draft, second, "config", "earlier"), second, "inputs", name)
+
+
+def _list_jobs(draft: RecipeDraft, entry: str) -> list[str]:
+    return [name for name, job in draft.jobs.items() if job.get("entry") == entry]
+
+
+def _read(draft: RecipeDraft, job: str, section: str) -> Mapping[str, Any]:
+    """Return a section of a job. One that is no mapping counts as empty, and stays for building to refuse."""
+    values = draft.jobs[job].get(section)
+    return values if isinstance(values, Mapping) else {}
+
+
+def _fill_in(draft: RecipeDraft, job: str, section: str, values: Mapping[str, Any]) -> RecipeDraft:
+    written = draft.jobs[job].get(section, {})
+    if not isinstance(written, Mapping):
+        return draft
+    return draft.with_job(job, {**draft.jobs[job], section: {**values, **written}})
+
+
+def _drop(draft: RecipeDraft, job: str, section: str, key: str) -> RecipeDraft:
+    values = dict(_read(draft, job, section))
+    if key not in values:
+        return draft
+    del values[key]
+    return draft.with_job(job, {**draft.jobs[job], section: values})
