@@ -186,6 +186,7 @@ class Driver:
         }
         self._shared = SharedLaunches(nodes, self._adapter, self._progress)
         self._room = MachineRoom(nodes, executor, self._progress, self._is_open)
+        self._uncancelled: dict[str, Launch] = {}
         self._complete: dict[str, JobStatus] = {}
         self._scheduler_outage = SchedulerOutage(self._lock.run_url, clock)
         self._obstacles = ObstacleWatch(self._adapter, clock)
@@ -214,13 +215,25 @@ class Driver:
             self._scheduler_outage.note_silence(asked_at)
             return True
         self._scheduler_outage.end()
+        if again := list(self._uncancelled.values()):
+            self._uncancelled.clear()
+            self._cancel(again)
         self._shared.begin_tick(live)
         self._update_exclusions(live)
         busy = [name for name in self.nodes if self._advance(name, live)]
         self._admission.poll(live)
         self.is_queued = self._admission.is_queued(busy, live)
         self.is_queued |= self.is_gate and any(map(self._obstacles.is_refused, busy))
-        return bool(busy)
+        return bool(busy or self._uncancelled)
+
+    def _cancel(self, launches: Sequence[Launch]) -> None:
+        """Cancel launches; if the scheduler has just gone away, the next tick that it answers does so."""
+        try:
+            self.executor.cancel(launches)
+        except SubmissionError as error:
+            if error.tag != "no_answer":
+                raise
+            self._uncancelled |= {launch.token: launch for launch in launches}
 
     def recover(self) -> None:
         """Read the launches again after I/O errors, which may have interrupted a submission.
@@ -268,7 +281,7 @@ class Driver:
                 node.folder.tidy()
             return False
         if node.folder.is_cancelled() or any(map(self._has_failed, self._shared.list_needed(name))):
-            self.executor.cancel(own)
+            self._cancel(own)
             return False
         running = [launch for launch in running if self._is_alive(progress, launch)]
         for launch in filter(self._shared.is_unchecked, running):
@@ -301,7 +314,7 @@ class Driver:
         self.executor.nudge(running)
         lease_seconds = running[0].asked.lease_seconds
         if self._clock() > progress.complete_since + lease_seconds:  # they are unresponsive
-            self.executor.cancel(running)
+            self._cancel(running)
 
     def _has_failed(self, name: str) -> bool:
         """True if the job or one of its ancestors cannot continue."""
@@ -332,7 +345,7 @@ class Driver:
         progress.presumed_dead.add(launch.token)
         if self._scheduler:
             report_loss(folder, launch.token, "lost")
-        self.executor.cancel([launch])
+        self._cancel([launch])
         return False
 
     def _widen(self, node: Node, launch: Launch) -> None:
@@ -343,7 +356,7 @@ class Driver:
         if need := self._sizer.falls_short(name, launch):
             _log.warning("job %s is submitted again: its plan needs %s", name, need)
             outgrown.add(launch.token)
-            self.executor.cancel([launch])
+            self._cancel([launch])
 
     def _are_settled(self, progress: JobProgress, live: set[str]) -> bool:
         """Whether all ended launches have been out of the queue for ``settle_seconds``."""

@@ -277,11 +277,16 @@ def cancel_jobs(names: Collection[str]) -> None:
     scancel takes one name: a comma-separated list silently matches nothing.
 
     Raises:
-        SubmissionError: the controller does not answer.
+        SubmissionError: with the tag ``no_answer`` if the controller does not answer.
     """
-    known = run_client([*OWN_JOBS, "--format=%j"]).split()
-    for name in sorted(set(names) & set(known)):
-        run_client(["scancel", "--me", f"--name={name}"])
+    try:
+        known = run_client([*OWN_JOBS, "--format=%j"]).split()
+        for name in sorted(set(names) & set(known)):
+            run_client(["scancel", "--me", f"--name={name}"])
+    except SubmissionError as error:
+        if _NO_ANSWER.search(error.got):
+            error.tag = "no_answer"
+        raise
 
 
 def check_programs(programs: Sequence[str] = PROGRAMS) -> None:
