@@ -1,5 +1,6 @@
 """Passes as jobs; ``tools/faults/passes`` kills them on SLURM."""
 
+import errno
 import json
 import os
 import shutil
@@ -10,13 +11,27 @@ import pytest
 import yaml
 from faults.removal_search import find_traces, list_files
 from lib.pass_plans import CorpusSize, Files, plan_passes
+from typer.testing import CliRunner
 
 import tokenmill
 from tokenmill import storage
 from tokenmill.api.passes import runner
+from tokenmill.api.passes.commands import open_place
+from tokenmill.api.placement import PlacementOptions, save_placement
 from tokenmill.backends.local import LocalExecutor
+from tokenmill.cli import app
 from tokenmill.data.inspect import page, search
-from tokenmill.errors import ConfigError, FormatError, IdentityError, StorageError
+from tokenmill.data.removal import journal, scan, staging
+from tokenmill.errors import (
+    ConfigError,
+    FormatError,
+    IdentityError,
+    InputChangedError,
+    InputError,
+    JobError,
+    StorageError,
+    SubmissionError,
+)
 from tokenmill.executors.control.driver_lock import lock_run
 from tokenmill.executors.control.preview import preview_recipe
 from tokenmill.operations import verify
@@ -135,6 +150,120 @@ def test_interrupted_passes_are_deleted_and_their_jobs_name_no_entry(run):
     Path(run, "passes/notes.txt").touch()
     gc(run.path, LocalExecutor())
     assert os.listdir(folder.parent) == ["notes.txt"]
+
+
+def fail(error):
+    def raise_error(*_, **__):
+        raise error
+
+    return raise_error
+
+
+def precede(monkeypatch, module, name, action):
+    """Call ``action`` before each call of a function."""
+    function = getattr(module, name)
+    monkeypatch.setattr(module, name, lambda *args, **more: (action(), function(*args, **more))[1])
+
+
+def test_a_removal_during_a_search_or_an_inspection_leaves_no_text(run, monkeypatch):
+    precede(monkeypatch, search, "pack", lambda: run.remove(id="1", yes=True))
+    with pytest.raises(InputChangedError):
+        run.search("word", "clean")
+    precede(monkeypatch, page, "write_page", lambda: run.remove(id="2", yes=True))
+    assert "a removal was at work" in CliRunner().invoke(app, ["inspect", run.path]).stderr
+    assert [*Path(run).rglob("inspect/**/*.zip"), *Path(run).glob("inspect.html")] == []
+
+
+def test_a_search_during_the_scan_of_a_removal_leaves_no_index(run, monkeypatch):
+    precede(monkeypatch, journal, "begin_removal", lambda: run.search("word", "clean"))
+    run.remove(id="1", yes=True)
+    assert not list(Path(run).glob("inspect/**/*.zip"))
+
+
+def test_a_removal_keeps_its_work_after_errors_that_pass(run, tmp_path, monkeypatch):
+    for error in (JobError("failed"), SubmissionError("no answer"), StorageError("outage")):
+        with monkeypatch.context() as patch:
+            patch.setattr(staging, "_list_ledgers", fail(error))
+            with pytest.raises(type(error)):
+                run.remove(id="1", yes=True, **JOBS)
+        monkeypatch.setattr(staging, "cut_rows", fail(AssertionError("rewritten twice")))
+    for options in ({"executor": "locl"}, JOBS | {"workers": 2}, {"work_dir": tmp_path / "small.yaml/x"}):
+        with pytest.raises((ConfigError, StorageError)):
+            run.remove(yes=True, **options)
+    with lock_run(f"{run.path}/passes/verify-{'0' * 16}"), pytest.raises(IdentityError):
+        run.remove(yes=True, **JOBS)
+    assert run.remove(yes=True, **JOBS)["number"] == 1
+
+
+@pytest.mark.parametrize("error", [FormatError("damaged"), OSError(errno.ENOSPC, "full")])
+def test_a_removal_that_needs_a_repair_or_space_is_withdrawn(run, monkeypatch, error):
+    monkeypatch.setattr(staging, "cut_rows", fail(error))
+    with pytest.raises((FormatError, JobError)) as raised:
+        run.remove(id="1", yes=True, **JOBS)
+    assert not hasattr(raised.value, "__notes__")
+    assert not Path(run, "passes").exists()
+    assert run.verify()["damages"] == []
+
+
+def test_a_corrected_error_repeats_only_its_step(run, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(scan, "_has_trace", fail(InputError("add --tokenizer FILE")))
+        with pytest.raises(InputError):
+            run.remove(id="1", yes=True, **JOBS)
+    monkeypatch.setattr(scan, "_match_rules", fail(AssertionError("scanned twice")))
+    assert run.remove(id="1", yes=True, tokenizer="tokenizer.json", **JOBS)["number"] == 1
+
+
+def test_a_removal_deletes_only_its_runs_passes_in_the_work_folder(run, tmp_path):
+    work = tmp_path / "work"
+    interrupt(start(tmp_path, tmp_path / "runs/b").verify, work_dir=work)
+    others = os.listdir(work / "passes")
+    interrupt(run.search, query="word", job="clean", work_dir=work)
+    run.remove(id="1", yes=True, work_dir=work)
+    assert os.listdir(work / "passes") == others
+
+
+def test_the_queue_of_another_account_needs_consent(run, monkeypatch):
+    def choose(**options):
+        with open_place(run.path, {"plan": True, **options}, "test") as place:
+            return place.choose_placement(1e6).executor
+
+    save_placement(run.path, PlacementOptions(executor="slurm", site="example"))
+    assert choose() == "slurm"
+    monkeypatch.setattr(os, "geteuid", lambda: 54321)
+    assert (choose(), choose(trust_run=True), choose(site="example")) == ("processes", "slurm", "slurm")
+    save_placement(run.path, PlacementOptions(executor="their.Executor"))
+    monkeypatch.setattr(runner, "executor_class", fail(AssertionError("imported")))
+    assert choose() == "processes"
+    with pytest.raises(IdentityError, match="trust_run"):
+        choose(site="example")
+
+
+def test_the_runs_own_queue_says_whether_it_is_idle(run, monkeypatch):
+    monkeypatch.setattr(runner, "make_idle_executor", lambda each: runner.make_executor(each, only_look=True))
+    save_placement(run.path, PlacementOptions(executor="slurm", site="example"))
+    with open_place(run.path, {"executor": "processes"}, "test") as place:
+        assert place.make_idle_executor().name == "processes"
+        path = next(Path(run).glob("jobs/*/submissions/*/intent.json"))
+        path.write_text(json.dumps(json.loads(path.read_text()) | {"queues": True}))
+        assert place.make_idle_executor().name == "slurm"
+        assert place.choose_placement(1e6).executor == "processes"
+
+
+def test_an_index_that_cannot_be_written_is_refused_before_any_job(run, tmp_path, monkeypatch):
+    monkeypatch.setattr("tokenmill.object_store.local.write_partial", fail(OSError(errno.EROFS, "read-only")))
+    with pytest.raises(StorageError, match="the first search of a job"):
+        run.search("word", "clean", work_dir=tmp_path / "work", **JOBS)
+    assert not (tmp_path / "work").exists()
+
+
+def test_a_plan_is_returned_as_it_is_printed_and_offers_no_pilot(run):
+    words = ["verify", run.path, "--plan"]
+    assert "--pilot" not in CliRunner().invoke(app, words).stdout
+    printed = json.loads(CliRunner().invoke(app, [*words, "--json"]).stdout)
+    assert printed["jobs"].keys() == run.verify(plan=True)["jobs"].keys()
+    with open_place(run.path, {}, "test") as place:
+        assert place.show_plan("verify", []).keys() == printed.keys()
 
 
 def test_a_run_that_cannot_be_written(run, tmp_path, monkeypatch):

@@ -4,8 +4,10 @@ import json
 from pathlib import Path
 
 import pytest
+from typer.testing import CliRunner
 
 import tokenmill
+from tokenmill.cli import app
 from tokenmill.errors import JobError
 
 RECIPE = """\
@@ -48,3 +50,19 @@ def test_each_entry_is_a_source():
 def test_entries_that_overlap_are_refused():
     with pytest.raises(JobError, match="in two of the listed sources"):
         sources("[own, own/code]")
+
+
+@pytest.mark.parametrize(("other", "name"), [("news", "news"), ("far/code", "code")])
+def test_a_repaired_shard_keeps_its_source_after_a_rename(other, name):
+    sources("own", "web")
+    sources("flat", "news")
+    assert sources(f"[web, {other}]") == [name, "web"]
+    for old, new in (("web", "archive"), ("archive", "older")):
+        Path(old).rename(new)
+        next(Path("run").glob("jobs/tokens-*/data/train/web/*")).unlink()
+        for words in (["verify", "run", "--repair"], ["resume", "run"]):
+            assert CliRunner().invoke(app, words).exit_code == 0
+        assert {path.parent.name for path in Path("run").glob("jobs/tokens-*/data/train/*/*")} == {
+            name,
+            "web",
+        }

@@ -5,6 +5,7 @@ import json
 import shutil
 import struct
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from faults.removal_search import read_shard
@@ -13,7 +14,10 @@ from faults.sequences_recipes import NUM_MARKS, name_mark, write_project
 from typer.testing import CliRunner
 
 from tokenmill import cli
+from tokenmill.data.removal import scan
+from tokenmill.data.removal.exports import ExportSources
 from tokenmill.data.removal.shards import TokenSearch
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.starts import read_starts
 
@@ -95,6 +99,22 @@ def test_names_reach_pairs_and_their_imports_in_a_run_without_documents():
         assert document["jobs"] == ["tokens", "merge", "megatron", "again"]
         assert not find_mark(number)
         check_pairs(list_outputs("merge", "tokens/*"), 11 - number)
+
+
+def test_a_search_reads_each_pair_once_and_their_plan_not_for_each(monkeypatch):
+    def count_calls(cls, name):
+        with mock.patch.object(cls, name, autospec=True, side_effect=getattr(cls, name)) as method:
+            mill("remove runs/p --domain site1.example --dry-run")
+        return method.call_count
+
+    mill("run pairs.yaml --run-dir runs/p")
+    assert count_calls(ExportSources, "locate") == len(list_outputs("megatron", "*/*.bin"))
+    num_plans = count_calls(JobFolder, "plan")
+    list_items = scan._list_token_items
+    monkeypatch.setattr(
+        scan, "_list_token_items", lambda files: (each for each in list_items(files) for _ in range(2))
+    )
+    assert count_calls(JobFolder, "plan") == num_plans
 
 
 def test_the_same_command_cuts_what_an_earlier_removal_has_left_in_a_pair(monkeypatch):

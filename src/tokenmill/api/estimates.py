@@ -60,6 +60,8 @@ HardwareOption = Annotated[
     ),
 ]
 
+PILOT_ADVICE = "; `tokenmill plan --pilot` measures the real need"
+
 
 @dataclass(frozen=True, kw_only=True)
 class EstimateOptions:
@@ -192,7 +194,7 @@ def _refuse_shortages(recipe: Recipe, run_dir: str, executor: Executor) -> None:
             "a job cannot finish within the cluster's limits",
             where=f"recipe {recipe.name}; nothing was submitted",
             got="\n       ".join(lines),
-            fix="apply one of the fixes above; `tokenmill plan --pilot` measures the real need",
+            fix=f"apply one of the fixes above{PILOT_ADVICE}",
         )
 
 

@@ -34,7 +34,7 @@ from tokenmill.html import units
 from tokenmill.inputs.edits import follow_edits
 from tokenmill.inputs.task_limit import describe_reading_times, describe_task_limits
 from tokenmill.operations.planning.budget import print_budget
-from tokenmill.operations.planning.summary import summarize_plan
+from tokenmill.operations.planning.summary import PlanSummary, summarize_plan
 from tokenmill.operations.planning.summary_text import print_summary
 from tokenmill.operations.tables import print_one_script, print_plan
 from tokenmill.recipes.upgrades import load_for_run
@@ -67,6 +67,8 @@ class PlanView:
     """Whether tables and scripts follow the summary. If not, warnings appear only in the summary."""
     has_one_script: bool = False
     """Whether to print only one batch script, before the summary, so that the summary stays on screen."""
+    has_pilot: bool = True
+    """Whether ``plan --pilot`` could measure these jobs."""
     warnings: list[str] = field(default_factory=list)
 
     def warn(self, text: str) -> None:
@@ -74,6 +76,12 @@ class PlanView:
         self.warnings.append(text)
         if self.has_details:
             print_warning(text)
+
+    def print_summary(self, summary: PlanSummary, recipe: Recipe) -> None:
+        """Print the summary; without a pilot, its guess of the time does not offer one."""
+        if summary.basis == "workload" and not self.has_pilot:
+            summary = replace(summary, basis="typical")
+        print_summary(summary, recipe, has_details=self.has_details)
 
     def take_warnings(self) -> list[str]:
         """Return each kept warning once, and forget them."""
@@ -167,9 +175,9 @@ def show_plan(
     def show() -> None:
         if view.has_one_script:
             print_one_script(previews, summary.longest_job)
-        print_summary(summary, recipe, has_details=view.has_details)
+        view.print_summary(summary, recipe)
         if view.has_details:
-            totals = _describe_totals(hours, cost, value["typical_core_hours"], site.core_hour_cost)
+            totals = _describe_totals(hours, cost, value["typical_core_hours"], site.core_hour_cost, view)
             print_plan(previews, "\n".join([*limits, *totals, "nothing was written or submitted"]))
             print_estimates(predicted)
             _print_sweep_and_budget(recipe)
@@ -239,14 +247,17 @@ def _check_packages(recipe: Recipe, executor: Executor) -> list[str]:
     return []
 
 
-def _describe_totals(hours: float, cost: float, typical: float, core_hour_cost: float) -> list[str]:
+def _describe_totals(
+    hours: float, cost: float, typical: float, core_hour_cost: float, view: PlanView
+) -> list[str]:
     priced = f", {cost:.2f} in cost" if cost else ""
     lines = [f"the first launches ask for {hours:.2f} core-hours{priced}: cores times time limit"]
     if typical:
         priced = f", {units.price(typical * core_hour_cost)} in cost" if core_hour_cost else ""
+        advice = "; `tokenmill plan --pilot` measures yours" if view.has_pilot else ""
         lines.append(
             f"at typical rates the data jobs need {units.about(units.hours(typical))} core-hours{priced}, "
-            "in as many launches as it takes; `tokenmill plan --pilot` measures yours"
+            f"in as many launches as it takes{advice}"
         )
     return lines
 

@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from tokenmill import storage
 from tokenmill.api.passes.commands import search_run
 from tokenmill.api.passes.runner import PassOptions, PassPlace
 from tokenmill.api.placement import PlacementOptions
@@ -63,6 +64,7 @@ def _inspect(
 ) -> None:
     """Show what jobs kept and dropped, by domain, in inspect.html; with ``--search`` find documents."""
     from tokenmill.data.inspect import page
+    from tokenmill.run_folder.removals import guard_cache
 
     if options.query:
         _search(PassPlace(run_dir, placement, jobs, output), job, options)
@@ -74,8 +76,9 @@ def _inspect(
             fix="leave the option out, or add --search QUERY",
         )
     settings = page.InspectionSettings(num_domains=options.domains, documents_per_domain=options.per_domain)
-    inspections = page.inspect_run(run_dir, job, settings)
-    url = page.write_page(run_dir, inspections, settings)
+    with guard_cache(run_dir, storage.join(run_dir, "inspect.html")):
+        inspections = page.inspect_run(run_dir, job, settings)
+        url = page.write_page(run_dir, inspections, settings)
     shown = []
     for inspection in inspections:
         largest = sorted(inspection.domains.items(), key=lambda item: -item[1].documents)[: options.domains]

@@ -9,7 +9,7 @@ from tokenmill.errors import InputError
 from tokenmill.listing.options import split_options
 from tokenmill.run_folder.files.paths import parse_latest_path, split_job_url
 from tokenmill.run_folder.jobs.job import Piece, Task
-from tokenmill.run_folder.jobs.sources import Source, differences
+from tokenmill.run_folder.jobs.sources import Source, differences, recorded_source
 from tokenmill.run_folder.ledger import JobFolder, input_files, open_job_folder
 
 __all__ = ["group_by_source"]
@@ -45,12 +45,13 @@ def _name_top(piece: Piece) -> str:
 @functools.lru_cache(maxsize=1)  # it lists all input, and a worker has one folder for all its shards
 def _find_listed_sources(folder: JobFolder, name: str) -> dict[str, str]:
     """Return the name of each file's source, by the file's URL."""
-    whole = folder.sources[name]
-    paths = dict.fromkeys(path for part in (whole, *whole.parts) for path in part.paths)
-    entries = [*whole.results, *(Source(paths=(path,)) for path in paths)]
+    entries = _list_entries(folder.sources[name])
+    # The names are those of the job's first start, so that all its shards agree after a rename.
+    first = _list_entries(recorded_source(folder.record.get("first_sources", folder.record["sources"])[name]))
+    named = first if list(map(_identify, first)) == list(map(_identify, entries)) else entries
     urls = [[file.url for file in input_files(entry, name, folder.run_url)] for entry in entries]
     found: dict[str, str] = {}
-    for source, own in zip(_name_entries(entries, urls), urls, strict=True):
+    for source, own in zip(_name_entries(named, urls), urls, strict=True):
         if shared := next((url for url in own if url in found), ""):
             raise InputError(
                 "a file is in two of the listed sources",
@@ -61,6 +62,15 @@ def _find_listed_sources(folder: JobFolder, name: str) -> dict[str, str]:
             )
         found |= dict.fromkeys(own, source)
     return found
+
+
+def _list_entries(whole: Source) -> list[Source]:
+    paths = dict.fromkeys(path for part in (whole, *whole.parts) for path in part.paths)
+    return [*whole.results, *(Source(paths=(path,)) for path in paths)]
+
+
+def _identify(entry: Source) -> tuple[str, str]:
+    return split_job_url(entry.folder).folder_name, entry.port
 
 
 def _name_entries(entries: Sequence[Source], urls: Sequence[Sequence[str]]) -> list[str]:

@@ -176,6 +176,8 @@ class JobFolder:
             record["revision"] = self.revision
             # A plan of an earlier release has no place of its own.
             record["first_home"] = self.record.get("first_home", self.relocator.home)
+            if (first := self.record.get("first_sources", self.record["sources"])) != record["sources"]:
+                record["first_sources"] = first  # outputs may be named after them
             self._store_moves(sources)
         self._write_record(record)
 

@@ -6,17 +6,18 @@ removals/NNNN.anchors             speeds up the search for its texts; see ``data
 jobs/JOB/removed/stale.json       tables that no longer fit once this job's documents are computed again
 """
 
+import contextlib
 import hashlib
 import json
 import logging
 import os
 import re
 import shlex
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.errors import IdentityError
+from tokenmill.errors import IdentityError, InputChangedError
 from tokenmill.run_folder.files.marks import mark_url
 from tokenmill.run_folder.files.paths import find_run, locate_job_folder, parse_job_path, split_job_url
 from tokenmill.run_folder.files.places import Relocator, describe_place
@@ -86,6 +87,29 @@ def refuse_unfinished(run_url: str, input_urls: Iterable[str] = ()) -> None:
                 "a removal of documents from this run is unfinished",
                 where=url,
                 fix=f"wait until it has ended, or finish it: tokenmill remove {shlex.quote(url)} --yes",
+            )
+
+
+@contextlib.contextmanager
+def guard_cache(run_url: str, url: str) -> Iterator[None]:
+    """Enclose the reading of documents and the writing of a file that quotes them.
+
+    A removal that begins later deletes the file itself.
+
+    Raises:
+        InputChangedError: a removal was at work meanwhile, so the file is deleted.
+    """
+    folder = storage.join(run_url, FOLDER)
+    before = storage.list_names(folder)
+    try:
+        yield
+    finally:
+        if is_unfinished(run_url) or storage.list_names(folder) != before:
+            storage.remove(url)
+            raise InputChangedError(
+                "a removal was at work while the run's documents were read",
+                where=run_url,
+                fix="type the command again when the removal has ended",
             )
 
 

@@ -1,6 +1,7 @@
 """Runs the steps of a pass: small ones in this process, and the others as the jobs of a run of their own."""
 
 import contextlib
+import errno
 import functools
 import hashlib
 import json
@@ -8,34 +9,36 @@ import os
 import shlex
 import tempfile
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Annotated, Any
 
 import typer
 
 from tokenmill import storage
-from tokenmill.api.options import Output, print_warning, stdout_to_stderr
+from tokenmill.api.options import Output, output_of_function, print_warning, stdout_to_stderr
 from tokenmill.api.placement import (
     PlacementOptions,
     executor_class,
     load_placement,
     make_executor,
     make_idle_executor,
+    read_placement,
     redactor_of,
     save_placement,
 )
 from tokenmill.backends.stopping import interruptible
-from tokenmill.errors import ConfigError, JobError, StorageError, SubmissionError, TokenmillError
+from tokenmill.errors import ConfigError, FormatError, IdentityError, JobError, StorageError, TokenmillError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.driver_lock import lock_run
 from tokenmill.executors.control.polling import RunObserver
-from tokenmill.executors.control.trust import confirm_run
-from tokenmill.executors.launch import Executor
+from tokenmill.executors.control.trust import TRUST_OPTION, require_consent
+from tokenmill.executors.launch import Executor, is_queued
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.html import units
+from tokenmill.object_store.beneath import LinkError
 from tokenmill.operations.billing.text import print_bill
-from tokenmill.operations.passes.folders import PassFolder, list_passes, name_pass
+from tokenmill.operations.passes.folders import PassFolder, check_writable, list_passes, name_pass
 from tokenmill.operations.passes.steps import (
     Step,
     StepConfig,
@@ -44,6 +47,7 @@ from tokenmill.operations.passes.steps import (
     StepRunner,
     plan_jobs,
     read_results,
+    skip_failed,
     write_items,
 )
 from tokenmill.operations.progress import progress
@@ -55,6 +59,8 @@ from tokenmill.run_folder.files.paths import find_run, has_manifest, is_job, is_
 from tokenmill.run_folder.files.versions import code_digest
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import list_job_folders
 from tokenmill.system import count_cores
 
 __all__: list[str] = []
@@ -65,7 +71,14 @@ _MAX_OWN_SECONDS = 5.0
 """A shorter step is done before other processes would have started."""
 _MAX_UNQUEUED_SECONDS = 300.0
 """A shorter step is done by the processes of this machine before a queue would have started it."""
-_RESUMABLE = (KeyboardInterrupt, JobError, SubmissionError, StorageError, OSError)
+
+
+def is_resumable(error: BaseException) -> bool:
+    """Return whether finished steps are of use after an error: not after a bug, or if files need a repair."""
+    is_damaged_record = isinstance(error, StorageError) and isinstance(error.__cause__, ValueError)
+    if is_damaged_record or isinstance(error, FormatError | LinkError):
+        return False
+    return isinstance(error, KeyboardInterrupt | TokenmillError | OSError)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -110,7 +123,10 @@ class PassPlace:
         if given.executor == "torchrun":  # its ranks serve one gang
             print_warning("warning: a pass has no gang for torchrun, and runs in processes of this machine")
         elif given.executor or given.site:
-            return load_placement(self.run_url, given)
+            chosen = read_placement(self.run_url, given)
+            if "." in chosen.executor and not given.executor:  # the run names a class to import
+                require_consent(self.run_url)
+            return chosen
         elif may_queue and is_long and not given.workers and self._queue:
             return self._queue
         workers = given.workers or min(self.options.tasks or MAX_PROCESSES, count_cores())
@@ -120,49 +136,90 @@ class PassPlace:
     def _queue(self) -> PlacementOptions | None:
         """The run's own placement, if it has a queue that can be used from here."""
         try:
-            saved = load_placement(self.run_url, self.placement)
-            if not getattr(executor_class(saved.executor), "queues", False):
+            saved = read_placement(self.run_url, self.placement)
+            if "." in saved.executor and not self.is_trusted:
                 return None
-            confirm_run(self.run_url)  # its site has commands
+            if not (getattr(executor_class(saved.executor), "queues", False) and self.is_trusted):
+                return None
             make_executor(saved, only_look=self.options.plan)
         except TokenmillError as error:
             print_warning(f"warning: the pass runs on this machine, not in the run's queue: {error.what}")
             return None
         return saved
 
+    @functools.cached_property
+    def is_trusted(self) -> bool:
+        """Whether the run's site, with its commands, and its files of secrets may be used."""
+        try:
+            require_consent(self.run_url)
+        except IdentityError:
+            print_warning(
+                "warning: the run is another account's, so the pass uses neither its site nor its secrets. "
+                f"To use them, add {TRUST_OPTION} (in Python: trust_run=True)"
+            )
+            return False
+        return True
+
     def make_idle_executor(self) -> Executor:
         """Return the executor that knows whether tasks of the run itself are alive."""
-        return make_idle_executor(load_placement(self.run_url, replace(self.placement, workers=0)))
+        executor = make_idle_executor(load_placement(self.run_url, replace(self.placement, workers=0)))
+        if self.placement.executor and not executor.queues:  # it places the pass, but cannot ask a scheduler
+            folders = list_job_folders(self.run_url)
+            if any(is_queued(folder, token) for folder in folders for token in folder.launch_order()):
+                return make_idle_executor(load_placement(self.run_url, PlacementOptions()))
+        return executor
+
+    def check_options(self) -> None:
+        """Raise at once what the first job would raise for a wrong option."""
+        if self.placement.executor or self.placement.site:
+            make_executor(self.choose_placement(0))
+        if self.options.work_dir:
+            check_writable(self.base_url)
 
     def _find_folder(self, name: str, arguments: object) -> PassFolder:
         return PassFolder(self.base_url, name_pass(name, storage.absolute(self.run_url), arguments))
 
     @contextlib.contextmanager
-    def open(self, name: str, arguments: object, *, is_alone: bool = False) -> Iterator[StepRunner]:
+    def open(
+        self,
+        name: str,
+        arguments: object,
+        *,
+        is_alone: bool = False,
+        keeps: Callable[[BaseException], bool] = is_resumable,
+    ) -> Iterator[StepRunner]:
         """Return the runner of a pass, which continues an interrupted one with the same arguments.
 
         One that ``is_alone`` first deletes all other passes, and raises as ``PassFolder.delete``.
+        ``keeps`` says whether the pass's folder outlasts an error.
         """
         folder = self._find_folder(name, arguments)
         if is_alone:
             self.delete_passes(but=folder.url)
         with contextlib.ExitStack() as stack:
-            yield _JobRunner(self, name, folder, stack)
+            yield _JobRunner(self, name, folder, stack, keeps)
+
+    def delete_pass(self, name: str, arguments: object) -> None:
+        """End and delete the pass that ``open`` would continue; raises as ``PassFolder.delete``."""
+        self._find_folder(name, arguments).delete()
 
     def delete_passes(self, but: str = "") -> None:
-        """Delete the interrupted passes in the run's folder; raises as ``PassFolder.delete``."""
-        for folder in list_passes(storage.absolute(self.run_url).rstrip("/")):
+        """Delete the run's passes, in its folder and in ``--work-dir``; raises as ``PassFolder.delete``."""
+        run_url = storage.absolute(self.run_url).rstrip("/")
+        outside = list_passes(self.base_url, run_url) if self.base_url != run_url else ()
+        for folder in (*list_passes(run_url), *outside):
             if folder.url != but:
                 folder.delete()
 
     def show_plan(self, name: str, loads: Iterable[StepLoad]) -> dict[str, Any]:
         """Show the plan of some steps, and return it as plain values."""
-        from tokenmill.api.plan_view import PlanView, show_plan
+        from tokenmill.api.plan_view import PlanView, RunPlan, show_plan
 
         loads = [load for load in loads if load.num_items]
         if not loads:
-            self.output.show({"jobs": []}, lambda: print("There is no file to read, so no job would run."))
-            return {"jobs": {}}
+            value = asdict(RunPlan(jobs={}, estimates={}, core_hours=0.0, cost=0.0))
+            self.output.show(value, lambda: print("There is no file to read, so no job would run."))
+            return value
         placement = self.choose_placement(max(load.seconds for load in loads))
         recipe = Recipe(name=name, inputs={}, jobs=plan_jobs(loads, self.options.tasks))
         if not (self.output.json or self.output.quiet):
@@ -172,24 +229,33 @@ class PassPlace:
             ]
             print_table(["step", "files", "size", "temporary files"], rows)
             print()
-        view = PlanView(has_details=not self.output.is_brief(details=False))
+        view = PlanView(has_details=not self.output.is_brief(details=False), has_pilot=False)
         executor = make_executor(placement, only_look=True)
         run_url = self._find_folder(name, None).run_url
-        return asdict(show_plan(self.output, recipe, run_url, executor, view=view))
+        output = output_of_function(quiet=True) if self.output.json else self.output
+        value = asdict(show_plan(output, recipe, run_url, executor, view=view))
+        self.output.show(value, lambda: None)
+        return value
 
 
 class _JobRunner(StepRunner):
     """Adds a job to the run of a pass for each large step; the folder is made for the first."""
 
-    def __init__(self, place: PassPlace, name: str, folder: PassFolder, stack: contextlib.ExitStack) -> None:
+    def __init__(
+        self,
+        place: PassPlace,
+        name: str,
+        folder: PassFolder,
+        stack: contextlib.ExitStack,
+        keeps: Callable[[BaseException], bool],
+    ) -> None:
         self._place = place
         self._name = name
         self._folder = folder
         self._stack = stack
         self._jobs: list[Job] = []
         self._is_temporary = False
-        self._is_mistyped = False
-        """Whether an option was wrong, which must not cost the work of an interrupted pass."""
+        self._keeps = keeps
         self._is_silent = place.output.quiet or place.output.json
         self._queue: Executor | None = None
 
@@ -203,11 +269,7 @@ class _JobRunner(StepRunner):
         if not self.work_url:
             self._stack.enter_context(self._hold_folder())
         placement = self._place.choose_placement(load.seconds, may_queue=not self._is_temporary)
-        try:
-            executor = make_executor(placement, self._folder.run_url)
-        except TokenmillError:
-            self._is_mistyped = True
-            raise
+        executor = make_executor(placement, self._folder.run_url)
         if self._is_temporary and executor.name not in ("local", "processes"):
             raise ConfigError(
                 "the jobs of a pass need a folder that their nodes share, and the run's cannot be written",
@@ -217,7 +279,7 @@ class _JobRunner(StepRunner):
         firsts = {url.rpartition("/")[0]: url for item in items for url in item.urls if storage.is_local(url)}
         reads = {storage.absolute(self._place.run_url), *(find_run(url) or up for up, url in firsts.items())}
         digest = _digest_step(load.name, shared, items)
-        config = StepConfig(folder=self.work_url, digest=digest, reads=tuple(sorted(reads)))
+        config = skip_failed(StepConfig(folder=self.work_url, digest=digest, reads=tuple(sorted(reads))))
         job = load.build_job(config, self._place.options.tasks)
         if num_before := sum(each.entry == job.entry for each in self._jobs):
             job = replace(job, name=f"{job.name}-{num_before + 1}")
@@ -229,7 +291,8 @@ class _JobRunner(StepRunner):
         if executor.queues:
             self._queue = executor
         if not has_manifest(folder.url):
-            self._drive(recipe, placement, executor)
+            with _explain_errors(folder):
+                self._drive(recipe, placement, executor)
         return read_results(config, folder)
 
     def _drive(self, recipe: Recipe, placement: PlacementOptions, executor: Executor) -> None:
@@ -237,9 +300,9 @@ class _JobRunner(StepRunner):
         from tokenmill.api.estimates import admit_run
 
         run_url = self._folder.run_url
-        if executor.queues:  # the tasks of other executors inherit the keys of this process
-            confirm_run(self._place.run_url)
-            files = secrets.files_of_run(self._place.run_url)
+        # The tasks of other executors inherit the keys of this process.
+        files = secrets.files_of_run(self._place.run_url) if executor.queues else {}
+        if files and self._place.is_trusted:
             readable = {name: path for name, path in files.items() if os.access(path, os.R_OK)}
             recipe = replace(recipe, secrets=readable)
         for line in admit_run(recipe, run_url, executor, "process", detach=False):
@@ -277,8 +340,7 @@ class _JobRunner(StepRunner):
             try:
                 yield
             except BaseException as error:
-                can_continue = self._is_mistyped or isinstance(error, _RESUMABLE)
-                is_kept = can_continue and not self._is_temporary and is_run(self._folder.run_url)
+                is_kept = self._keeps(error) and not self._is_temporary and is_run(self._folder.run_url)
                 for note in self._list_next_steps() if is_kept else ():
                     error.add_note(note)
                 raise
@@ -315,6 +377,21 @@ class _JobRunner(StepRunner):
             storage.write_atomic(url, storage.dump_json(bill, indent=1))
             with stdout_to_stderr():
                 print_bill(None if self._is_silent else bill)
+
+
+@contextlib.contextmanager
+def _explain_errors(job: JobFolder) -> Iterator[None]:
+    """Give a job's error the cause if that is a full disk, and drop advice that is only for recipes."""
+    from tokenmill.api.estimates import PILOT_ADVICE
+
+    try:
+        yield
+    except TokenmillError as error:
+        error.fill(PILOT_ADVICE, "")
+        last = {each["shard"]: each for each in job.attempts()} if isinstance(error, JobError) else {}
+        if any(each.get("class") == "disk" for each in last.values()):
+            raise error from OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        raise
 
 
 def _digest_step(name: str, shared: Any, items: Sequence[StepItem]) -> str:

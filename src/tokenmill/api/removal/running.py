@@ -6,7 +6,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.api.options import print_warning
-from tokenmill.api.passes.runner import PassPlace
+from tokenmill.api.passes.runner import PassPlace, is_resumable
 from tokenmill.api.placement import redactor_of
 from tokenmill.api.removal.decoding import list_decoders
 from tokenmill.api.removal.entries import RemovalEntries
@@ -25,10 +25,11 @@ from tokenmill.executors.launch import Executor
 from tokenmill.operations.idle import refuse_live
 from tokenmill.operations.passes.steps import StepRunner
 from tokenmill.operations.report import write_report
+from tokenmill.run_folder.evidence.failures import error_class
 from tokenmill.run_folder.files.places import resolve_links
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of, list_job_folders
-from tokenmill.run_folder.removals import refuse_unfinished
+from tokenmill.run_folder.removals import is_unfinished, refuse_unfinished
 from tokenmill.training.samples.removed import find_affected
 
 __all__: list[str] = []
@@ -98,6 +99,7 @@ class RemovalTask:
         """
         confirm_run(self.run_url)
         folders_of(self.run_url)  # refuses a folder that is no run, before the lock is written into it
+        self.place.check_options()
         with lock_run(self.run_url):
             refuse_live(self.run_url, list_job_folders(self.run_url), executor, is_locked=True)
             refuse_active(find_reading_jobs(self.run_url, print_warning))
@@ -106,7 +108,10 @@ class RemovalTask:
             if unfinished and not journal.has_journal(self.run_url):
                 is_same = request.entries.keys() == Request.of(unfinished).entries.keys()
                 result = self._prepare(request if is_same else Request.of(unfinished), unfinished)
-            self._finish()
+            if unfinished:
+                self._finish()
+            else:  # only marks may be left; an interrupted scan of this request must stay
+                journal.finish_removal(self.run_url, self._write_report)
             is_new = unfinished is None or request.entries.keys() != Request.of(unfinished).entries.keys()
             if request.entries and is_new:
                 result = self._prepare(request, None)
@@ -116,19 +121,33 @@ class RemovalTask:
         return result
 
     def _prepare(self, request: Request, begun: Removal | None) -> dict[str, Any]:
+        entries = sorted(request.entries)
         try:
             # Other passes hold names of documents, and their tasks would read the files that are replaced.
-            with self.place.open("remove", sorted(request.entries), is_alone=True) as runner:
+            with self.place.open("remove", entries, is_alone=True, keeps=self._can_continue) as runner:
                 return self._stage(request, begun, runner)
-        except Exception:
-            # An unfinished removal bars `verify --repair` and `gc`, which may be what the error calls for.
-            if not journal.has_journal(self.run_url) and (removal := journal.find_unfinished(self.run_url)):
-                journal.withdraw_removal(self.run_url, removal)
-                print_warning(
-                    f"warning: removal {removal.number} is withdrawn, and has changed no file. "
-                    "Correct the error, and repeat the command with all its entries"
-                )
+        except Exception as error:
+            if not (self._can_continue(error) or journal.has_journal(self.run_url)):
+                self._withdraw(entries)
             raise
+
+    def _can_continue(self, error: BaseException) -> bool:
+        """Return False if an error calls for ``verify --repair`` or ``gc``, which a begun removal bars."""
+        return is_resumable(error) and not (error_class(error) == "disk" and is_unfinished(self.run_url))
+
+    def _withdraw(self, entries: object) -> None:
+        if not (removal := journal.find_unfinished(self.run_url)):
+            return
+        try:
+            self.place.delete_pass("remove", entries)  # its tasks would go on staging files
+        except (TokenmillError, OSError) as error:
+            if error_class(error) != "disk":  # else only the withdrawal makes room
+                raise
+        journal.withdraw_removal(self.run_url, removal)
+        print_warning(
+            f"warning: removal {removal.number} is withdrawn, and has changed no file. "
+            "Correct the error, and repeat the command with all its entries"
+        )
 
     def _stage(self, request: Request, begun: Removal | None, runner: StepRunner) -> dict[str, Any]:
         findings, trainings, readers = self._scan(request, runner)

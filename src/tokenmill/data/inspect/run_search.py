@@ -16,13 +16,14 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.data.inspect import search
 from tokenmill.data.inspect.page import document_files, make_search_index
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, StorageError
+from tokenmill.operations.passes.folders import check_writable
 from tokenmill.operations.passes.steps import StepItem, StepLoad, StepPart, StepRunner, pass_step
 from tokenmill.run_folder.files.layout import PER_GROUP, group_name
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
-from tokenmill.run_folder.removals import refuse_unfinished
+from tokenmill.run_folder.removals import guard_cache, refuse_unfinished
 
 __all__: list[str] = []
 
@@ -39,7 +40,8 @@ def run_index(part: StepPart) -> Iterator[None]:
     """Entry: index files of documents."""
     for piece, url in part.items:
         if not storage.exists(url):
-            make_search_index({"": [Piece(**piece)]}, url)
+            with guard_cache(part.shared, url):
+                make_search_index({"": [Piece(**piece)]}, url)
         yield None
 
 
@@ -115,6 +117,17 @@ class RunSearch:
         steps = ((run_index, self._files), (run_query, self._groups))
         return [StepLoad.of(step, (item.num_bytes for item in items)) for step, items in steps]
 
+    def _refuse_read_only(self) -> None:
+        try:
+            check_writable(self._files[0].value[1].rpartition("/")[0])
+        except StorageError as error:
+            raise StorageError(
+                "the first search of a job writes its index into the run, also with --work-dir, and cannot",
+                where=storage.join(self._run_url, "inspect"),
+                got=error.got,
+                fix="let someone who can write there search this job once, or search a copy of the run",
+            ) from error
+
     def find(self, query: str, limit: int, runner: StepRunner) -> tuple[int, list[search.Hit]]:
         """Make the missing indexes; return the number of documents that match, and the best of them."""
         if any(map(runner.is_job, self.measure())):  # a faulty query is refused before any queue
@@ -123,7 +136,8 @@ class RunSearch:
                 search.search_folder(Path(folder), query, limit)
         if self._files:
             refuse_unfinished(self._run_url)  # an index that is made now would outlast the removal
-        list(runner.run(run_index, None, self._files))
+            self._refuse_read_only()
+        list(runner.run(run_index, storage.absolute(self._run_url), self._files))
         total = 0
         hits: list[search.Hit] = []
         for count, found in runner.run(run_query, [query, limit], self._groups):

@@ -4,9 +4,10 @@ Documents are matched by their tokens and not by position, since a removal may h
 """
 
 import contextlib
+import functools
 import hashlib
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal
 
 import numpy as np
@@ -16,8 +17,9 @@ from tokenmill import storage
 from tokenmill.data.removal.files import path_in_run
 from tokenmill.data.removal.record import read_removals
 from tokenmill.errors import FormatError, InputError
-from tokenmill.run_folder.files.paths import find_run, is_job, parse_job_path
+from tokenmill.run_folder.files.paths import find_run
 from tokenmill.run_folder.files.places import resolve_links
+from tokenmill.run_folder.jobs.job import Shard
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.tokens.shards import TokenShard
 
@@ -28,55 +30,72 @@ ExportPlace = tuple[str, int] | Literal["removed", "unknown"]
 """The URL of a document's shard and its number there, unless a removal has cut it or it is not found."""
 
 
-def list_exported(folder: JobFolder, shard: int | None = None) -> list[str]:
-    """Return the URLs of the token shards that a job or one of its shards exports, if they still open."""
-    num_shards = folder.num_shards() if folder.job.kind.is_built_in_for("tokens_export") else 0
-    if (shard or 0) >= (num_shards or 0):
-        return []
-    key = folder.job.config.get("input", "tokens")
-    planned = folder.planned_files(key)
-    if shard is not None:
-        planned = {piece.url: piece.name for piece in folder.plan()[shard].inputs[key]}
-    restored = {}
-    if not all(map(storage.exists, planned)):  # a released file comes back under another URL
+class ExportSources:
+    """The token shards that a job exports, if it does. Its plan is read once for all its pairs."""
+
+    def __init__(self, job_url: str) -> None:
+        self._folder = JobFolder(job_url)
+        self._read_cuts = functools.cache(_read_cut_lengths)
+
+    @functools.cached_property
+    def _plan(self) -> Sequence[Shard]:
+        is_export = self._folder.job.kind.is_built_in_for("tokens_export")
+        return self._folder.plan() if is_export and self._folder.num_shards() else ()
+
+    @property
+    def _input(self) -> str:
+        return str(self._folder.job.config.get("input", "tokens"))
+
+    @functools.cached_property
+    def _restored(self) -> dict[str, str]:
+        """The present URLs by logical name; a released file comes back under another one."""
         with contextlib.suppress(InputError):
-            restored = {file.name: file.url for file in folder.list_input(key)}
-    urls = []
-    for url, name in planned.items():
-        with contextlib.suppress(FormatError, InputError):  # its documents count as unknown
-            urls.append(TokenShard(restored.get(name, url)).url)
-    # With one of a pair's shards missing, a document of that one could pass for a removed one.
-    return urls if shard is None or len(urls) == len(planned) else []
+            return {file.name: file.url for file in self._folder.list_input(self._input)}
+        return {}
 
+    def _list_readable(self, planned: Mapping[str, str]) -> list[str]:
+        restored = {} if all(map(storage.exists, planned)) else self._restored
+        urls = []
+        for url, name in planned.items():
+            with contextlib.suppress(FormatError, InputError):  # its documents count as unknown
+                urls.append(TokenShard(restored.get(name, url)).url)
+        return urls
 
-def list_pair_sources(index_url: str) -> list[str]:
-    """Return the ``list_exported`` of one pair."""
-    path = parse_job_path(index_url)
-    number = index_url.rpartition("/")[2].partition(".")[0]
-    if path is None or not is_job(path.job_url) or not number.isdecimal():
-        return []
-    return list_exported(JobFolder(path.job_url), int(number))
+    def list_all(self) -> list[str]:
+        """Return the URLs of those that still open."""
+        return self._list_readable(self._folder.planned_files(self._input)) if self._plan else []
 
+    def list_for_pair(self, index_url: str) -> list[str]:
+        """Return the URLs of those of one pair, if they all open."""
+        number = index_url.rpartition("/")[2].partition(".")[0]
+        if not number.isdecimal() or int(number) >= len(self._plan):
+            return []
+        planned = {piece.url: piece.name for piece in self._plan[int(number)].inputs[self._input]}
+        urls = self._list_readable(planned)
+        # With one of a pair's shards missing, a document of that one could pass for a removed one.
+        return urls if len(urls) == len(planned) else []
 
-def locate_exported(
-    documents: Iterable[NDArray[Any]], shard_urls: Sequence[str]
-) -> Iterator[tuple[NDArray[Any], ExportPlace]]:
-    """Yield each document of a pair with its place; equal documents get their places in order."""
-    places: dict[bytes, list[tuple[str, int]]] = defaultdict(list)
-    for url in shard_urls:
-        for number, ids in enumerate(_read_documents(TokenShard(url))):
-            places[_hash_tokens(ids)].append((url, number))
-    for equal in places.values():
-        equal.reverse()
-    cut_lengths = _count_cut_lengths(shard_urls)
-    for ids in documents:
-        if found := places.get(_hash_tokens(ids)):
-            yield ids, found.pop()
-        elif cut_lengths[len(ids)]:
-            cut_lengths[len(ids)] -= 1
-            yield ids, "removed"
-        else:
-            yield ids, "unknown"
+    def locate(
+        self, documents: Iterable[NDArray[Any]], shard_urls: Sequence[str]
+    ) -> Iterator[tuple[NDArray[Any], ExportPlace]]:
+        """Yield each document of a pair with its place; equal documents get their places in order."""
+        places: dict[bytes, list[tuple[str, int]]] = defaultdict(list)
+        for url in shard_urls:
+            for number, ids in enumerate(_read_documents(TokenShard(url))):
+                places[_hash_tokens(ids)].append((url, number))
+        for equal in places.values():
+            equal.reverse()
+        cut_lengths: Counter[int] = Counter()
+        for url in set(map(resolve_links, shard_urls)):
+            cut_lengths.update(self._read_cuts(find_run(url)).get(path_in_run(url), ()))
+        for ids in documents:
+            if found := places.get(_hash_tokens(ids)):
+                yield ids, found.pop()
+            elif cut_lengths[len(ids)]:
+                cut_lengths[len(ids)] -= 1
+                yield ids, "removed"
+            else:
+                yield ids, "unknown"
 
 
 def _read_documents(shard: TokenShard) -> Iterator[NDArray[Any]]:
@@ -91,12 +110,10 @@ def _hash_tokens(ids: NDArray[Any]) -> bytes:
     return hashlib.blake2b(ids.astype("<u4").tobytes(), digest_size=16).digest()
 
 
-def _count_cut_lengths(shard_urls: Sequence[str]) -> Counter[int]:
-    """Count by length the documents that removals have cut from some shards."""
-    shards = {(find_run(url), path_in_run(url)) for url in map(resolve_links, shard_urls)}
-    lengths: Counter[int] = Counter()
-    for run_url in {run_url for run_url, _ in shards} - {""}:
-        for cut in (cut for removal in read_removals(run_url) for cut in removal.shards):
-            if (run_url, cut.path) in shards:
-                lengths.update(length for _, _, length in cut.documents)
+def _read_cut_lengths(run_url: str) -> dict[str, list[int]]:
+    """Return the lengths of the documents that removals have cut from each shard of a run, by its path."""
+    lengths: dict[str, list[int]] = defaultdict(list)
+    for removal in read_removals(run_url) if run_url else ():
+        for cut in removal.shards:
+            lengths[cut.path] += [length for _, _, length in cut.documents]
     return lengths

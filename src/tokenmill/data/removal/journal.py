@@ -5,12 +5,13 @@
     3. removals/journal.json                                    what to move and delete; it can be repeated
     4. the moves and deletions, the report, the finished record, and no more marks
 
-Without a journal, a removal begins again with the scan, whose jobs keep their finished shards. One that fails
-is withdrawn.
+Without a journal, a removal begins again with the scan, whose jobs keep their finished shards. One whose
+error calls for a repair or for space is withdrawn.
 """
 
 import contextlib
 import os
+import re
 import shutil
 from collections.abc import Callable
 from dataclasses import replace
@@ -35,6 +36,7 @@ __all__: list[str] = []
 
 _JOURNAL = f"{FOLDER}/journal.json"
 _STAGED = f"{FOLDER}/staged"
+_INDEX = re.compile(r"inspect/[^/]+-[0-9a-f]{12}/\d+/[^/]+\.(zip|partial)$")
 
 
 def _now() -> str:
@@ -163,7 +165,7 @@ def finish_removal(run_url: str, write_report: Callable[[], None]) -> None:
             JobFolder(locate_job_folder(run_url, os.path.basename(job))).upgrade()
         for path, name in journal["moves"].items():
             _move(remover, storage.join(run_url, _STAGED, os.path.basename(name)), path)
-        remover.remove_all(journal["deleted"])
+        remover.remove_all([*journal["deleted"], *_list_inspections(run_url)])
         for job in journal["released"]:
             show_latest(locate_job_folder(run_url, os.path.basename(job)))
         if "report.html" in journal["deleted"]:
@@ -173,6 +175,13 @@ def finish_removal(run_url: str, write_report: Callable[[], None]) -> None:
         storage.remove(storage.join(run_url, _JOURNAL))
     _discard_staged(run_url)
     storage.remove(storage.join(run_url, UNFINISHED))
+
+
+def _list_inspections(run_url: str) -> list[str]:
+    """Return the paths of what ``inspect`` writes, which it may have done since the scan listed the run."""
+    folder = storage.join(run_url, "inspect")
+    files = (*storage.list_files(folder), *storage.list_partials(folder))
+    return ["inspect.html", *(found[0] for info in files if (found := _INDEX.search(info.url)))]
 
 
 def _discard_staged(run_url: str) -> None:

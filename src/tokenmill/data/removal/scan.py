@@ -22,7 +22,7 @@ from tokenmill import storage
 from tokenmill.data.document import Document
 from tokenmill.data.removal.earlier import EarlierDuplicates, find_earlier_duplicates, measure_comparisons
 from tokenmill.data.removal.excerpts import Traces, describe_traces
-from tokenmill.data.removal.exports import list_exported
+from tokenmill.data.removal.exports import ExportSources
 from tokenmill.data.removal.files import RunFile, RunFiles, path_in_run
 from tokenmill.data.removal.hits import DocumentHit, Grams, Matcher, list_answered_keys, list_wholes
 from tokenmill.data.removal.ledgers import read_ledger_file
@@ -209,7 +209,7 @@ class _Scan:
         keys = self.run(run_rules, [file.to_item() for file in files.list_files("rows")])
         if self._findings.rules.reads_text:
             items = [file.to_item() for file in self._tokens if file.job in self._unsearched]
-            self.run(self._decoders.decode, items, jobs=self._describe_jobs(), counted=[])
+            self.run(self._decoders.decode, items, jobs=self._describe_jobs(), counted={})
         stored = [StepItem([path, reference], size) for path, (reference, size) in keys.items() if size]
         while new := sorted(self._new_keys):
             self._new_keys.clear()
@@ -219,14 +219,22 @@ class _Scan:
     def search_tokens(self) -> None:
         """Find the hits in tokens; one whose document is released may lead to a copy in other tokens."""
         hosts = {url for job in self._jobs.values() for url in job.hosts.values()}
+        items = list(_list_token_items(self._findings.files))
+        # The run lacks the documents of the unsearched jobs, so only the tokens can have their URLs.
+        counted = {name: name in self._unsearched for name in self._jobs}
+        has_nameless: dict[str, bool] = {}
         self._has_news = True
         while self._has_news:
+            # Only documents without a name answer to the key of a text.
+            has_new_names = bool(counted or self._new_keys)
             self._has_news = False
-            named = self.run(run_names, [file.to_item() for file in self._tokens if file.url in hosts])
-            for path, rows in named.items():
+            self._new_keys.clear()
+            hosting = [file.to_item() for file in self._tokens if has_new_names and file.url in hosts]
+            for path, rows in self.run(run_names, hosting).items():
                 self._jobs[self._findings.files.files[path].job].named.update(rows)
-            items = list(_list_token_items(self._findings.files))
-            self.run(self._decoders.tokens, items, jobs=self._describe_jobs(), counted=self._unsearched)
+            due = [item for item in items if has_new_names or has_nameless.get(item.value[0]["path"])]
+            has_nameless |= self.run(self._decoders.tokens, due, jobs=self._describe_jobs(), counted=counted)
+            counted = {}  # no key changes the gaps
 
     def _describe_jobs(self) -> dict[str, Any]:
         return {name: job.to_plain() for name, job in self._jobs.items()}
@@ -236,7 +244,9 @@ class _Scan:
         findings = self._findings
         unreadable = set(findings.unreadable)
         items = [item for item in items if item.value[0]["path"] not in unreadable]
-        shared |= findings.matcher.to_plain() | {"tokenizer": self._decoders.tokenizer}
+        shared |= findings.matcher.to_plain()
+        if step in self._decoders:  # the other steps keep their results when the option is added
+            shared["tokenizer"] = self._decoders.tokenizer
         more = {}
         for path, result in self._runner.run(step, shared, items):
             if result is None:
@@ -331,7 +341,8 @@ def run_excerpts(part: StepPart) -> Iterator[str]:
 def search_examples(part: StepPart, read: ReadExamples, load_tokenizer: LoadTokenizer) -> Iterator[Any]:
     """Match the rules with the decoded examples of some files."""
     return _search_files(
-        part, functools.partial(_match_examples, Matcher.of(part.shared), read, load_tokenizer)
+        part,
+        functools.partial(_match_examples, Matcher.of(part.shared), read, functools.cache(load_tokenizer)),
     )
 
 
@@ -345,11 +356,11 @@ def search_tokens(part: StepPart, load_tokenizer: LoadTokenizer, *, by_text: boo
         return TokenSearch(job, matcher, functools.partial(load_tokenizer, job.url))
 
     def search(file: RunFile) -> _FileResult:
-        result = _FileResult(hits=open_job(file.job).search(file.url, file.path, by_text=by_text))
-        # The run lacks the documents of these jobs, so only the tokens can have their URLs.
-        lacks_input = file.job in part.shared["counted"]
-        if not by_text:
-            result.gaps.update(open_job(file.job).count_gaps(file.url, lacks_input=lacks_input))
+        job = open_job(file.job)
+        hits = job.search(file.url, file.path, by_text=by_text)
+        result = _FileResult(hits=hits, more=file.path in job.with_nameless)
+        if file.job in part.shared["counted"]:
+            result.gaps.update(job.count_gaps(file.url, lacks_input=part.shared["counted"][file.job]))
         return result
 
     return _search_files(part, search)
@@ -478,7 +489,7 @@ def describe_job(files: RunFiles, job: str) -> TokenJob:
         if file.job == job and _may_host(files, file):
             with contextlib.suppress(FormatError):  # its own search reports it
                 hosts |= {table.digest: file.url for table in TokenShard(file.url).origin_tables[1:]}
-    for source in list_exported(files.jobs[job]) if job else ():
+    for source in ExportSources(files.jobs[job].url).list_all() if job else ():
         hosts |= {table.digest: source for table in TokenShard(source).origin_tables[1:]}
     url = files.jobs[job].url if job else ""
     return TokenJob(name=job, url=url, hosts=hosts, documents=list_indexed(files, job))

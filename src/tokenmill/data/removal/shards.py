@@ -2,6 +2,7 @@
 
 import functools
 import itertools
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Set
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -87,6 +88,10 @@ class TokenSearch:
         self._matcher = matcher
         self._load_tokenizer = functools.cache(load_tokenizer)
         self._find_rows = functools.cache(self._list_hosted_rows)
+        self._exports = exports.ExportSources(job.url)
+        self._num_unknown: Counter[str] = Counter()
+        self.with_nameless: set[str] = set()
+        """The paths of the searched files in which a document has no id."""
 
     def _open_table(self, digest: str) -> OriginTable:
         return {table.digest: table for table in TokenShard(self._job.hosts[digest]).origin_tables}[digest]
@@ -121,6 +126,8 @@ class TokenSearch:
         return [hit for each in documents if (hit := self._match(each, path, by_text))]
 
     def _match(self, document: Document, path: str, by_text: bool) -> DocumentHit | None:
+        if not document.id:
+            self.with_nameless.add(path)
         hit = self._matcher.match_rules(document, path, self._job.name)
         if hit is None and not by_text:
             hit = self._matcher.match_keys(document, path, self._job.name)
@@ -128,13 +135,14 @@ class TokenSearch:
 
     def _search_pair(self, url: str, path: str, by_text: bool) -> Iterator[DocumentHit]:
         """Yield the hits in a pair, each with its text, by which an import of the pair is searched."""
-        sources = [] if by_text else exports.list_pair_sources(url)
+        sources = [] if by_text else self._exports.list_for_pair(url)
         named = {
             shard.url: {each.position: (each.id, each.url) for each in self._read_shard(shard, by_text=False)}
             for shard in map(TokenShard, sources)
             if shard.has_provenance
         }
-        for number, (ids, place) in enumerate(exports.locate_exported(_read_pair(url), sources)):
+        for number, (ids, place) in enumerate(self._exports.locate(_read_pair(url), sources)):
+            self._num_unknown[url] += place == "unknown"
             name = ("", "")
             if isinstance(place, tuple) and place[0] in named:
                 source, position = place
@@ -148,18 +156,16 @@ class TokenSearch:
                 yield hit
 
     def count_gaps(self, url: str, *, lacks_input: bool) -> dict[str, int]:
-        """Count a file's documents without a ``URL`` or an ``id``, as far as the rules need these.
+        """Count a searched file's documents without a ``URL`` or an ``id``, as far as the rules need these.
 
         Unless the run ``lacks_input`` of the job, the hits in that input lead to such documents.
         """
         rules = self._matcher.rules
         kinds = [kind for kind, is_read in (("URL", rules.reads_url), ("id", rules.reads_id)) if is_read]
         sources = [url]
-        num_unknown = 0
+        num_unknown = self._num_unknown[url]
         if kinds and url.endswith(".idx"):
-            sources = exports.list_pair_sources(url)
-            places = exports.locate_exported(_read_pair(url), sources)
-            num_unknown = sum(place == "unknown" for _, place in places)
+            sources = self._exports.list_for_pair(url)
         for source in sources if kinds else ():  # the shard that hosts a chunk's names may be gone
             chunks = _read_chunks(TokenShard(source)) if source.endswith(".tokens") else ()
             lost = (each for each in chunks if each.digest and each.digest not in self._job.hosts)

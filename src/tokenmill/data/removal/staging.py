@@ -153,17 +153,18 @@ def _needs_positions(files: RunFiles, path: str) -> bool:
 def run_rewrite(part: StepPart) -> Iterator[Any]:
     """Entry: stage files of documents and tokens without the hits."""
     shared = part.shared
+    positions = shared["positions"] | {file["path"]: found for file, _, found in part.items}
     rewriter = _Rewriter(
         folder=shared["folder"],
         run_url=shared["run_url"],
-        positions={path: set(found) for path, found in shared["positions"].items()},
+        positions={path: set(found) for path, found in positions.items()},
         names=set(map(tuple, shared["names"])),
-        positional={file["path"] for file, is_positional in part.items if is_positional},
+        positional={file["path"] for file, is_positional, _ in part.items if is_positional},
         indexed={
             job: {each["name"]: Piece(**each) for each in own} for job, own in shared["indexed"].items()
         },
     )
-    return (asdict(rewriter(RunFile(**file))) for file, _ in part.items)
+    return (asdict(rewriter(RunFile(**file))) for file, *_ in part.items)
 
 
 @pass_step("records", seconds_per_gb=500, memory_per_byte=2)
@@ -216,15 +217,20 @@ def stage_changes(findings: ScanResult, folder: str, started_at: str, runner: St
     paths = {*findings.hits, *(path for path in tokens if path.endswith(".tokens"))} - set(
         findings.unreadable
     )
+    indexed = {job: list(map(vars, list_indexed(files, job).values())) for job in token_jobs}
+    # An index needs the positions in the files behind it; every other file needs only its own.
+    behind = {piece["url"].removeprefix(f"{files.url}/") for own in indexed.values() for piece in own}
     run(
         run_rewrite,
         [
-            files.files[path].to_item(path in findings.hits and _needs_positions(files, path))
+            files.files[path].to_item(
+                path in findings.hits and _needs_positions(files, path), sorted(findings.hits.get(path, ()))
+            )
             for path in sorted(paths)
         ],
-        positions={path: sorted(found) for path, found in findings.hits.items()},
-        names=sorted({(hit.id, hit.url) for hit in findings.list_hits() if hit.id}),
-        indexed={job: list(map(vars, list_indexed(files, job).values())) for job in token_jobs},
+        positions={path: sorted(found) for path, found in findings.hits.items() if path in behind},
+        names=sorted({(hit.id, hit.url) for hit in findings.list_hits() if hit.id and token_jobs}),
+        indexed=indexed,
     )
     traces = describe_traces(findings.matcher.entries, findings.list_hits())
     quoting = (files.files[path] for path in findings.excerpts)

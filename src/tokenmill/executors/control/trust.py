@@ -103,6 +103,23 @@ def confirm_run(run_url: str) -> None:
     scope.confirmed.add(str(run))
 
 
+def require_consent(run_url: str) -> None:
+    """As ``confirm_run``, for a command that only reads the run: its user does not expect to run its code.
+
+    Raises:
+        IdentityError: the user has not agreed, or cannot be asked.
+    """
+    if storage.is_local(run_url) and not ((_scope.get() or _Scope()).is_trusted or _is_at_terminal()):
+        run = Path(os.path.realpath(storage.absolute(run_url)))
+        if any(status.st_uid != os.geteuid() for _, status in _stat_records(run)):
+            raise IdentityError(
+                "another account has written the records of this run",
+                where=str(run),
+                fix=f"add {TRUST_OPTION} (in Python: trust_run=True)",
+            )
+    confirm_run(run_url)
+
+
 def confirm_remote_modules(run_url: str, modules: Sequence[str]) -> None:
     """List the stored modules of a remote run, whose author is unknown, and require consent to import them.
 

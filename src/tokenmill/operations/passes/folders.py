@@ -21,6 +21,7 @@ from tokenmill.errors import IdentityError, TokenmillError
 from tokenmill.executors.launch import Executor
 from tokenmill.operations.cancel import end_tasks
 from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.files.places import resolve_links
 from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.reading import driver_of
 
@@ -36,8 +37,22 @@ _BEGUN = "begun.json"
 
 def name_pass(name: str, run_url: str, arguments: object) -> str:
     """Return the name of a pass's folder. Each account has its own, since a folder holds code."""
-    digest = hashlib.sha256(json.dumps([run_url, os.getuid(), arguments]).encode()).hexdigest()
-    return f"{name}-{digest[:16]}"
+    return f"{name}-{_digest_run(run_url)}{_digest([run_url, os.getuid(), arguments])}"
+
+
+def _digest_run(run_url: str) -> str:
+    return _digest(resolve_links(run_url).rstrip("/"))
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(json.dumps(value).encode()).hexdigest()[:8]
+
+
+def check_writable(folder_url: str) -> None:
+    """Make a folder; raises StorageError if no file can be written into it."""
+    url = storage.join(folder_url, f".probe.{os.urandom(8).hex()}.partial")
+    storage.write_atomic(url, b"", durable=False)
+    storage.remove(url)
 
 
 class PassFolder:
@@ -108,8 +123,9 @@ class PassFolder:
             storage.remove(info.url)
 
 
-def list_passes(base_url: str) -> Iterator[PassFolder]:
-    """Yield the passes that are running or interrupted."""
+def list_passes(base_url: str, run_url: str = "") -> Iterator[PassFolder]:
+    """Yield the passes that are running or interrupted; with ``run_url``, only those over that run."""
+    prefix = run_url and _digest_run(run_url)
     for name in storage.list_names(storage.join(base_url, FOLDER)):
-        if re.fullmatch(PASS_PATH, f"{FOLDER}/{name}"):
+        if re.fullmatch(PASS_PATH, f"{FOLDER}/{name}") and name.rpartition("-")[2].startswith(prefix):
             yield PassFolder(base_url, name)

@@ -11,6 +11,7 @@ outputs or log. They are in the pass's ``work/DIGEST/``, in files of zstd frames
 
     items                  the items of each shard, last shard first; then the shared value
     NNNNN/SHARD.ATTEMPT    what the attempt has stored; then its results. The commit record names the attempt
+    failed                 a result is an error, so the next command runs the step as another job
 """
 
 import base64
@@ -215,12 +216,20 @@ def write_items(config: StepConfig, load: "StepLoad", shared: Any, items: Sequen
     storage.sync_names(folder)
 
 
+def skip_failed(config: StepConfig) -> StepConfig:
+    """Return the config of a step's next job if this one has stored an error, which may be corrected now."""
+    while storage.exists(storage.join(config.folder, config.digest, "failed")):
+        config = replace(config, digest=f"{int(config.digest, 16) + 1:016x}")
+    return config
+
+
 def read_results(config: StepConfig, job: JobFolder) -> Iterator[Any]:
     """Yield the results of a complete job in the order of its items; raises what its function has raised."""
     for commit in job.commits():
         path = _name_results(config, commit["shard"], commit["attempt"])
         value = _read_value(storage.join(config.folder, path), 0)
         if "error" in value:
+            storage.write_atomic(storage.join(config.folder, config.digest, "failed"), b"")
             raise _FINAL_ERRORS[value["error"]](**value["fields"])
         yield from value["results"]
 
