@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from unittest import mock
 
-from bench.dump_workloads import Measurement, load
+from bench.dump_workloads import RECORD_STEPS, Measurement, load
 from lib.program import Row, new_row
 
 from tokenmill.backends.slurm.executor import SlurmExecutor
@@ -36,8 +36,6 @@ SITE = Site(
     max_packed_workers=NUM_WORKERS,
 )
 NUM_NODES = math.ceil(NUM_WORKERS / SITE.cores_per_node)
-RECORD_STEPS = ("excerpts", "records", "logs")
-"""Their input grows with the shards of a run, and not with its text."""
 
 
 def write_holes(folder: Path, suffix: str, num_bytes: float) -> Path:

@@ -9,6 +9,7 @@ import html
 import io
 import itertools
 import random
+import shutil
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -19,13 +20,15 @@ from unittest import mock
 
 import numpy as np
 from lib.runs import write_yaml
-from lib.tasks import new_task, piece_of, port
+from lib.tasks import new_task, piece_of
 
 from tokenmill import cli, recipes, storage
 from tokenmill.api.passes.runner import PassPlace
 from tokenmill.backends.local import LocalExecutor
-from tokenmill.data.dedup import minhash
-from tokenmill.data.dedup.signatures import Band, Signatures, write_signatures
+from tokenmill.data.dedup import minhash, sweeps
+from tokenmill.data.dedup.components import forest
+from tokenmill.data.dedup.signatures import Band, Numbering, Signatures, write_signatures
+from tokenmill.data.dedup.tables import write_table
 from tokenmill.data.document import Document
 from tokenmill.data.readers import read_documents
 from tokenmill.data.stats import collect
@@ -35,7 +38,7 @@ from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.planning.forecast import Forecast
 from tokenmill.operations.passes.steps import Step, StepItem, StepLoad, StepRunner
 from tokenmill.run_folder.graph import lay_out
-from tokenmill.run_folder.jobs.job import Recipe, Task
+from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.jobs.workload import workload_of
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.training_summary.pretraining import PretrainingCount
@@ -44,6 +47,16 @@ PAGE_CHARACTERS = 2500
 NUM_PAGES = 1000
 NUM_SIGNED = 100_000
 """Pages and signed documents at the smaller size."""
+NUM_CLUSTERED = 6_000_000
+"""Clustered documents at the smaller size, which are more than the default memory holds."""
+NUM_BAND_SHARDS = 400
+"""Files of pairs that ten dumps have for each band; the larger size has as many."""
+NUM_RECORDED = 32
+"""The records of a run at the smaller size, in units of those of a shard."""
+NUM_FIXED_RECORDS = 20
+"""The part of them that a run has however few its shards are."""
+RECORD_STEPS = ("excerpts", "records", "logs")
+"""Their input grows with the shards of a run, and not with its text."""
 NUM_SAMPLED = 25_000
 """Documents that the statistics of web measure in a shard of 500 MB."""
 DUPLICATE_SHARE = 0.25
@@ -75,7 +88,7 @@ def load(name: str, model: Path, *settings: str) -> Recipe:
 
 
 def read_pages(text: Path) -> Iterator[bytes]:
-    """Yield pages of 5,000 domains as JSON lines; some repeat an earlier one, and a hundredth are removed."""
+    """Yield pages of different domains as JSON lines; some repeat an earlier one, and a hundredth are removed."""
     chance = random.Random(0)
     texts = (
         document.text[start : start + PAGE_CHARACTERS]
@@ -86,7 +99,7 @@ def read_pages(text: Path) -> Iterator[bytes]:
     for number, part in enumerate(texts):
         page = "".join(f"<p>{html.escape(line)}</p>" for line in part.split("\n"))
         pages.append(chance.choice(pages) if pages and chance.random() < DUPLICATE_SHARE else page)
-        domain = f"site{chance.randrange(5000)}.example" if number % 100 else REMOVED
+        domain = f"site{chance.randrange(10**6)}.example" if number % 100 else REMOVED
         yield storage.dump_json({"id": str(number), "url": f"https://{domain}/{number}", "text": pages[-1]})
 
 
@@ -116,7 +129,9 @@ class Measurement(StepRunner):
         )
         self.num_shards = sum(each["num_shards"] for each in self._manifests.values())
         self._run_tables()
+        self._run_clusters()
         self._run_passes()
+        self._run_records(model)
 
     def _run_recipes(self, archives: Sequence[Path], text: Path, model: Path) -> None:
         folder = self._folder
@@ -144,7 +159,7 @@ class Measurement(StepRunner):
                 seconds = sum(commit["cpu_seconds"] for commit in node.folder.commits())
                 self.timings[f"{recipe.name} {job}"] = Timing(size.input_bytes, seconds, size.seconds)
 
-    def _call(self, name: str, entry: Any, config: Any, **inputs: Sequence[Path]) -> Task:
+    def _call(self, name: str, entry: Any, config: Any, **inputs: Sequence[Path]) -> None:
         """Time an entry, whose workload refers to the first input."""
         task = new_task(self._folder / name, **inputs)
         began = time.process_time()
@@ -156,7 +171,6 @@ class Measurement(StepRunner):
         assert declared is not None
         declared = declared.including({key: size / own for key, size in sizes.items()})
         self.timings[name] = Timing(own, seconds, declared.seconds(own))
-        return task
 
     def _write_signatures(self, seed: int) -> Path:
         chance = np.random.default_rng(seed)
@@ -197,10 +211,7 @@ class Measurement(StepRunner):
 
     def _run_tables(self) -> None:
         signed = [self._write_signatures(0)]
-        pairs = port(
-            self._call("web buckets", minhash.run_buckets, minhash.BucketsConfig(), signatures=signed),
-            "pairs",
-        )
+        self._call("web buckets", minhash.run_buckets, minhash.BucketsConfig(), signatures=signed)
         config = minhash.BucketsConfig(index="index")
         self._call(
             "tenth buckets",
@@ -209,19 +220,61 @@ class Measurement(StepRunner):
             signatures=signed,
             index=9 * [self._write_signatures(1)],
         )
-        # As for a dump, the documents take many ranges, and the shards of every band find a pair again.
-        ranges = minhash.ClustersConfig(memory_bytes=2_000_000)
-        self._call(
-            "web clusters",
-            minhash.run_clusters,
-            ranges,
-            signatures=signed,
-            pairs=minhash.SignaturesConfig.num_bands * pairs,
-        )
         tallies = self._write_tallies()
         self._call(
             "web statistics", collect.run_merge, collect.SummaryConfig(), tallies=3 * self._times * [tallies]
         )
+
+    def _run_clusters(self) -> None:
+        """Cluster as for ten dumps: in ranges of real size that share mailboxes, with numbers of 64 bits."""
+        chance = np.random.default_rng(0)
+        folder, count = self._folder / "web clusters", self._times * NUM_CLUSTERED
+        folder.mkdir()
+        none = np.empty(0, np.uint64)
+        bands = [Band(hashes=none, checks=none, numbers=none)]  # the job does not read them
+        signed = {first: folder / f"{first}.table" for first in range(0, count, NUM_CLUSTERED)}
+        for first, path in signed.items():
+            documents = chance.integers(0, 2**63, (NUM_CLUSTERED, 4), np.uint64)
+            documents[:, 0] = np.arange(first, first + NUM_CLUSTERED)
+            runs = np.array([[first, first + NUM_CLUSTERED - 1, NUM_CLUSTERED]], np.uint64)
+            with path.open("wb") as file:
+                write_signatures(file, Signatures(settings=1, bands=bands, documents=documents, runs=runs))
+        pairs = forest(chance.integers(0, count, (int(DUPLICATE_SHARE * count), 2), np.uint32), count)
+        tables = [folder / f"{number}.pairs" for number in range(NUM_BAND_SHARDS * self._times // 10)]
+        for number, path in enumerate(tables):
+            with path.open("wb") as file:
+                write_table(file, "pairs", pairs[number :: len(tables)])
+        with (
+            mock.patch.object(Numbering, "dtype", np.dtype(np.uint64)),
+            mock.patch.object(sweeps, "_MAX_BOXES", 11),  # both sizes then take two levels, as ten dumps do
+        ):
+            self._call(
+                folder.name,
+                minhash.run_clusters,
+                minhash.ClustersConfig(),
+                signatures=list(signed.values()),
+                pairs=minhash.SignaturesConfig.num_bands * tables,  # every band finds each pair again
+            )
+        shutil.rmtree(folder)
+        # The workload refers to signatures with their bands, such as those of the buckets.
+        timing = self.timings[folder.name]
+        num_bytes = self.timings["web buckets"].num_bytes * NUM_CLUSTERED / NUM_SIGNED
+        timing.declared_seconds *= num_bytes / timing.num_bytes
+        timing.num_bytes = num_bytes
+
+    def _run_records(self, model: Path) -> None:
+        """Time the steps on records in a run of many shards, since the other runs have few at both sizes."""
+        pages = (self._folder / "pages.jsonl").read_bytes().splitlines(keepends=True)
+        for number in range(self._times * NUM_RECORDED - NUM_FIXED_RECORDS):
+            (self._folder / f"few{number:04d}.jsonl").write_bytes(b"".join(pages[5 * number :][:5]))
+        cut = ("jobs.extract.sharding.target_bytes=1", "jobs.extract.sharding.split_files=false")
+        recipe = load("web", model, f"inputs.crawl={self._folder}/few*.jsonl", *cut)
+        run = str(self._folder / "records")
+        run_recipe(replace(recipe, jobs=recipe.jobs[:2]), run, LocalExecutor())
+        timings: dict[str, Timing] = defaultdict(Timing)
+        with mock.patch.multiple(self, timings=timings, loads=defaultdict(list)):
+            self._remove(run)
+        self.timings.update({name: each for name, each in timings.items() if name.endswith(RECORD_STEPS)})
 
     def _run_passes(self) -> None:
         run = str(self._folder / "web")
@@ -250,18 +303,12 @@ class Measurement(StepRunner):
         with mock.patch.object(PretrainingCount, "add", lambda own, stretch, _: add(own, stretch, num_steps)):
             self._run_command("training-summary", model)
         self._run_command("verify", run)
-        for each in (run, str(self._folder / "next")):
-            self._run_command(
-                "remove",
-                each,
-                "--domain",
-                REMOVED,
-                "--text",
-                "a sentence that no page has",
-                "--reason",
-                "bench",
-                "--yes",
-            )
+        self._remove(run)
+        self._remove(str(self._folder / "next"))
+
+    def _remove(self, run: str) -> None:
+        rules = ("--domain", REMOVED, "--text", "a sentence that no page has")
+        self._run_command("remove", run, *rules, "--reason", "bench", "--yes")
 
     def _run_command(self, *words: str) -> None:
         self._command = words[0]

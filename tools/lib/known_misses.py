@@ -24,12 +24,6 @@ class KnownMiss:
 
 KNOWN_MISSES = (
     KnownMiss(
-        report="bench_dump",
-        row="web in one run, clusters:",
-        at_most=7.5,
-        reason="one task clusters ten dumps; dump by dump it takes a tenth",
-    ),
-    KnownMiss(
         report="structure",
         row="held-out loss on (wikipedia|novels):",
         at_most=1.04,

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from tokenmill.data.dedup import sweeps
 from tokenmill.data.dedup.clusters import ClustersConfig, run_clusters
 from tokenmill.data.dedup.components import Pairs
 from tokenmill.data.dedup.signatures import Band, Numbering, Signatures, write_signatures
@@ -84,6 +85,33 @@ def test_any_memory_gives_the_same_files(prepare: Prepare, name: str) -> None:
         task = cluster(memory_bytes)
         assert outcome(task) == wanted
         assert not list(Path(task.job_url).glob(".scratch*"))
+
+
+@pytest.mark.parametrize("name", shapes())
+@pytest.mark.parametrize(("max_boxes", "memory_bytes"), [(2, 560), (5, 9520)])
+def test_ranges_that_share_mailboxes_give_the_same_files(
+    prepare: Prepare, monkeypatch: pytest.MonkeyPatch, name: str, max_boxes: int, memory_bytes: int
+) -> None:
+    monkeypatch.setattr(sweeps, "_MAX_BOXES", max_boxes)
+    monkeypatch.setattr(sweeps, "_MAX_WIDTH", 7)
+    monkeypatch.setattr(sweeps, "_BLOCK_BYTES", 200)
+    cluster = prepare(SIZE, shapes()[name])
+    assert outcome(cluster(memory_bytes)) == outcome(cluster(ALL))
+
+
+def test_many_ranges_do_not_shorten_the_writes(prepare: Prepare, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sweeps, "_MAX_BOXES", 4)
+    size, buffer_bytes = 128_000, 8000  # 64 ranges
+    cluster = prepare(size, np.random.default_rng(2).integers(0, size, (size // 16, 2)))
+    written, write = [], sweeps._Scratch.write
+
+    def count(scratch: Any, *arrays: Any) -> int:
+        written.append(sum(array.nbytes for array in arrays))
+        return write(scratch, *arrays)
+
+    monkeypatch.setattr(sweeps._Scratch, "write", count)
+    cluster(20 * buffer_bytes)
+    assert np.median(written) > buffer_bytes / 8
 
 
 @pytest.mark.slow

@@ -14,7 +14,9 @@ Sibeyn 2004, "External connected components", SWAT; time-forward processing: Chi
 
 import contextlib
 import functools
+import itertools
 import tempfile
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -42,6 +44,17 @@ _DOCUMENT_BYTES = 80
 """Memory per document of a range if each is in another cluster, with its share of the buffers."""
 _BUFFER_BYTES = 4
 """Rows that are held before they are written, in bytes per document of a range."""
+_ARRAY_BYTES = 128
+"""Memory of an array beside its rows."""
+_BLOCK_BYTES = 1 << 20
+"""Rows are handled in blocks that stay in the processor's cache."""
+_MAX_WIDTH = 1 << 19
+"""The arrays of a range are visited at random, which takes far longer once they outgrow that cache."""
+_NUM_BUFFERS = 8
+"""Buffers that share the memory which narrower ranges leave; two levels of mailboxes fill four at a time."""
+_MAX_BOXES = 256
+"""A full buffer is written as one chunk for each box. With a box for each range, the chunks would get ever
+shorter, and their number would grow with the square of the documents."""
 _STATE = slice(1, 7)
 """Columns of ``state_rows`` in a row for another range; the receiver is before them, the sender after."""
 
@@ -70,6 +83,10 @@ class _Scratch:
             self._file.flush()
         return offset
 
+    def rewind(self) -> None:
+        """Write over the contents from now on, which costs less than new space."""
+        self._size = 0
+
     def read_into(self, offset: int, *arrays: Array) -> None:
         """Fill contiguous arrays with the bytes from an offset on."""
         with self._errors():
@@ -91,55 +108,108 @@ class _Scratch:
             raise StorageError(
                 "could not use a scratch file for the clusters",
                 where=self._folder,
-                expected="about 70 free bytes per document",
+                expected="about 70 free bytes per document, or 120 above 4 billion documents",
                 got=f"{type(error).__name__}: {error}",
                 fix="free space, then run again; for a run on an object store, set TMPDIR to a larger disk",
             ) from error
 
 
 class _Mailboxes:
-    """Rows for ranges of ``width`` documents, to be read in any order; the first column is the receiver.
+    """Rows like ``row`` for some ranges of ``width`` documents; the first column is the receiver.
 
-    The chunks of a range are a linked list in the file, so that memory does not grow with their number.
+    The chunks of a box are a linked list in a file, so that memory does not grow with their number. With
+    more ranges than boxes, neighbours share a box, which is sorted into further mailboxes when one of them is
+    read. So the ranges should be read in ascending or descending order.
     """
 
-    def __init__(self, scratch: _Scratch, width: int, dtype: Any, columns: int) -> None:
-        self._scratch, self._width, self._dtype, self._columns = scratch, width, dtype, columns
-        self.block_rows = max(1, _BUFFER_BYTES * width // (columns * np.dtype(dtype).itemsize))
-        self._held: list[Array] = []
-        self._num_held = 0
-        self._last: dict[int, tuple[int, int]] = {}  # range -> offset and rows of its last chunk
+    def __init__(self, folder: str, ranges: range, width: int, row: Array, buffer_bytes: int) -> None:
+        self._scratch = _Scratch(folder)
+        self._folder, self._width, self._row, self._buffer_bytes = folder, width, row, buffer_bytes
+        self.block_rows = max(1, min(_BLOCK_BYTES, buffer_bytes) // row.nbytes)
+        self._inner: _Mailboxes | None = None
+        self.reset(ranges)
+
+    def reset(self, ranges: range) -> None:
+        """Forget all rows, and take those of these ranges."""
+        self._scratch.rewind()
+        self._ranges, self._box_ranges = ranges, -(-len(ranges) // _MAX_BOXES)
+        self._held: dict[int, list[Array]] = defaultdict(list)
+        self._held_bytes = 0
+        self._last: dict[int, tuple[int, int]] = {}  # box -> offset and rows of its last chunk
+        self._inner_box: int | None = None  # the box whose rows the inner mailboxes have
+
+    def close(self) -> None:
+        """Free the space and the memory."""
+        self._held.clear()
+        self._scratch.close()
+        if self._inner:
+            self._inner.close()
 
     def post(self, rows: Array) -> None:
         """Add rows."""
-        self._held.append(rows)
-        self._num_held += len(rows)
-        if self._num_held >= self.block_rows:
-            self._flush()
+        if not len(rows):
+            return
+        boxes = _places(rows, self._ranges.start * self._width) // (self._box_ranges * self._width)
+        for box, part in _split_rows(rows, boxes.astype(np.uint8)):
+            self._held[box].append(part)
+            self._held_bytes += part.nbytes + _ARRAY_BYTES
+            if self._inner and box == self._inner_box:
+                self._inner.post(part)
+        if self._held_bytes >= self._buffer_bytes:
+            for box in list(self._held):
+                self._flush(box)
+            self._held_bytes = 0
 
     def read(self, index: int) -> Iterator[Array]:
-        """The rows of a range, in chunks."""
-        self._flush()
-        offset, count = self._last.get(index, (0, 0))
-        while count:
-            link, rows = np.empty(2, np.int64), np.empty((count, self._columns), self._dtype)
-            self._scratch.read_into(offset, link, rows)
-            offset, count = link.tolist()
-            yield rows
+        """The rows of a range, in chunks; meanwhile rows may be posted to other ranges."""
+        box = (index - self._ranges.start) // self._box_ranges
+        if self._box_ranges == 1:
+            return self._read_box(box)
+        ranges = self._ranges[box * self._box_ranges : (box + 1) * self._box_ranges]
+        if self._inner is None:
+            self._inner = _Mailboxes(self._folder, ranges, self._width, self._row, self._buffer_bytes)
+        if box != self._inner_box:
+            self._inner.reset(ranges)
+            self._inner_box = box
+            for rows in self._read_box(box):
+                self._inner.post(rows)
+        return self._inner.read(index)
 
-    def _flush(self) -> None:
-        held, num_held, self._held, self._num_held = self._held, self._num_held, [], 0
-        if not num_held:
-            return
-        rows = np.concatenate(held)
-        held.clear()
-        ranges = rows[:, 0] // self._width
-        ranges = ranges.astype(np.min_scalar_type(int(ranges.max())))  # small integers get a radix sort
-        order = np.argsort(ranges, kind="stable")
-        for part in np.split(order, np.flatnonzero(np.diff(ranges[order])) + 1):
-            index = int(ranges[part[0]])
-            link = np.array(self._last.get(index, (0, 0)), np.int64)
-            self._last[index] = self._scratch.write(link, rows.take(part, axis=0)), len(part)
+    def _read_box(self, box: int) -> Iterator[Array]:
+        """Yield the rows of a box in full blocks, however long its chunks are."""
+        self._flush(box)
+        link = np.array(self._last.get(box, (0, 0)), np.int64)
+        offset, count = 0, 0
+        while count or link[1]:
+            rows, filled = np.empty((self.block_rows, len(self._row)), self._row.dtype), 0
+            while filled < len(rows) and (count or link[1]):
+                if not count:
+                    offset, count = link.tolist()
+                    self._scratch.read_into(offset, link)
+                    offset += link.nbytes
+                part = rows[filled : filled + count]
+                self._scratch.read_into(offset, part)
+                offset, count, filled = offset + part.nbytes, count - len(part), filled + len(part)
+            yield rows[:filled]
+
+    def _flush(self, box: int) -> None:
+        if parts := self._held.pop(box, None):
+            link, count = np.array(self._last.get(box, (0, 0)), np.int64), sum(map(len, parts))
+            if (
+                count * self._row.nbytes < len(parts) * _BLOCK_BYTES // 8
+            ):  # a copy costs less than many short writes
+                parts = [np.concatenate(parts)]
+            self._last[box] = self._scratch.write(link, *parts), count
+
+
+def _split_rows(rows: Array, boxes: npt.NDArray[np.uint8]) -> Iterator[tuple[int, Array]]:
+    """Yield each box that occurs, and its rows."""
+    if (boxes[1:] < boxes[:-1]).any():  # the files of pairs are mostly in order already
+        order = np.argsort(boxes, kind="stable")  # small integers get a radix sort
+        rows, boxes = rows.take(order, axis=0), boxes.take(order)
+    edges = np.flatnonzero(boxes[1:] != boxes[:-1]) + 1
+    for start, end in itertools.pairwise([0, *edges.tolist(), len(rows)]):
+        yield int(boxes[start]), rows[start:end]
 
 
 class Sweeps:
@@ -147,7 +217,7 @@ class Sweeps:
 
     Args:
         files: signatures of the documents.
-        width: documents of a range.
+        width: documents that fit the memory; no range has more.
         folder: local or mounted folder for the scratch files.
 
     Attributes:
@@ -159,27 +229,40 @@ class Sweeps:
     """
 
     def __init__(self, files: SignatureFiles, width: int, folder: str) -> None:
-        self._files, self._width, self._folder = files, width, folder
+        self._files, self._width, self._folder = files, min(width, _MAX_WIDTH), folder
+        spare_bytes = _DOCUMENT_BYTES * (width - self._width)
+        self._buffer_bytes = _BUFFER_BYTES * self._width + spare_bytes // _NUM_BUFFERS
         self._total, self._dtype = files.numbering.total, files.numbering.dtype
-        self._scratch = _Scratch(folder)
-        self._partial = _Mailboxes(self._scratch, width, np.uint64, 8)
+        self._ranges = range(-(-self._total // self._width))
+        with contextlib.ExitStack() as stack:
+            self._scratch = stack.enter_context(contextlib.closing(_Scratch(folder)))
+            self._partial = stack.enter_context(self._open_mailboxes(np.uint64, 8))
+            self._replies = stack.enter_context(self._open_mailboxes(np.uint64, 7))
+            self._stack = stack.pop_all()
         self._stored: dict[int, tuple[int, int, int]] = {}  # range -> offset, clusters away, all clusters
         self.num_members, self.num_survivors = 0, 0
 
     def close(self) -> None:
         """Free the scratch space."""
-        self._scratch.close()
+        self._stack.close()
+
+    def _open_mailboxes(self, dtype: Any, columns: int) -> contextlib.closing[_Mailboxes]:
+        row = np.empty(columns, dtype)
+        return contextlib.closing(
+            _Mailboxes(self._folder, self._ranges, self._width, row, self._buffer_bytes)
+        )
 
     def descend(self, blocks: Iterable[Pairs]) -> None:
         """Join all pairs; a self-pair marks a document that matches the index."""
-        with contextlib.closing(_Scratch(self._folder)) as scratch:
-            pairs = _Mailboxes(scratch, self._width, self._dtype, 2)
+        with self._open_mailboxes(self._dtype, 2) as pairs:
             for block in blocks:
-                rows = np.empty(block.shape, self._dtype)
-                left, right = block[:, 0], block[:, 1]
-                rows[:, 0], rows[:, 1] = np.maximum(left, right), np.minimum(left, right)
-                pairs.post(rows)
-            for index in reversed(range(-(-self._total // self._width))):
+                for start in range(0, len(block), pairs.block_rows):
+                    left, right = block[start : start + pairs.block_rows].T
+                    rows = np.empty((len(left), 2), self._dtype)
+                    np.maximum(left, right, out=rows[:, 0])
+                    np.minimum(left, right, out=rows[:, 1])
+                    pairs.post(rows)
+            for index in reversed(self._ranges):
                 self._pass_down(index, *self._trees(index, pairs))
 
     def _trees(self, index: int, pairs: _Mailboxes) -> tuple[Ids, Marks]:
@@ -215,7 +298,6 @@ class Sweeps:
 
     def ascend(self) -> Iterator[tuple[int, Clusters, SortKeyBlocks]]:
         """First document, final clusters and sort keys of each range, in order."""
-        replies = _Mailboxes(self._scratch, self._width, np.uint64, 7)
         for index in sorted(self._stored):
             first, last = self._bounds(index)
             offset, num_away, count = self._stored[index]
@@ -227,16 +309,22 @@ class Sweeps:
                 earlier=np.empty(count, np.bool_),
             )
             self._scratch.read_into(offset, *_own_arrays(clusters))
-            for rows in replies.read(index):
+            for rows in self._replies.read(index):
                 adopt(clusters, _places(rows, first), rows[:, _STATE])
             for rows in self._partial.read(index):
                 indices = clusters.labels[_places(rows, first)].astype(np.int64) - 1
-                replies.post(np.column_stack([rows[:, -1], state_rows(clusters, indices)]))
+                self._replies.post(np.column_stack([rows[:, -1], _take_states(clusters, indices)]))
             yield first, clusters, functools.partial(self._files.documents, first, last)
             del clusters
 
     def _bounds(self, index: int) -> tuple[int, int]:
         return index * self._width, min((index + 1) * self._width, self._total)
+
+
+def _take_states(clusters: Clusters, indices: npt.NDArray[np.int64]) -> Rows:
+    """Return ``state_rows`` of clusters in random order, for which ``take`` is faster than indexing."""
+    parts = (clusters.best, clusters.state, clusters.earlier)
+    return np.column_stack([part.take(indices, axis=0) for part in parts])
 
 
 def _places(rows: Rows, first: int) -> npt.NDArray[np.int64]:

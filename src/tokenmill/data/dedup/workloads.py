@@ -140,7 +140,7 @@ def clusters(over: str, memory_bytes: int) -> Workload:
     """Workload of the clustering in one task."""
     return Workload(
         over=over,
-        seconds_per_gb=4.5,
+        seconds_per_gb=3.5,
         max_shards=1,
         memory_bytes=_PROCESS_BYTES + memory_bytes,
         outputs={"clusters": 0.05, "leaving": 0.005},
