@@ -88,7 +88,7 @@ def load(name: str, model: Path, *settings: str) -> Recipe:
 
 
 def read_pages(text: Path) -> Iterator[bytes]:
-    """Yield pages of different domains as JSON lines; some repeat an earlier one, and a hundredth are removed."""
+    """Yield pages of many domains as JSON lines; some repeat an earlier one, and a hundredth are removed."""
     chance = random.Random(0)
     texts = (
         document.text[start : start + PAGE_CHARACTERS]
