@@ -27,7 +27,7 @@ def run_decode(part: StepPart) -> Iterator[Any]:
     return search_tokens(part, TokenizerFinder(given=part.shared["tokenizer"]), by_text=True)
 
 
-@pass_step("tokens", seconds_per_gb=4)
+@pass_step("tokens", seconds_per_gb=8)
 def run_tokens(part: StepPart) -> Iterator[Any]:
     """Entry: find the hits in tokens, by their provenance where they have one."""
     return search_tokens(part, TokenizerFinder(given=part.shared["tokenizer"]), by_text=False)

@@ -29,6 +29,8 @@ __all__ = ["Folding", "folded_heartbeats", "folds_early", "remove_leases"]
 
 _EVERY = 100
 """Shards between two folds of a thousand."""
+_CLAIM_SECONDS = 600.0
+"""Age from which a claim is taken for that of a task which has died while it folded."""
 _HEARTBEAT = re.compile(r"heartbeats/[^/.]+/.*\.json")
 """A folder with a dot is of the pools that waited for the plan, which are no tasks."""
 _log = logging.getLogger("tokenmill.worker")
@@ -50,42 +52,47 @@ class Folding:
         """Called by the task that has committed a shard."""
         if (shard + 1) % _EVERY == 0 and folds_early(self._url, shard + 1):
             with _logging_errors():
-                self._fold_if_first(shard // PER_GROUP, min_done=0)
+                self._fold_alone(shard // PER_GROUP)
 
     def after_task(self, groups: Iterable[int], num_shards: int) -> None:
         """Called by a task that has no shard left, with the thousands in which it has done one."""
         for group in groups if folds_early(self._url, num_shards) else ():
             with _logging_errors():
-                if not storage.exists(self._commits.segment_url(group * PER_GROUP)):
-                    self._fold_if_first(group, min_done=PER_GROUP)
-
-    def _fold_if_first(self, group: int, *, min_done: int) -> None:
-        """Fold a thousand, unless another task is doing that.
-
-        Tasks that start together reach their hundredth shards together, and would all read the same files.
-        The claim of one that dies meanwhile holds for half a thousand shards at most.
-        """
-        num_done = len(self._commits.indices_of(group))
-        claim = f"leases/all.folding/{group}.{2 * num_done // PER_GROUP}.json"
-        if num_done < min_done or not self._claim(claim):
-            return
-        try:
-            self._fold_group(group, has_ended=False)
-            self._commits.fold_segment(group)
-        finally:
-            Remover(self._url, is_state=True).remove(claim)
-
-    def _claim(self, path: str) -> bool:
-        try:
-            return storage.publish_once(storage.join(self._url, path), b"{}", durable=False)
-        except StorageError:  # under a full quota, folding is what makes room
-            return True
+                is_folded = storage.exists(self._commits.segment_url(group * PER_GROUP))
+                if not is_folded and len(self._commits.indices_of(group)) == PER_GROUP:
+                    self._fold_alone(group)
 
     def after_job(self, num_shards: int, *, has_ended: bool) -> None:
         """Called for a complete job; ``has_ended``: none of its tasks still runs."""
-        if folds_early(self._url, num_shards):
-            with _logging_errors():
-                self.fold(num_shards, is_complete=True, has_ended=has_ended)
+        if not folds_early(self._url, num_shards):
+            return
+        with _logging_errors():
+            if has_ended:
+                self.fold(num_shards, is_complete=True, has_ended=True)
+                return
+            for first in range(0, num_shards, PER_GROUP):
+                self._fold_alone(first // PER_GROUP, min(PER_GROUP, num_shards - first))
+
+    def _fold_alone(self, group: int, num_shards: int = PER_GROUP) -> None:
+        """Fold a thousand, unless another task is doing that; the driver and ``gc`` fold what is left.
+
+        Tasks that start together reach their hundredth shards together, and would all read the same files.
+        """
+        claim = f"leases/all.folding/{group}.json"
+        if not self._claim(storage.join(self._url, claim)):
+            return
+        try:
+            self._fold_group(group, has_ended=False)
+            self._commits.fold_segment(group, num_shards)
+        finally:
+            Remover(self._url, is_state=True).remove(claim)
+
+    def _claim(self, url: str) -> bool:
+        try:
+            is_first = storage.publish_once(url, b"{}", durable=False)
+        except StorageError:  # under a full quota, folding is what makes room
+            return True
+        return is_first or (storage.age_seconds(url, self._url) or 0.0) > _CLAIM_SECONDS
 
     def fold(self, num_shards: int, *, is_complete: bool, has_ended: bool) -> int:
         """Fold the files of the shards that are done; returns the number of logs and records folded.
