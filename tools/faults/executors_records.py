@@ -209,7 +209,9 @@ def singletons(world: World, seed: int) -> Result:
         return result
     folder = case.folder / "bin"
     folder.mkdir()
-    real = f'exec {shutil.which("srun")} $(echo "$@" | sed s/--mpi=pmi./--mpi=none/)\n'
+    # Each word is kept whole, since one of them is a line of Python.
+    real = 'for w; do shift; case $w in --mpi=pmi*) w=--mpi=none ;; esac; set -- "$@" "$w"; done\n'
+    real += f'exec {shutil.which("srun")} "$@"\n'
     (folder / "srun").write_text(SRUN + (real if world.cluster else ALONE))
     (folder / "srun").chmod(0o755)
     path = f"{folder}{os.pathsep}{case.environment()['PATH']}"

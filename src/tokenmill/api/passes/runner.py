@@ -388,8 +388,8 @@ def _explain_errors(job: JobFolder) -> Iterator[None]:
         yield
     except TokenmillError as error:
         error.fill(PILOT_ADVICE, "")
-        last = {each["shard"]: each for each in job.attempts()} if isinstance(error, JobError) else {}
-        if any(each.get("class") == "disk" for each in last.values()):
+        last = {each.shard: each for each in job.read_attempts()} if isinstance(error, JobError) else {}
+        if any(each.recorded_kind == "disk" for each in last.values()):
             raise error from OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         raise
 
