@@ -205,6 +205,14 @@ def test_a_removal_that_needs_a_repair_or_space_is_withdrawn(run, monkeypatch, e
     assert run.verify()["damages"] == []
 
 
+def test_a_job_that_always_fails_does_not_bar_the_run(run, monkeypatch):
+    monkeypatch.setattr(staging, "cut_rows", fail(KeyError("a bug")))
+    for _ in range(2):
+        with pytest.raises(JobError):
+            run.remove(id="1", yes=True, **JOBS)
+    assert run.verify()["damages"] == []
+
+
 def test_a_corrected_error_repeats_only_its_step(run, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(scan, "_has_trace", fail(InputError("add --tokenizer FILE")))

@@ -54,3 +54,14 @@ def test_what_fits_no_sparse_filter_gets_the_jobs_of_edition_4(settings):
 
 def test_the_short_key_earlier_fits_one_option():
     assert load("dclm", "dedup.inputs.earlier=crawl", "earlier=earlier")["bits"].inputs["earlier"] == "crawl"
+
+
+@pytest.mark.parametrize("setting", ["workload.memory_bytes=9000000000", "config.reader.input=documents"])
+def test_a_neutral_override_keeps_the_divided_filter(setting):
+    assert "bits" in load("dclm", f"jobs.dedup.{setting}")
+
+
+def test_two_shardings_of_a_filter_that_stays_divided_get_a_warning(caplog):
+    sizes = ("jobs.ngrams.sharding.target_bytes=1000", "jobs.dedup.sharding.target_bytes=2000")
+    load("dclm", *sizes, "jobs.bits.resources.cpus=2")
+    assert "give both the same sharding" in caplog.text

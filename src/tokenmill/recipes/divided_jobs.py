@@ -42,16 +42,21 @@ def align_bloom_jobs(draft: RecipeDraft) -> RecipeDraft:
         if len(seconds) != 1:
             continue
         second = seconds[0]
-        shared = _fill_in(draft, first, "sharding", _read(draft, second, "sharding"))
-        shared = _fill_in(shared, second, "sharding", _read(draft, first, "sharding"))
+        shared = draft
+        for section in ("sharding", "workload"):  # the size of shards follows from both
+            shared = _fill_in(shared, first, section, _read(draft, second, section))
+            shared = _fill_in(shared, second, section, _read(draft, first, section))
         obstacle = _find_obstacle(shared, first, merge, second)
         is_wanted = any(find_job_overrides(draft, merge))
         if obstacle and is_shipped(draft.place.source) and not is_wanted:
             message = "warning: every task of %s and %s holds the whole Bloom filter, because of their %s"
             _log.warning(message, first, second, obstacle)
             draft = _make_whole(draft, first, merge, second)
-        else:
-            draft = _move_earlier(shared, second, merge)
+            continue
+        if obstacle in ("sharding", "workload"):
+            message = "warning: %s will fail unless it has the shards of %s; give both the same %s"
+            _log.warning(message, second, first, obstacle)
+        draft = _move_earlier(shared, second, merge)
     return draft
 
 
@@ -73,12 +78,17 @@ def _find_obstacle(draft: RecipeDraft, first: str, merge: str, second: str) -> s
     fits = {
         "entry": (one.get("entry"), other.get("entry")) == (f"{_BLOOM}.run_fill", f"{_BLOOM}.run_filter"),
         "config": filling.get("sparse") and all(judging.get(key) == key for key in ("filters", "answers")),
-        "config.reader": filling.get("reader") == judging.get("reader"),
+        "config.reader": _read_reader(filling) == _read_reader(judging),
         "inputs": draft.inputs_of(merge).items() <= inputs.items() <= draft.inputs_of(second).items(),
-        "sharding": one.get("sharding") == other.get("sharding"),
-        "workload": one.get("workload") == other.get("workload"),
+        "sharding": _read(draft, first, "sharding") == _read(draft, second, "sharding"),
+        "workload": _read(draft, first, "workload") == _read(draft, second, "workload"),
     }
     return next((key for key, is_fit in fits.items() if not is_fit), "")
+
+
+def _read_reader(config: Mapping[str, Any]) -> object:
+    reader = config.get("reader", {})
+    return {"input": "documents", **reader} if isinstance(reader, Mapping) else reader
 
 
 def _make_whole(draft: RecipeDraft, first: str, merge: str, second: str) -> RecipeDraft:
@@ -110,7 +120,7 @@ def _read(draft: RecipeDraft, job: str, section: str) -> Mapping[str, Any]:
 
 def _fill_in(draft: RecipeDraft, job: str, section: str, values: Mapping[str, Any]) -> RecipeDraft:
     written = draft.jobs[job].get(section, {})
-    if not isinstance(written, Mapping):
+    if not values or not isinstance(written, Mapping):
         return draft
     return draft.with_job(job, {**draft.jobs[job], section: {**values, **written}})
 

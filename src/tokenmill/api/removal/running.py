@@ -18,7 +18,7 @@ from tokenmill.data.removal.record import Removal, read_removals
 from tokenmill.data.removal.request import Request
 from tokenmill.data.removal.scan import ScanResult, measure_scan, scan_run
 from tokenmill.data.removal.staging import measure_staging
-from tokenmill.errors import TokenmillError
+from tokenmill.errors import JobError, TokenmillError
 from tokenmill.executors.control.driver_lock import lock_run
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.launch import Executor
@@ -122,12 +122,18 @@ class RemovalTask:
 
     def _prepare(self, request: Request, begun: Removal | None) -> dict[str, Any]:
         entries = sorted(request.entries)
+
+        def can_continue(error: BaseException) -> bool:
+            # A job that fails every time would else bar the run for ever.
+            has_failed_again = begun is not None and isinstance(error, JobError)
+            return not has_failed_again and self._can_continue(error)
+
         try:
             # Other passes hold names of documents, and their tasks would read the files that are replaced.
-            with self.place.open("remove", entries, is_alone=True, keeps=self._can_continue) as runner:
+            with self.place.open("remove", entries, is_alone=True, keeps=can_continue) as runner:
                 return self._stage(request, begun, runner)
         except Exception as error:
-            if not (self._can_continue(error) or journal.has_journal(self.run_url)):
+            if not (can_continue(error) or journal.has_journal(self.run_url)):
                 self._withdraw(entries)
             raise
 
