@@ -19,6 +19,7 @@ from tokenmill import storage
 from tokenmill.backends.queues import recipe_status
 from tokenmill.errors import IdentityError, TokenmillError
 from tokenmill.executors.launch import Executor
+from tokenmill.object_store.names import RUN_JSON
 from tokenmill.operations.cancel import end_tasks
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.files.places import resolve_links
@@ -96,7 +97,7 @@ class PassFolder:
     def empty(self) -> None:
         """End it, and delete all but the lock."""
         self.end()
-        self._remover.remove(f"{self._path}/run/run.json")  # first, since half a run cannot be cancelled
+        self._remover.remove(f"{self._path}/run/{RUN_JSON}")  # first: half a run cannot be cancelled
         self._delete(f"{self._path}/work")
         self._delete(f"{self._path}/run")
 
