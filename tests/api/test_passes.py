@@ -22,6 +22,7 @@ from tokenmill.backends.local import LocalExecutor
 from tokenmill.cli import app
 from tokenmill.data.inspect import page, search
 from tokenmill.data.removal import journal, scan, staging
+from tokenmill.data.writers import PortWriter
 from tokenmill.errors import (
     ConfigError,
     FormatError,
@@ -211,6 +212,34 @@ def test_a_job_that_always_fails_does_not_bar_the_run(run, monkeypatch):
         with pytest.raises(JobError):
             run.remove(id="1", yes=True, **JOBS)
     assert run.verify()["damages"] == []
+
+
+def test_the_error_of_a_repair_does_not_quote_a_removed_document(tmp_path, monkeypatch):
+    write = PortWriter.write
+
+    def write_most(self, document):
+        if document.id == "7" and "rejected_by" not in document.metadata:
+            raise FormatError(f"cannot write {document.text}")
+        return write(self, document)
+
+    def find_quotes():
+        files = (path for path in Path(run).rglob("*") if path.suffix in (".json", ".log", ".html"))
+        return [path for path in files if b"page 7 word" in path.read_bytes()]
+
+    monkeypatch.setattr(PortWriter, "write", write_most)
+    run = start(tmp_path, tmp_path / "runs/a")
+    assert any(path.suffix == ".log" for path in find_quotes())
+    log = Path(run, "controllers/a/4.out")
+    log.parent.mkdir(parents=True)
+    log.write_text("page 7 word word word\n")
+    os.utime(log, (1000, 1000))
+    run.remove(text="page 7 word", yes=True)
+    assert ("word" in log.read_text(), log.stat().st_mtime) == (False, 1000)
+    for path in Path(run).glob("jobs/*/data/documents/*"):
+        path.unlink()
+    run.verify(repair=True)
+    start(tmp_path, run.path)
+    assert run.verify()["damages"] == find_quotes() == []
 
 
 def test_a_corrected_error_repeats_only_its_step(run, monkeypatch):

@@ -192,6 +192,9 @@ class DocumentGuard:
 
     def _record(self, document: Document, fault: DocumentFault, error: BaseException | None = None) -> None:
         fault = replace(fault, detail=self._task.redact(fault.detail))
+        if self._may_be_removed(document):  # a repair reads it again, and the error may quote it
+            fault = replace(fault, name="(removed)", detail="the error is not shown")
+            error = None
         self._task.log.warning("skipped: %s", fault, exc_info=error)
         self._task.counters.add(SKIPPED_COUNTER + fault.kind, 1)
         self._watch.num_skipped += 1
@@ -199,6 +202,13 @@ class DocumentGuard:
             self._watch.examples.append(fault)
         if self._on_skip is not None:
             self._on_skip(document, fault)
+
+    def _may_be_removed(self, document: Document) -> bool:
+        match = self._watch.match_removed
+        try:
+            return match is not None and bool(match(document))
+        except (AttributeError, TypeError, ValueError):  # the block has left values of other types
+            return True
 
     def _refuse_endless_search(self) -> None:
         """Apply the tolerance to the documents so far, since each crash or stall costs two attempts."""

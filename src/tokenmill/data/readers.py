@@ -300,6 +300,7 @@ def account_of(task: Task, *, progress: Literal["eta", "count", "none"] = "eta")
     account.reads_nested_names = functools.cache(lambda: open_job_folder(task).revision > 5)
     if rules := read_run_rules(task):
         account.is_removed = rules.is_removed
+        task.document_watch.match_removed = rules.match
     if progress != "none" and task.job.layout != "gang":
         account.progress = ReadProgress(task, with_eta=progress == "eta")
     return account

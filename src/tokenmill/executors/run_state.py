@@ -119,7 +119,7 @@ def _incomplete_status(folder: JobFolder, driven: bool, queue: QueueAnswer | Non
     elif activity.kind != "queued" and (refusal := _read_refusal(folder)):
         message = refusal
     elif launch:
-        message = message or _submission_message(folder, launch)
+        message = message or _submission_message(folder, launch, is_running=activity.kind == "running")
     return JobStatus(
         name=str(folder.record["job"]["name"]),
         state=state,
@@ -217,11 +217,13 @@ def read_progress(folder: JobFolder, leased: set[int]) -> Mapping[str, Any]:
     return now if now["shard"] in leased else {}
 
 
-def _submission_message(folder: JobFolder, launch: str) -> str:
+def _submission_message(folder: JobFolder, launch: str, *, is_running: bool) -> str:
     """State of the newest submission of a job that has no running task."""
     is_shared = folder.intent(launch).get("allocation") == launch
     if not is_shared and (tail := folder.output_tail(launch)):
-        return f"no task works on it now; the last output of its tasks: {tail}"
+        is_starting = is_running and not folder.heartbeat_files.list_senders(launch)
+        state = "it is starting" if is_starting else "no task works on it now"
+        return f"{state}; the last output of its tasks: {tail}"
     names = storage.list_names(folder.at("submissions", launch))
     receipts = [name for name in names if name.startswith("receipt")]
     ids = [storage.read_json(folder.at("submissions", launch, name))["job_id"] for name in receipts]

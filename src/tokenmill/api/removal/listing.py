@@ -158,6 +158,7 @@ def _list_gaps(findings: ScanResult, file: RunFile) -> Iterator[tuple[str, int]]
         advice = "check them yourself"
         if file.content == "unknown":
             advice += ", or declare `contents` in the entry's @ports if they hold no text"
+            advice += " and resume the run (on SLURM with --update-code)"
         yield f"{{}} of the files could not be searched, since their format is unknown; {advice}", 1
     for name in ("URL", "id") if needs_names else ():
         yield (

@@ -208,7 +208,9 @@ def _move(remover: Remover, staged_url: str, path: str) -> None:
         target = storage.local_path(url)
         storage.make_folders(str(target.parent))
         if target.exists():
-            shutil.copymode(target, storage.local_path(staged_url))
+            # The time of a controller's log is the end of its job in an estimated bill.
+            copy_state = shutil.copystat if path.endswith(".out") else shutil.copymode
+            copy_state(target, storage.local_path(staged_url))
         shutil.move(storage.local_path(staged_url), target)
         storage.sync_names(str(target.parent))
         return

@@ -96,7 +96,7 @@ def _describe_time(summary: PlanSummary, recipe: Recipe) -> list[str]:
     names = _list_names(summary.not_estimated)
     if summary.seconds is None:
         least = f", but more than {_round_time(summary.known_seconds)}" if summary.known_seconds > 60 else ""
-        return [f"unknown{least}; `tokenmill status` shows it once it runs", f"no estimate for {names}"]
+        return [f"unknown{least}; `status` shows it once it runs", f"no estimate for {names}"]
     total = f"about {_round_time(summary.seconds)}"
     if recipe.budget and not recipe.sweep:
         total += f" (budget: {_round_time(recipe.budget.seconds)})"

@@ -5,7 +5,7 @@ import hashlib
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Any, Protocol
 
 from tokenmill.run_folder.task.document_faults import DocumentFault, FaultSearch
 
@@ -76,6 +76,8 @@ class DocumentWatch:
     """Whether no later attempt would get more memory."""
     on_start: Callable[[], None] | None = None
     """Called once, when the entry turns out to work on documents."""
+    match_removed: Callable[[Any], object] | None = None
+    """True for a document that was removed from the run, which no message may name."""
     on_work: Callable[[Work | None], None] | None = None
     """Called whenever ``work`` changes."""
     work: Work | None = None
