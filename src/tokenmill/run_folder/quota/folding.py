@@ -83,7 +83,8 @@ class Folding:
             return
         try:
             self._fold_group(group, has_ended=False)
-            self._commits.fold_segment(group, num_shards)
+            if self._commits.fold_segment(group, num_shards):  # its last shards may have ended meanwhile
+                self._fold_group(group, has_ended=False)
         finally:
             Remover(self._url, is_state=True).remove(claim)
 
