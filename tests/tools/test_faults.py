@@ -29,7 +29,7 @@ def harness() -> Any:
 
 def test_all_rows_are_the_default_and_have_one_seed(program: dict[str, Any]) -> None:
     options = program["parse"]([])
-    assert options.rows == [2, 3, 4, 5, 6, 7, 8, 9, 11, 12, 13, 17, 18, 19, 20, 21]
+    assert options.rows == [2, 3, 4, 5, 6, 7, 8, 9, 11, 12, 13, 17, 18, 19, 20, 21, 22, 23]
     assert [options.executor, options.seeds, options.all] == ["processes", 1, False]
     assert program["parse"](["--all"]).seeds == 5
     assert program["parse"](["--rows", "3,11", "--seeds", "2"]).rows == [3, 11]

@@ -22,6 +22,7 @@ from tokenmill.executors.frozen.snapshot import Snapshot, estimate_snapshot_byte
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.executors.sites.site import Site
 from tokenmill.operations.goodput import Attempt, AttemptHistory
+from tokenmill.operations.planning.file_load import FileLoad
 from tokenmill.operations.planning.summary import PlanSummary
 from tokenmill.operations.planning.summary_text import format_summary
 from tokenmill.recipes.role_checks import estimate_import
@@ -146,6 +147,7 @@ def test_long_names_and_messages_fit() -> None:
     long = "x" * 200
     texts = dict.fromkeys(("stops", "warnings", "not_estimated"), (f"a\n\x1b[2J{long * 2}",) * 30)
     values = summary(*DATA) | texts | {"longest_job": long, "runs_on": long}
+    values["file_load"] = FileLoad(num_files=10**9, busiest_job=long)
     lines, cut = format_summary(PlanSummary(**values), recipes.load_recipe("data.yaml"), has_details=False)
     assert len(lines) == 15
     assert all(len(line) <= 80 and line.isprintable() for line in lines)
