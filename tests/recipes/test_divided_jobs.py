@@ -56,9 +56,8 @@ def test_the_short_key_earlier_fits_one_option():
     assert load("dclm", "dedup.inputs.earlier=crawl", "earlier=earlier")["bits"].inputs["earlier"] == "crawl"
 
 
-@pytest.mark.parametrize("setting", ["workload.memory_bytes=9000000000", "config.reader.input=documents"])
-def test_a_neutral_override_keeps_the_divided_filter(setting):
-    assert "bits" in load("dclm", f"jobs.dedup.{setting}")
+def test_a_default_that_is_spelled_out_keeps_the_divided_filter():
+    assert "bits" in load("dclm", "jobs.dedup.config.reader.input=documents")
 
 
 def test_two_shardings_of_a_filter_that_stays_divided_get_a_warning(caplog):

@@ -186,7 +186,8 @@ class DocumentGuard:
 
     def _skip_after(self, error: BaseException, document: Document, work: Work) -> None:
         self._watch.num_raised[self._block] += 1
-        self._watch.first_errors.setdefault(self._block, error)
+        if not self._may_be_removed(document):
+            self._watch.first_errors.setdefault(self._block, error)
         is_among_first = self._watch.num_raised[self._block] <= _MAX_TRACEBACKS
         self._record(document, _describe_error(work, error), error if is_among_first else None)
 

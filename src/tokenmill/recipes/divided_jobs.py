@@ -42,10 +42,8 @@ def align_bloom_jobs(draft: RecipeDraft) -> RecipeDraft:
         if len(seconds) != 1:
             continue
         second = seconds[0]
-        shared = draft
-        for section in ("sharding", "workload"):  # the size of shards follows from both
-            shared = _fill_in(shared, first, section, _read(draft, second, section))
-            shared = _fill_in(shared, second, section, _read(draft, first, section))
+        shared = _fill_in(draft, first, "sharding", _read(draft, second, "sharding"))
+        shared = _fill_in(shared, second, "sharding", _read(draft, first, "sharding"))
         obstacle = _find_obstacle(shared, first, merge, second)
         is_wanted = any(find_job_overrides(draft, merge))
         if obstacle and is_shipped(draft.place.source) and not is_wanted:

@@ -125,7 +125,7 @@ class RemovalTask:
 
         def can_continue(error: BaseException) -> bool:
             # A job that fails every time would else bar the run for ever.
-            has_failed_again = begun is not None and isinstance(error, JobError)
+            has_failed_again = begun is not None and isinstance(error, JobError) and error.tag != "may_pass"
             return not has_failed_again and self._can_continue(error)
 
         try:

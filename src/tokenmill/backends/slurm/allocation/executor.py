@@ -121,6 +121,7 @@ class AllocationExecutor:
                 where=f"SLURM job {self.held.job_id}",
                 got="the tasks have stopped, and what they have saved is kept",
                 fix=f"in the next allocation: tokenmill resume {shlex.quote(launch.folder.run_url)}",
+                tag="may_pass",
             )
         self._fitted = []
         if not self.held.is_ending:

@@ -43,7 +43,8 @@ _TIMEOUT_CODES = (-9, 124, 137)
 _MAX_SUBMISSIONS = 5
 _NO_ANSWER = re.compile(
     r"timed out|Unable to contact|Connection refused|Zero Bytes|Transport endpoint|Communication connection"
-    r"|temporarily|Slurm backup controller|Unexpected message received|Message (send|receive) failure",
+    r"|temporarily|Slurm backup controller|Unexpected message received|Message (send|receive) failure"
+    r"|Connection reset|Broken pipe",
     re.IGNORECASE,
 )
 """Errors after which the job may exist."""
