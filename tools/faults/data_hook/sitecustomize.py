@@ -41,6 +41,7 @@ class Hook:
     def __init__(self, spec: dict[str, Any]) -> None:
         self.spec, self.seen = spec, 0
         self.flag = Path(spec["flag"])
+        self.driver = os.getppid()  # noted in the fork server, since the parent of a worker is its pool
 
     def is_due(self, point: str, url: str = "", name: str = "") -> bool:
         """Count a visit to a point; returns whether the fault is due."""
@@ -63,7 +64,7 @@ class Hook:
         except FileNotFoundError:
             return
         if self.spec["fault"] == "kill_all":
-            os.kill(os.getppid(), signal.SIGKILL)
+            os.kill(self.driver, signal.SIGKILL)
         os.kill(os.getpid(), signal.SIGKILL)
 
     def install(self) -> None:
