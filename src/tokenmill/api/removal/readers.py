@@ -2,14 +2,14 @@
 
 import os
 import shlex
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from tokenmill import storage
 from tokenmill.backends.queues import queue_of
 from tokenmill.errors import IdentityError, TokenmillError
 from tokenmill.executors.run_state import job_status
 from tokenmill.run_folder.files.paths import has_manifest, is_run
-from tokenmill.run_folder.files.places import resolve_links
+from tokenmill.run_folder.files.places import read_run_id, resolve_links
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import find_readers, list_nearby_runs, list_parents
 from tokenmill.run_folder.reading import driver_of, folders_of, list_job_folders
@@ -28,8 +28,10 @@ def find_reading_jobs(run_url: str, warn: Callable[[str], None]) -> list[JobFold
     readers = []
     for url in sorted({*runs, *_list_beside(own, warn)} - {own}):
         try:
-            if is_run(url):
-                readers += [each for each in list_job_folders(url) if _reads_run(each, own)]
+            folders = list_job_folders(url) if is_run(url) else []
+            readers += [each for each in folders if _reads_run(each, own)]
+            if copies := ", ".join(_list_copies_read(folders, own)):
+                warn(f"warning: {url} reads a copy of this run, {copies}; give the same entries to both")
         except (TokenmillError, OSError, LookupError, TypeError, ValueError):
             warn(f"warning: {url} cannot be read, so it is unknown whether its jobs read this run")
     return readers
@@ -44,6 +46,18 @@ def _list_beside(run_url: str, warn: Callable[[str], None]) -> list[str]:
         warn(f"warning: {parent} cannot be listed, so it is unknown whether other runs read this one")
         return []
     return [] if storage.is_local(parent) else [storage.join(parent, name) for name in names]
+
+
+def _list_copies_read(folders: Iterable[JobFolder], run_url: str) -> list[str]:
+    """Return the copies of a run that the jobs of another run read; after a rename they may follow one."""
+    run_id = read_run_id(run_url)
+    read = {
+        resolve_links(parent.run_url)
+        for folder in folders
+        for parent in list_parents(folder)
+        if parent.run_url != folder.run_url
+    }
+    return sorted(url for url in read - {run_url} if run_id and read_run_id(url) == run_id)
 
 
 def _reads_run(folder: JobFolder, run_url: str) -> bool:
