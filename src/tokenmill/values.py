@@ -34,6 +34,7 @@ from typing import Any, TypeVar, cast
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, FixScope, MissingExtraError
 from tokenmill.installer import install_hint
+from tokenmill.quantities import Quantity, classify_field, parse_duration, parse_size
 
 __all__ = [
     "ByName",
@@ -221,7 +222,7 @@ def _build_dataclass(cls: type[Any], value: Any, place: Place, check: Check) -> 
             raise ConfigError(
                 f"the key {name!r} is missing", where=str(place), expected=_describe(hints[name])
             )
-    arguments = {key: _build_value(hints[key], item, place.at(key), check) for key, item in value.items()}
+    arguments = {key: _build_field(hints[key], item, place.at(key), check) for key, item in value.items()}
     try:
         return cls(**arguments)
     except ConfigError as error:
@@ -238,6 +239,27 @@ def _build_dataclass(cls: type[Any], value: Any, place: Place, check: Check) -> 
         ) from error
     except ValueError as error:
         raise ConfigError("the values are inconsistent", where=str(place), got=str(error)) from error
+
+
+def _build_field(hint: Any, value: Any, place: Place, check: Check) -> Any:
+    """Build the value of a field, in which a text such as ``2h`` or ``64G`` may stand for a number."""
+    try:
+        return _build_value(hint, value, place, check)
+    except ConfigError:
+        quantity = find_quantity(place.path[-1], hint)
+        if quantity is None or not isinstance(value, str):
+            raise
+    parse = parse_duration if quantity == "duration" else parse_size
+    number = parse(value, str(place))
+    # A whole number goes on as YAML would give it, so that the job has the identity of the plain number.
+    return _build_value(hint, int(number) if number == int(number) else number, place, check)
+
+
+def find_quantity(name: str, hint: Any) -> Quantity | None:
+    """Return whether the field of this name and type is a duration or a size; None if it is neither."""
+    has_members = typing.get_origin(hint) in (typing.Union, types.UnionType, typing.Annotated)
+    members = typing.get_args(hint) if has_members else (hint,)
+    return classify_field(name) if int in members or float in members else None
 
 
 def _build_union(members: Sequence[Any], value: Any, place: Place, check: Check) -> Any:

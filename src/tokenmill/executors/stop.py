@@ -10,6 +10,7 @@ from types import FrameType
 
 from tokenmill import storage
 from tokenmill.environment import variable
+from tokenmill.quantities import parse_duration
 
 __all__ = ["Stop"]
 
@@ -36,12 +37,10 @@ def find_seconds_left(launch_url: str, *, may_query: bool = True) -> float:
     except (OSError, subprocess.TimeoutExpired):  # as in a container; the notice comes all the same
         return math.inf
     # The id of an array's last task selects the whole array.
-    match = re.search(rf"^{job_id} (?:(\d+)-)?(?:(\d+):)?(\d+):(\d+)$", answer.stdout, re.MULTILINE)
+    match = re.search(rf"^{job_id} ((?:\d+-)?(?:\d+:)?\d+:\d+)$", answer.stdout, re.MULTILINE)
     if match is None:
         return math.inf
-    return max(
-        1, sum(int(n or 0) * unit for n, unit in zip(match.groups(), (86_400, 3600, 60, 1), strict=True))
-    )
+    return max(1, parse_duration(match[1], "squeue"))
 
 
 class Stop:

@@ -13,7 +13,9 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from tokenmill.errors import ConfigError
 from tokenmill.executors.sites.site import Site
+from tokenmill.quantities import parse_duration
 
 __all__: list[str] = []
 
@@ -138,12 +140,10 @@ def seconds_of(text: str) -> float:
     >>> [seconds_of(text) for text in ("30", "1:30", "02:00:00", "1-12", "UNLIMITED")]
     [1800, 90, 7200, 129600, inf]
     """
-    if not (match := re.fullmatch(r"(?:(\d+)-)?(\d+(?::\d+){0,2})", text)):
+    try:
+        return int(parse_duration(text, "a time limit", unit_seconds=60)) or math.inf
+    except ConfigError:  # SLURM has several words for no limit
         return math.inf
-    numbers = [int(number) for number in match[2].split(":")]
-    units = (3600, 60, 1) if match[1] or len(numbers) == 3 else (60, 1)
-    seconds = sum(number * unit for number, unit in zip(numbers, units, strict=False))
-    return 86_400 * int(match[1] or 0) + seconds or math.inf
 
 
 def parse_amounts(text: str) -> Iterator[tuple[str, float, float]]:

@@ -1,0 +1,84 @@
+"""Durations and sizes as people write them for ``sbatch``; see ``--time`` and ``--mem`` in sbatch(1).
+
+>>> [parse_duration(text, "example") for text in ("12:00:00", "1-00:00:00", "90m", "1h30m")]
+[43200.0, 86400.0, 5400.0, 5400.0]
+>>> {parse_size(text, "example") for text in ("64G", "64GB", "64GiB")} == {64 * 2**30}
+True
+"""
+
+import re
+from typing import Literal
+
+from tokenmill.errors import ConfigError
+
+__all__: list[str] = []
+
+# The digits are bounded, so that no text overflows a float.
+_DIGITS = "[0-9]{1,20}"
+_NUMBER = rf"{_DIGITS}(?:\.{_DIGITS})?"
+_CLOCK = rf"(?:({_DIGITS})-)?({_DIGITS}(?::{_DIGITS}){{0,2}})"
+_SECONDS = {"d": 86_400, "h": 3600, "min": 60, "m": 60, "s": 1}
+_TERM = rf"({_NUMBER}) ?({'|'.join(_SECONDS)}) ?"
+_PREFIXES = "KMGTP"
+_SIZE = rf"({_NUMBER}) ?(?:([{_PREFIXES}{_PREFIXES.lower()}])(?:[iI]?[bB])?|([bB]))?"
+_TIME_UNITS = {1: "seconds", 60: "minutes", 3600: "hours"}
+_SIZE_UNITS = {1: "bytes", 2**20: "megabytes"}
+
+Quantity = Literal["duration", "size"]
+PATTERNS: dict[Quantity, str] = {"duration": f"^(?:{_NUMBER}|{_CLOCK}|(?:{_TERM})+)$", "size": f"^{_SIZE}$"}
+"""The texts that are understood, as patterns of a JSON schema."""
+
+
+def parse_duration(text: str, where: str, *, unit_seconds: int = 1) -> float:
+    """Return the seconds of a duration; a bare number counts ``unit_seconds``, which is 60 for ``sbatch``.
+
+    As for ``sbatch``, ``12:30`` is minutes and seconds, and ``1-12:30`` is days, hours and minutes.
+
+    Raises:
+        ConfigError: the text is not a duration. ``where`` is its source.
+    """
+    word = text.strip()
+    if re.fullmatch(_NUMBER, word):
+        return _multiply(word, unit_seconds)
+    if match := re.fullmatch(_CLOCK, word):
+        numbers = [int(number) for number in match[2].split(":")]
+        units = (3600, 60, 1) if match[1] or len(numbers) == 3 else (60, 1)
+        seconds = sum(number * unit for number, unit in zip(numbers, units, strict=False))
+        return float(_SECONDS["d"] * int(match[1] or 0) + seconds)
+    if re.fullmatch(f"(?:{_TERM})+", word):
+        return sum(_multiply(number, _SECONDS[unit]) for number, unit in re.findall(_TERM, word))
+    unit_name = _TIME_UNITS.get(unit_seconds, f"units of {unit_seconds} seconds")
+    expected = f"a number of {unit_name}, or a time such as 12:00:00, 1-00:00:00, 90m or 2h"
+    raise ConfigError("not a duration", where=where, expected=expected, got=f"{text!r:.100}")
+
+
+def parse_size(text: str, where: str, *, unit_bytes: int = 1) -> int:
+    """Return the bytes of a size; a bare number counts ``unit_bytes``, which is 2**20 for ``sbatch``.
+
+    As for ``sbatch``, every prefix is a power of 1024, so ``64G``, ``64GB`` and ``64GiB`` are the same.
+
+    Raises:
+        ConfigError: the text is not a size. ``where`` is its source.
+    """
+    match = re.fullmatch(_SIZE, text.strip())
+    if match is None:
+        unit_name = _SIZE_UNITS.get(unit_bytes, f"units of {unit_bytes} bytes")
+        expected = f"a number of {unit_name}, or a size such as 500M, 64G or 1.5T"
+        raise ConfigError("not a size", where=where, expected=expected, got=f"{text!r:.100}")
+    number, prefix, byte_sign = match.groups()
+    if prefix:
+        return round(_multiply(number, 1024 ** (_PREFIXES.index(prefix.upper()) + 1)))
+    return round(_multiply(number, 1 if byte_sign else unit_bytes))
+
+
+def _multiply(number: str, unit: int) -> float:
+    """Multiply a decimal number with one rounding, so that ``1.1h`` is exactly 3960 seconds."""
+    whole, _, decimals = number.partition(".")
+    return float(int(whole + decimals) * unit / 10 ** len(decimals))
+
+
+def classify_field(name: str) -> Quantity | None:
+    """Return the quantity that a config's field holds, by the unit at the end of the field's name."""
+    if name == "seconds" or name.endswith("_seconds"):
+        return "duration"
+    return "size" if name.endswith(("_bytes", "_bytes_per_node")) else None
