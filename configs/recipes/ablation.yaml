@@ -5,9 +5,9 @@
 # warm-up, so every checkpoint equals a training of that length. The last jobs report which set is ahead, and which
 # benchmarks give signal at this size.
 #
-#     tokenmill run ablation --set inputs.first=DOCUMENTS --set inputs.second=OTHER_DOCUMENTS \
-#         --set inputs.heldout=HELDOUT_DOCUMENTS --set inputs.items=high-signal \
-#         --set inputs.tokenizer=tokenizer.json
+#     tokenmill run ablation --first DOCUMENTS --second OTHER_DOCUMENTS \
+#         --heldout HELDOUT_DOCUMENTS --items high-signal \
+#         --tokenizer tokenizer.json
 name: ablation
 
 inputs:
@@ -16,6 +16,8 @@ inputs:
   heldout: null    # validation documents, from neither set
   items: null      # a suite such as high-signal, benchmarks by name, or files of multiple choice items
   tokenizer: null  # a tokenizer.json
+
+options: [fsdp, save-steps, report-to]
 
 jobs:
   first-tokens:

@@ -4,8 +4,7 @@
 # model, with two seeds each (docs/reinforcement-learning.md). Steps, batch size, learning rate and beta are the paper's
 # for Anthropic's HH data. Every on-policy method samples the same number of completions.
 #
-#     tokenmill run back-to-basics --run-dir runs/basics --set inputs.model=MODEL \
-#         --set inputs.conversations=ROWS --set inputs.preferences=ROWS
+#     tokenmill run back-to-basics --run-dir runs/basics --model MODEL --conversations ROWS --preferences ROWS
 #
 # Options written in the job rloo4 apply to all: --set jobs.rloo4.config.num_steps=100
 name: back-to-basics
@@ -15,6 +14,8 @@ inputs:
   tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
   conversations: null  # rows with messages, or with prompt and completion
   preferences: null    # rows with prompt, chosen and rejected; the policy answers their prompts
+
+options: [beta, max-length, lora, lora-rank, qlora, report-to]
 
 jobs:
   examples:

@@ -2,17 +2,24 @@
 #
 # Generates a completion for every row of any documents: JSON lines, CSV, Parquet, text files.
 #
-#     tokenmill run batch --set inputs.documents=ROWS --set inputs.model=FOLDER_OR_GGUF \
-#         --set "jobs.answer.config.prompt=Explain {text} to a child."
+#     tokenmill run batch --data ROWS --model FOLDER_OR_GGUF --prompt "Explain {text} to a child."
 #
-# - On GPUs: --set jobs.answer.resources.gpus=N
-# - Tensor parallelism, for N above 1: --set jobs.answer.config.engine.tp=N
+# - On GPUs: --gpus N
+# - For a model that needs several GPUs: --tp N
 name: batch
 
 inputs:
   documents: null  # rows with a text: a path, a glob or a list
   model: null      # a Hugging Face folder, a GGUF file, or a checkpoint
   tokenizer: null  # only for a checkpoint: its tokenizer.json; other models bring theirs
+
+options:
+  - {name: prompt, key: jobs.answer.config.prompt, help: "Template of the prompt, with {text} for the row's text."}
+  - {name: system, key: jobs.answer.config.system, help: System prompt.}
+  - text-column
+  - max-new-tokens
+  - temperature
+  - tp
 
 jobs:
   answer:

@@ -4,12 +4,12 @@
 # chooses how much of the documents is read, vocabulary, model, context, steps, resources and time limits; any value
 # that is written here or given by --set stays (docs/chat-model.md).
 #
-#     tokenmill run chat-model --run-dir runs/chat --set budget.minutes=30 \
-#         --set inputs.documents=DOCUMENTS --set inputs.conversations=ROWS --set inputs.preferences=ROWS
+#     tokenmill run chat-model --run-dir runs/chat --minutes 30 \
+#         --documents DOCUMENTS --conversations ROWS --preferences ROWS
 #     tokenmill chat runs/chat --temperature 0.7
 #
-# - On GPUs: --set budget.hours=4 --set budget.gpus=8 --set budget.hardware=h100
-# - Another language: --set language=de (docs/languages.md)
+# - On GPUs: --hours 4 --gpus 8 --set budget.hardware=h100
+# - Another language: --language de (docs/languages.md)
 name: chat-model
 
 language: null  # English; or another, or a list: de, [de, en, zh]
@@ -25,6 +25,8 @@ inputs:
   # A tokenizer that exists and has the tokens of ChatML; else one is trained.
   tokenizer: []
   url_lists: configs/data/url_lists  # blocklists of domains, URLs and words
+
+options: [minutes, hours, language, text-column, report-to]
 
 jobs:
   url_list:

@@ -3,7 +3,7 @@
 # The recipe to use for source code. It keeps the files that a repository's authors wrote and that have a permissive
 # licence, replaces secrets, and puts the files of a repository together in the tokens (docs/code.md).
 #
-#     tokenmill run code --run-dir runs/code --set inputs.code=CHECKOUTS
+#     tokenmill run code --data CHECKOUTS
 #
 # Filters, MinHash and the layout of the tokens follow Lozhkov et al. 2024, "StarCoder 2 and The Stack v2",
 # arXiv 2402.19173.
@@ -18,6 +18,8 @@ inputs:
   tokenizer: []
   # Finished runs of earlier code: their files, tokenizer and removals count here too (docs/next-crawl.md).
   earlier: []
+
+options: [text-column, vocab-size, validation-share]
 
 jobs:
   # Secrets go first, so that the run stores none, not even in rejected files. The placeholder is a plain word,
@@ -92,7 +94,7 @@ jobs:
     inputs: {sorted: sort.documents}
     sharding: {mode: count}
 
-  # Token shards. For fill in the middle: --set fim_rate=0.5
+  # Token shards. For fill in the middle: --fim-rate 0.5
   tokenizer:
     entry: tokenmill.data.tokenize.run_train
     inputs: {documents: decontaminate.documents}

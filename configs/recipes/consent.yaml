@@ -2,7 +2,7 @@
 #
 # For the result of a recipe that only records them, such as `fineweb`; see docs/consent.md.
 #
-#     tokenmill run consent --run-dir runs/consent --set inputs.documents=runs/fineweb
+#     tokenmill run consent --data runs/fineweb
 #
 # - Only open licences: --set 'jobs.consent.config.blocks.consent.licences=[CC0, CC-BY, CC-BY-SA]'
 name: consent
@@ -10,6 +10,8 @@ name: consent
 inputs:
   documents: null  # a run, RUN:job.port, or files
   robots_txt: []   # WARC files with robots.txt records, such as commoncrawl://DUMP/robotstxt
+
+options: [text-column]
 
 jobs:
   consent:

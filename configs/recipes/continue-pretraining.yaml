@@ -2,12 +2,12 @@
 #
 # The model keeps its architecture, context length, tokenizer and sampling defaults (docs/continued-pretraining.md).
 #
-#     tokenmill run continue-pretraining --set inputs.model=MODEL --set inputs.documents=DOCUMENTS
+#     tokenmill run continue-pretraining --model MODEL --data DOCUMENTS
 #
-# - A budget other than one pass over the documents: --set jobs.train.config.budget_tokens=500M
-# - Replay of general text, against forgetting: --set inputs.general=DOCUMENTS
+# - A budget other than one pass over the documents: --budget-tokens 500M
+# - Replay of general text, against forgetting: --general DOCUMENTS
 # - New tokens, one a line: --set new_tokens.tokens_path=FILE
-# - On GPUs: --set 'jobs.train.resources+={tasks: 8, gpus: 1}'
+# - On GPUs: --gpus 8
 name: continue-pretraining
 
 inputs:
@@ -15,6 +15,17 @@ inputs:
   tokenizer: null  # only for a checkpoint: RUN:job.tokenizer
   documents: null  # the new text
   general: []      # general text, like that of the model's pretraining
+
+options:
+  - {name: budget-tokens, key: jobs.train.config.budget_tokens, help: Tokens to train on; without it one pass.}
+  - lr
+  - batch-size
+  - seq-len
+  - text-column
+  - tp
+  - fsdp
+  - save-steps
+  - report-to
 
 jobs:
   tokens:

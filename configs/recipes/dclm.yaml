@@ -3,8 +3,7 @@
 # Li et al. 2024, "DataComp-LM", arXiv 2406.11794, section 4. The numbers are those of github.com/mlfoundations/dclm:
 # baselines/baselines_configs (dclm_baseline_refinedweb.yaml, fasttext_filter.yaml) and dedup/bff.
 #
-#     tokenmill run dclm --set "inputs.crawl=CRAWL/*.warc.gz" \
-#         --set inputs.classifier=openhermes_reddit_eli5_vs_rw_v2_bigram_200k_train.bin
+#     tokenmill run dclm --crawl "CRAWL/*.warc.gz" --classifier openhermes_reddit_eli5_vs_rw_v2_bigram_200k_train.bin
 #
 # Deviations:
 # - DCLM's lists of banned domains and words are not shipped; give them as url_lists. The block url matches them.
@@ -28,6 +27,8 @@ inputs:
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained. DCLM's
   # is that of EleutherAI/gpt-neox-20b.
   tokenizer: []
+
+options: [vocab-size, validation-share]
 
 jobs:
   url_list:

@@ -3,10 +3,9 @@
 # The student samples answers, and learns the teacher's probabilities of their tokens (docs/reinforcement-learning.md).
 # Both models have the same tokenizer.json.
 #
-#     tokenmill run distill --run-dir runs/distill --set inputs.model=STUDENT --set inputs.teacher=TEACHER \
-#         --set inputs.prompts=ROWS
+#     tokenmill run distill --model STUDENT --teacher TEACHER --data ROWS
 #
-# - Benchmarks before and after: --set benchmarks.suite=instruct --set benchmarks.allow_code=true
+# - Benchmarks before and after: --suite instruct --allow-code
 name: distill
 
 inputs:
@@ -14,6 +13,8 @@ inputs:
   teacher: null        # the same
   tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
   prompts: null        # rows with prompt, question or messages
+
+options: [lr, steps, batch-size, num-generations, max-new-tokens, temperature, beta, lora, suite, report-to, seed]
 
 jobs:
   examples:

@@ -13,7 +13,7 @@
 # those models that step is left out here: add a classifier with your model, or toxic_words with your list, to the job
 # content.
 #
-#     tokenmill run dolma-c4 --set "inputs.crawl=CRAWL/*.warc.gz"
+#     tokenmill run dolma-c4 --data "CRAWL/*.warc.gz"
 name: dolma-c4
 
 inputs:

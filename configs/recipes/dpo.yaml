@@ -2,18 +2,19 @@
 #
 # Trains a model on preference pairs (Rafailov et al. 2023, arXiv 2305.18290; docs/alignment.md).
 #
-#     tokenmill run dpo --run-dir runs/dpo --set inputs.preferences=ROWS \
-#         --set inputs.model=runs/sft:sft.checkpoint --set inputs.tokenizer=runs/sft:examples.tokenizer
+#     tokenmill run dpo --data ROWS --model runs/sft:sft.checkpoint --tokenizer runs/sft:examples.tokenizer
 #
-# - On GPUs: --set 'jobs.dpo.resources+={tasks: 8, gpus: 1}'
-# - KTO: --set jobs.dpo.config.loss=kto --set jobs.examples.config.kind=labelled
-# - Benchmarks before and after: --set benchmarks.suite=instruct --set benchmarks.allow_code=true
+# - On GPUs: --gpus 8
+# - KTO: --loss-type kto --set jobs.examples.config.kind=labelled
+# - Benchmarks before and after: --suite instruct --allow-code
 name: dpo
 
 inputs:
   model: null          # a Hugging Face folder, a GGUF file, a checkpoint or RUN:job.checkpoint
   tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
   preferences: null    # rows with prompt, chosen and rejected
+
+options: [beta, loss-type, lr, epochs, steps, batch-size, max-length, lora, lora-rank, qlora, suite, report-to]
 
 jobs:
   examples:

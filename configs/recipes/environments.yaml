@@ -3,17 +3,18 @@
 # Trains on the tasks of the environments, in the shares of their weights, and compares the result with the initial
 # model on held-out tasks (docs/environments.md).
 #
-#     tokenmill run environments --set inputs.model=MODEL \
-#         --set 'environments=[{kind: reasoning_gym, dataset: leg_counting}]'
+#     tokenmill run environments --model MODEL --set 'environments=[{kind: reasoning_gym, dataset: leg_counting}]'
 #
-# - Your own agent: --set 'environments=[{kind: agent, function: mine.play}]' --set inputs.problems=ROWS
-# - Benchmarks before and after: --set benchmarks.suite=instruct --set benchmarks.allow_code=true
+# - Your own agent: --set 'environments=[{kind: agent, function: mine.play}]' --data ROWS
+# - Benchmarks before and after: --suite instruct --allow-code
 name: environments
 
 inputs:
   model: null          # a Hugging Face folder, a GGUF file, a checkpoint or RUN:job.checkpoint
   tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
   problems: []         # only for the kinds agent and tools: rows with prompt or question
+
+options: [lr, steps, batch-size, num-generations, max-new-tokens, temperature, beta, lora, suite, report-to, seed]
 
 jobs:
   tasks:

@@ -2,7 +2,7 @@
 #
 # The model plays tasks of the environments, and nothing is trained (docs/environments.md).
 #
-#     tokenmill run evaluate-environments --set inputs.model=MODEL \
+#     tokenmill run evaluate-environments --model MODEL \
 #         --set 'environments=[{kind: reasoning_gym, dataset: leg_counting}]'
 name: evaluate-environments
 
@@ -10,6 +10,8 @@ inputs:
   model: null          # a Hugging Face folder, a GGUF file, a checkpoint or RUN:job.checkpoint
   tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
   problems: []         # only for the kinds agent and tools: rows with prompt or question
+
+options: [validation-share, max-new-tokens]
 
 jobs:
   tasks:

@@ -3,8 +3,8 @@
 # Evaluates the checkpoints of one or more training runs, or one model: scores, curves over steps, a ranking.
 # For the table of a few models there is `tokenmill evaluate MODEL… --suite NAME`.
 #
-#     tokenmill run evaluate --set inputs.model=TRAINING:train.checkpoints \
-#         --set inputs.tokenizer=TRAINING:tokenizer.tokenizer --set inputs.items=high-signal
+#     tokenmill run evaluate --model TRAINING:train.checkpoints \
+#         --tokenizer TRAINING:tokenizer.tokenizer --items high-signal
 #
 # TRAINING is the run folder of a training with keep_checkpoints_every_steps; without it, use train.checkpoint.
 #
@@ -18,6 +18,11 @@ inputs:
   items: null        # a suite, benchmarks by name, or files of their rows or of prepared items
   shots: []          # few-shot rows, named like the item files
   tasks: []          # definitions of custom tasks and suites, as in configs/evaluation
+
+options:
+  - {name: suite, key: jobs.evaluate.config.suite}
+  - {name: limit, key: jobs.evaluate.config.max_items}
+  - tp
 
 jobs:
   # One shard per checkpoint and part of the items.

@@ -2,8 +2,7 @@
 #
 # `tokenmill export MODEL FOLDER` as a job, for a model that is too large for a login node (docs/export.md).
 #
-#     tokenmill run export --run-dir runs/export \
-#         --set inputs.model=runs/sft:sft.checkpoint --set inputs.tokenizer=runs/sft:examples.tokenizer
+#     tokenmill run export --model runs/sft:sft.checkpoint --tokenizer runs/sft:examples.tokenizer
 #
 # - A file for llama.cpp: --set 'jobs.export.config+={format: gguf, dtype: q8_0}'
 name: export
@@ -11,6 +10,10 @@ name: export
 inputs:
   model: null          # RUN:job.checkpoint, a checkpoint, a Hugging Face folder or a GGUF file
   tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
+
+options:
+  - {name: format, key: jobs.export.config.format}
+  - {name: dtype, key: jobs.export.config.dtype}
 
 jobs:
   export:

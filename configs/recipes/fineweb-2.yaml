@@ -5,7 +5,7 @@
 # the published pipeline (github.com/huggingface/fineweb-2, fineweb-2-pipeline.py and configs/). That one begins with
 # the pages that FineWeb did not take for English; here GlotLID sees every page.
 #
-#     tokenmill run fineweb-2 --set "inputs.crawl=CRAWL/*.warc.gz" --set jobs.language.config.language=deu_Latn
+#     tokenmill run fineweb-2 --data "CRAWL/*.warc.gz" --language deu_Latn
 #
 # The word splitter of German, as of most languages, needs the extra spacy. For the same filters with the fast
 # extractor, opt-outs and token shards, take `web` and its option `language`.
@@ -16,6 +16,9 @@ inputs:
   robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/consent.md)
   # Blocklists of domains, URLs and words: the small open one of this project, or yours.
   url_lists: configs/data/url_lists
+
+options:
+  - {name: language, key: jobs.language.config.language, help: Language and script as in deu_Latn.}
 
 jobs:
   url_list:

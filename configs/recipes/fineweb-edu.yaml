@@ -4,9 +4,9 @@
 # Datasets", arXiv 2406.17557, section 4. The classifier reads the first 512 tokens and gives a score of about 0 to 5.
 # FineWeb-Edu keeps what rounds to 3 or more (huggingface/cosmopedia, classification/run_edu_bert.py, has the rounding).
 #
-#     tokenmill run fineweb-edu --set inputs.documents=FINEWEB_RUN:decontaminate.documents
+#     tokenmill run fineweb-edu --data FINEWEB_RUN:decontaminate.documents
 #
-# - On GPUs: --set jobs.score.resources.gpus=1
+# - On GPUs: --job score --gpus 8
 # - What rounds to 2 or more: --set jobs.score.config.blocks.0.min_score=1.5
 name: fineweb-edu
 
@@ -15,6 +15,8 @@ inputs:
   classifier: hf://HuggingFaceFW/fineweb-edu-classifier  # a folder, or OWNER/NAME on the Hub
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []
+
+options: [text-column, vocab-size, validation-share]
 
 jobs:
   import-classifier:
@@ -31,7 +33,7 @@ jobs:
         - {kind: encoder, model_path: "input:model", max_tokens: 512, min_score: 2.5}
     sharding: {over: documents}
 
-  # Token shards. FineWeb-Edu uses the tokenizer of GPT-2: --set inputs.tokenizer=openai-community/gpt2
+  # Token shards. FineWeb-Edu uses the tokenizer of GPT-2: --tokenizer openai-community/gpt2
   tokenizer:
     entry: tokenmill.data.tokenize.run_train
     inputs: {documents: score.documents}

@@ -4,7 +4,7 @@
 # arXiv 2406.17557, sections 3.2 to 3.7, with the thresholds of the published pipeline (datatrove, examples/fineweb.py).
 # That example no longer filters for English; the paper does, and so does this recipe.
 #
-#     tokenmill run fineweb --set "inputs.crawl=CRAWL/*.warc.gz"
+#     tokenmill run fineweb --data "CRAWL/*.warc.gz"
 name: fineweb
 
 inputs:
@@ -12,13 +12,15 @@ inputs:
   robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/consent.md)
   language_model: []    # lid.176.ftz of fastText; else it is downloaded once
   # Blocklists of domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
-  # the University of Toulouse, unpacked: --set inputs.url_lists=blacklists
+  # the University of Toulouse, unpacked: --url-lists blacklists
   url_lists: configs/data/url_lists
   # For decontamination, suites or benchmarks by name, or files: documents that share an n-gram with an item are
   # dropped. FineWeb does not do this.
   evaluation_sets: []
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []
+
+options: [vocab-size, validation-share]
 
 jobs:
   # Section 3.2 and 3.3: URL filter, text of the page (favour precision), English at 0.65.

@@ -2,8 +2,8 @@
 #
 # Evaluates in a separate job, beside a running training. Results appear in this job's progress/results while it runs.
 #
-#     tokenmill run follow-training --set jobs.follow.config.folder=/TRAINING/jobs/train-ID/progress \
-#         --set inputs.tokenizer=/TRAINING:tokenizer.tokenizer --set inputs.items=high-signal
+#     tokenmill run follow-training --folder /TRAINING/jobs/train-ID/progress \
+#         --tokenizer /TRAINING:tokenizer.tokenizer --items high-signal
 #
 # /TRAINING is the absolute path of the training's run folder. Give the training keep_checkpoints_every_steps, or it may
 # delete a checkpoint before it is evaluated.
@@ -12,6 +12,9 @@ name: follow-training
 inputs:
   tokenizer: null  # tokenizer.json of the model
   items: null      # a suite, benchmarks by name, or files, as for the recipe evaluate
+
+options:
+  - {name: folder, key: jobs.follow.config.folder}
 
 jobs:
   follow:

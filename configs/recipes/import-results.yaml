@@ -2,8 +2,7 @@
 #
 # Imports the results, ranks the models, and publishes the scores with a dataset card.
 #
-#     tokenmill run import-results --set "inputs.results=output/*/results_*.json" \
-#         --set jobs.publish.config.folder=hf://datasets/OWNER/NAME
+#     tokenmill run import-results --data "output/*/results_*.json" --to hf://datasets/OWNER/NAME
 #
 # The repository is private. For a public one: --set jobs.publish.config.private=false
 #
@@ -12,6 +11,9 @@ name: import-results
 
 inputs:
   results: null  # one results_*.json per model or checkpoint, all from the same tool and task settings
+
+options:
+  - {name: to, key: jobs.publish.config.folder, help: A folder or hf://datasets/OWNER/NAME.}
 
 jobs:
   import:

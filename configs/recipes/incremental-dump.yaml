@@ -7,8 +7,7 @@
 # Order within a dump as in FineWeb (arXiv 2406.17557, section 3); deduplication across dumps as in RefinedWeb
 # (arXiv 2306.01116, section 3.3), which removes what earlier parts kept.
 #
-#     tokenmill run incremental-dump --set "inputs.first=OLD_CRAWL/*.warc.gz" \
-#         --set "inputs.second=NEW_CRAWL/*.warc.gz"
+#     tokenmill run incremental-dump --first "OLD_CRAWL/*.warc.gz" --second "NEW_CRAWL/*.warc.gz"
 name: incremental-dump
 
 inputs:
@@ -17,7 +16,7 @@ inputs:
   robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/consent.md)
   language_model: []    # lid.176.ftz of fastText; else it is downloaded once
   # Blocklists of domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
-  # the University of Toulouse, unpacked: --set inputs.url_lists=blacklists
+  # the University of Toulouse, unpacked: --url-lists blacklists
   url_lists: configs/data/url_lists
 
 jobs:

@@ -2,8 +2,7 @@
 #
 # Compares two evaluated models: paired score differences, votes of an LLM judge (arXiv 2306.05685), and ratings.
 #
-#     tokenmill run judge --set inputs.first=A:evaluate.details --set inputs.second=B:evaluate.details \
-#         --set jobs.votes.config.endpoint.base_url=URL --set jobs.votes.config.endpoint.model=NAME
+#     tokenmill run judge --first A:evaluate.details --second B:evaluate.details --base-url URL --judge NAME
 #
 # A and B are runs of the recipe evaluate, with one checkpoint each and the same items. The judge, a model behind an
 # OpenAI-compatible API, compares generated answers, so the items must include a generative task such as gsm8k.
@@ -12,6 +11,12 @@ name: judge
 inputs:
   first: null   # details of one model
   second: null  # details of the other
+
+options:
+  - {name: base-url, key: jobs.votes.config.endpoint.base_url}
+  - {name: judge, key: jobs.votes.config.endpoint.model}
+  - max-new-tokens
+  - temperature
 
 jobs:
   pairs:

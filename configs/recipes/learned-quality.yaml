@@ -4,8 +4,8 @@
 # document gets its expected rating as the metadata score. After Penedo et al. 2024, "The FineWeb Datasets",
 # arXiv 2406.17557, section 4. The rubric, the size of the sample and the ridge regression are this project's choice.
 #
-#     tokenmill run learned-quality --set inputs.documents=DOCUMENTS --set inputs.model=FOLDER_OR_GGUF \
-#         --set inputs.rubric=FILE --set inputs.encoder=Snowflake/snowflake-arctic-embed-m
+#     tokenmill run learned-quality --data DOCUMENTS --model FOLDER_OR_GGUF \
+#         --rubric FILE --encoder Snowflake/snowflake-arctic-embed-m
 #
 # - On GPUs: --set jobs.JOB.resources.gpus=1 for rate, and with an encoder for train and score
 # - To drop documents too: --set jobs.score.config.min_score=2.5
@@ -17,6 +17,8 @@ inputs:
   tokenizer: null  # only for a checkpoint: its tokenizer.json; other models bring theirs
   rubric: configs/data/rubrics/educational.txt  # a text that says what each score from 0 to 5 means
   encoder: []      # a folder or OWNER/NAME on the Hub, which gets a regression head; else fastText is trained
+
+options: [text-column, max-new-tokens, temperature, tp]
 
 jobs:
   sample:

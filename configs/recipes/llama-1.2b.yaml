@@ -4,15 +4,17 @@
 # size follow OLMo 2 (arXiv 2501.00656; the 1B of its repository): 4e-4, cosine decay, 2,000 warm-up steps, two million
 # tokens per step. 12,000 steps are 25 billion tokens, twenty per parameter (arXiv 2203.15556).
 #
-#     tokenmill run llama-1.2b --set inputs.tokens=runs/tokens:merge.tokens \
-#         --set inputs.heldout=runs/tokens:tokens.heldout --set jobs.train.config.vocab_size=0
+#     tokenmill run llama-1.2b --data runs/tokens:merge.tokens --heldout runs/tokens:tokens.heldout --vocab-size 0
 #
-# The last option fits the model to the vocabulary of the shards. On a cluster, add --executor slurm --site NAME.
+# The last option fits the model to the vocabulary of the shards. On a cluster, add --site NAME.
 name: llama-1.2b
 
 inputs:
   tokens: null   # token shards, vocabulary of 128,256
   heldout: null  # validation token shards
+
+options: [steps, lr, warmup-steps, batch-size, microbatch-size, seq-len, vocab-size, tp, pp, fsdp, save-steps,
+          report-to]
 
 jobs:
   train:

@@ -1,15 +1,18 @@
 # Training: Llama 10M pretraining on a CPU, from documents
 #
 # Trains a tokenizer, writes token shards, and trains the model with data parallelism over two ranks. Tensor or pipeline
-# parallelism computes the same: --set jobs.train.config.parallel.tp=2 or pp=2
+# parallelism computes the same: --tp 2 or pp=2
 #
-#     tokenmill run llama-10m --set inputs.documents=DOCUMENTS
+#     tokenmill run llama-10m --data DOCUMENTS
 name: llama-10m
 
 inputs:
   documents: null  # document files: the output of any recipe, JSON lines, Parquet
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []
+
+options: [steps, lr, warmup-steps, batch-size, microbatch-size, seq-len, vocab-size, tp, pp, fsdp, save-steps,
+          report-to]
 
 jobs:
   tokenizer:

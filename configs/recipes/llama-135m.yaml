@@ -4,15 +4,17 @@
 # 20 % decay (arXiv 2502.02737). A million tokens per step and 2,000 warm-up steps are our choice. 20,000 steps are 21
 # billion tokens, of its 2,000 billion: set num_steps for more.
 #
-#     tokenmill run llama-135m --set inputs.tokens=runs/tokens:merge.tokens \
-#         --set inputs.heldout=runs/tokens:tokens.heldout --set jobs.train.config.vocab_size=0
+#     tokenmill run llama-135m --data runs/tokens:merge.tokens --heldout runs/tokens:tokens.heldout --vocab-size 0
 #
-# The last option fits the model to the vocabulary of the shards. On a cluster, add --executor slurm --site NAME.
+# The last option fits the model to the vocabulary of the shards. On a cluster, add --site NAME.
 name: llama-135m
 
 inputs:
   tokens: null   # token shards, vocabulary of 49,152
   heldout: null  # validation token shards
+
+options: [steps, lr, warmup-steps, batch-size, microbatch-size, seq-len, vocab-size, tp, pp, fsdp, save-steps,
+          report-to]
 
 jobs:
   train:

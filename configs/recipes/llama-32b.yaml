@@ -5,15 +5,17 @@
 # are those of Olmo 3 32B; warm-up and decay are our choice. 80,000 steps are 670 billion tokens, twenty per parameter
 # (arXiv 2203.15556). On more nodes, add `parallel: {shard_group_size: 64}`.
 #
-#     tokenmill run llama-32b --set inputs.tokens=runs/tokens:merge.tokens \
-#         --set inputs.heldout=runs/tokens:tokens.heldout --set jobs.train.config.vocab_size=0
+#     tokenmill run llama-32b --data runs/tokens:merge.tokens --heldout runs/tokens:tokens.heldout --vocab-size 0
 #
-# The last option fits the model to the vocabulary of the shards. On a cluster, add --executor slurm --site NAME.
+# The last option fits the model to the vocabulary of the shards. On a cluster, add --site NAME.
 name: llama-32b
 
 inputs:
   tokens: null   # token shards, vocabulary of 128,256
   heldout: null  # validation token shards
+
+options: [steps, lr, warmup-steps, batch-size, microbatch-size, seq-len, vocab-size, tp, pp, fsdp, save-steps,
+          report-to]
 
 jobs:
   train:

@@ -6,15 +6,17 @@
 # pipeline parallel over four nodes with four interleaved chunks each (arXiv 2104.04473); the output layer costs the
 # last stage about one layer.
 #
-#     tokenmill run llama-70b --set inputs.tokens=runs/tokens:merge.tokens \
-#         --set inputs.heldout=runs/tokens:tokens.heldout --set jobs.train.config.vocab_size=0
+#     tokenmill run llama-70b --data runs/tokens:merge.tokens --heldout runs/tokens:tokens.heldout --vocab-size 0
 #
-# The last option fits the model to the vocabulary of the shards. On a cluster, add --executor slurm --site NAME.
+# The last option fits the model to the vocabulary of the shards. On a cluster, add --site NAME.
 name: llama-70b
 
 inputs:
   tokens: null   # token shards, vocabulary of 128,256
   heldout: null  # validation token shards
+
+options: [steps, lr, warmup-steps, batch-size, microbatch-size, seq-len, vocab-size, tp, pp, fsdp, save-steps,
+          report-to]
 
 jobs:
   train:

@@ -5,15 +5,17 @@
 # step and the decay to 10 % are our choice. Tensor parallel over pairs of GPUs. 38,000 steps are 160 billion tokens,
 # twenty per parameter (arXiv 2203.15556). `tokenmill plan` shows which other layouts fit.
 #
-#     tokenmill run llama-8b --set inputs.tokens=runs/tokens:merge.tokens \
-#         --set inputs.heldout=runs/tokens:tokens.heldout --set jobs.train.config.vocab_size=0
+#     tokenmill run llama-8b --data runs/tokens:merge.tokens --heldout runs/tokens:tokens.heldout --vocab-size 0
 #
-# The last option fits the model to the vocabulary of the shards. On a cluster, add --executor slurm --site NAME.
+# The last option fits the model to the vocabulary of the shards. On a cluster, add --site NAME.
 name: llama-8b
 
 inputs:
   tokens: null   # token shards, vocabulary of 128,256
   heldout: null  # validation token shards
+
+options: [steps, lr, warmup-steps, batch-size, microbatch-size, seq-len, vocab-size, tp, pp, fsdp, save-steps,
+          report-to]
 
 jobs:
   train:

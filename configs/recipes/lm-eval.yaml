@@ -3,13 +3,15 @@
 # Answers the requests in shards, and has lm-eval score the answers. `tokenmill evaluate` writes the requests and
 # runs these jobs by itself; this recipe is for a folder of tokenmill.evaluation.harness.prepare.write_requests.
 #
-#     tokenmill run lm-eval --set inputs.requests=FOLDER --set inputs.model=MODEL
+#     tokenmill run lm-eval --requests FOLDER --model MODEL
 name: lm-eval
 
 inputs:
   requests: null    # the folder of requests
   checkpoint: null  # a folder with an index.json, or a Hugging Face or GGUF model
   tokenizer: null   # only for a checkpoint: its tokenizer.json
+
+options: [tp]
 
 jobs:
   answers:

@@ -4,9 +4,9 @@
 # arXiv 2310.01889) and a larger RoPE base (arXiv 2309.16039, section 2). For one node of eight GPUs: 32,768 tokens
 # per sequence, half a million per step. Activations are recomputed if the GPUs' memory needs it.
 #
-#     tokenmill run long-context --set inputs.tokens=SHARDS --set inputs.heldout=HELDOUT_SHARDS --set inputs.model=MODEL
+#     tokenmill run long-context --data SHARDS --heldout HELDOUT_SHARDS --model MODEL
 #
-# - RULER before and after: --set benchmarks.suite=long-context --set inputs.tokenizer=TOKENIZER
+# - RULER before and after: --set benchmarks.suite=long-context --tokenizer TOKENIZER
 #
 # - Another model than SmolLM2-135M, with a RoPE base that grows like its context:
 #   --set 'jobs.train.config.model={rope_theta: auto}'
@@ -17,6 +17,8 @@ inputs:
   heldout: null     # validation token shards
   checkpoint: null  # of the model, from the recipe pretrained or another training
   tokenizer: []     # only for benchmarks of a checkpoint
+
+options: [steps, lr, warmup-steps, batch-size, microbatch-size, seq-len, tp, pp, fsdp, save-steps, report-to]
 
 jobs:
   train:

@@ -3,13 +3,16 @@
 # Mamba-2 layers (arXiv 2405.21060) instead of attention. On a GPU: --set jobs.train.config.preset=mamba2-130m with
 # longer sequences and larger batches.
 #
-#     tokenmill run mamba-2 --set inputs.documents=DOCUMENTS
+#     tokenmill run mamba-2 --data DOCUMENTS
 name: mamba-2
 
 inputs:
   documents: null  # document files: the output of any recipe, JSON lines, Parquet
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []
+
+options: [steps, lr, warmup-steps, batch-size, microbatch-size, seq-len, vocab-size, tp, pp, fsdp, save-steps,
+          report-to]
 
 jobs:
   tokenizer:

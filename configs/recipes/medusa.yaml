@@ -4,16 +4,18 @@
 # arXiv 2401.10774: the model is frozen (Medusa-1, section 2.2.1). The heads predict best on text like their training
 # data: for a chat model use its own answers.
 #
-#     tokenmill run medusa --run-dir runs/heads --set inputs.model=MODEL --set "inputs.documents=texts/*.jsonl"
+#     tokenmill run medusa --run-dir runs/heads --model MODEL --data "texts/*.jsonl"
 #     tokenmill generate MODEL --draft runs/heads "Once upon a time"
 #
-# On a GPU: --set jobs.heads.resources.gpus=1
+# On a GPU: --gpus 1
 name: medusa
 
 inputs:
   checkpoint: null  # a checkpoint, RUN:train.checkpoint, a Hugging Face folder or a GGUF file
   tokenizer: null  # of a checkpoint: RUN:tokenizer.tokenizer; external models have their own
   documents: null  # training text for the heads
+
+options: [text-column, validation-share]
 
 jobs:
   tokens:

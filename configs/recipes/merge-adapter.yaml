@@ -2,7 +2,7 @@
 #
 # Adds an adapter in PEFT's format to a model's weights (docs/alignment.md).
 #
-#     tokenmill run merge-adapter --run-dir runs/merged --set inputs.model=MODEL --set inputs.adapter=FOLDER
+#     tokenmill run merge-adapter --run-dir runs/merged --model MODEL --adapter FOLDER
 #     tokenmill chat runs/merged
 #
 # A QLoRA adapter: --set jobs.merge.config.nf4=true

@@ -3,16 +3,18 @@
 # Chooses model and steps for a budget, and trains on the sources by their fitted weights. A training that would read a
 # source more often than the weights allow is refused.
 #
-#     tokenmill run mixture-training --set inputs.tokens=runs/mix:tokens.train \
-#         --set inputs.heldout=runs/mix:target-tokens.train --set inputs.weights=runs/mix:fit.weights
+#     tokenmill run mixture-training --tokens runs/mix:tokens.train \
+#         --heldout runs/mix:target-tokens.train --weights runs/mix:fit.weights
 #
-# - A better model: --set budget.minutes=60
+# - A better model: --minutes 60
 name: mixture-training
 
 inputs:
   tokens: null   # token shards in a folder for each source: RUN:tokens.train
   heldout: null  # validation token shards: RUN:target-tokens.train
   weights: null  # RUN:fit.weights
+
+options: [minutes, seq-len, steps, lr, report-to, seed]
 
 jobs:
   size:

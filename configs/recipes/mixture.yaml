@@ -4,9 +4,9 @@
 # weights (arXiv 2403.16952), and proposes the best weights that read no source more than four times. New trainings with
 # three seeds then compare them with natural and equal shares. The recipe mixture-training takes the result.
 #
-#     tokenmill run mixture --run-dir runs/mix --set "inputs.sources=[data/web, data/code]" --set inputs.targets=data/valid.jsonl
+#     tokenmill run mixture --run-dir runs/mix --data data/web data/code --targets data/valid.jsonl
 #
-# - Benchmarks as targets, in bits per byte of their right answers: --set inputs.items=high-signal
+# - Benchmarks as targets, in bits per byte of their right answers: --items high-signal
 # - The length of the planned training, which caps small sources: --set jobs.design.config.tokens=2e10
 # - On GPUs: --set jobs.swarm.resources.gpus=1 --set jobs.design.config.flops=1e17
 name: mixture
@@ -19,6 +19,8 @@ inputs:
   tasks: []      # definitions of custom benchmarks, as in configs/evaluation
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []
+
+options: [text-column, vocab-size]
 
 jobs:
   tokenizer:

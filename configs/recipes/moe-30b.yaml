@@ -4,15 +4,17 @@
 # block, of which a token uses eight. Each node shares the experts, so that tokens travel over NVLink alone. Batch,
 # learning rate and the weight of the balance loss are our choice; 150,000 steps are 630 billion tokens.
 #
-#     tokenmill run moe-30b --set inputs.tokens=runs/tokens:merge.tokens \
-#         --set inputs.heldout=runs/tokens:tokens.heldout --set jobs.train.config.vocab_size=0
+#     tokenmill run moe-30b --data runs/tokens:merge.tokens --heldout runs/tokens:tokens.heldout --vocab-size 0
 #
-# The last option fits the model to the vocabulary of the shards. On a cluster, add --executor slurm --site NAME.
+# The last option fits the model to the vocabulary of the shards. On a cluster, add --site NAME.
 name: moe-30b
 
 inputs:
   tokens: null   # token shards, vocabulary of 151,936
   heldout: null  # validation token shards
+
+options: [steps, lr, warmup-steps, batch-size, microbatch-size, seq-len, vocab-size, tp, pp, fsdp, save-steps,
+          report-to]
 
 jobs:
   train:

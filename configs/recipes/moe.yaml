@@ -3,13 +3,16 @@
 # Eight experts per layer, top-2 routing (as Mixtral, arXiv 2401.04088), expert parallel over two ranks. On GPUs:
 # --set jobs.train.config.preset=mixtral-8x and set tasks and ep to a divisor of the number of experts.
 #
-#     tokenmill run moe --set inputs.documents=DOCUMENTS
+#     tokenmill run moe --data DOCUMENTS
 name: moe
 
 inputs:
   documents: null  # document files: the output of any recipe, JSON lines, Parquet
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []
+
+options: [steps, lr, warmup-steps, batch-size, microbatch-size, seq-len, vocab-size, tp, pp, fsdp, save-steps,
+          report-to]
 
 jobs:
   tokenizer:

@@ -3,7 +3,7 @@
 # Finds the learning rate of a wide model on a narrow one (arXiv 2203.03466). Five learning rates at width 128, and the
 # same five at width 256, where the best should be the same.
 #
-#     tokenmill run mup-sweep --set inputs.tokens=SHARDS --set inputs.heldout=HELDOUT_SHARDS
+#     tokenmill run mup-sweep --data SHARDS --heldout HELDOUT_SHARDS
 #
 # - Other learning rates: --sweep jobs.narrow.config.schedule.peak_learning_rate=3e-4,1e-3,3e-3
 # - All trainings: --set jobs.narrow.config.num_steps=1000 --set jobs.wide.config.num_steps=1000
@@ -16,6 +16,8 @@ inputs:
 
 sweep:  # docs/sweeps.md; the labels name the jobs narrow-1 to narrow-5 and wide-1 to wide-5
   jobs.narrow.config.schedule.peak_learning_rate: {1: 1e-3, 2: 2e-3, 3: 4e-3, 4: 8e-3, 5: 1.6e-2}
+
+options: [fsdp, save-steps, report-to]
 
 jobs:
   narrow:

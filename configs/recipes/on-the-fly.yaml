@@ -4,12 +4,15 @@
 # length of each document in tokens, 20 bytes a document. Documents are cut only where they are longer than a sequence
 # (best-fit packing: arXiv 2404.10830).
 #
-#     tokenmill run on-the-fly --set inputs.documents=DOCUMENTS --set inputs.tokenizer=tokenizer.json
+#     tokenmill run on-the-fly --data DOCUMENTS --tokenizer tokenizer.json
 name: on-the-fly
 
 inputs:
   documents: null  # document files or JSON lines: seekable formats only
   tokenizer: null  # a tokenizer.json
+
+options: [steps, lr, warmup-steps, batch-size, microbatch-size, seq-len, vocab-size, tp, pp, fsdp, save-steps,
+          report-to]
 
 jobs:
   index:

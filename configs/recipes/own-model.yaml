@@ -5,10 +5,10 @@
 # A few dozen pages are enough to see it work; a model that writes well takes some thousand pages. Training takes about
 # ten minutes, whatever the machine.
 #
-#     tokenmill run own-model --run-dir runs/mine --set "inputs.documents=my-texts/*.jsonl"
+#     tokenmill run own-model --run-dir runs/mine --data "my-texts/*.jsonl"
 #
-# - A better model: --set budget.minutes=60
-# - Texts under another key or column than `text`: --set jobs.clean.config.reader.text_key=content
+# - A better model: --minutes 60
+# - Texts under another key or column than `text`: --text-column content
 name: own-model
 
 language: null  # all languages; or only one, or a list: de, [de, en, zh]
@@ -20,9 +20,11 @@ inputs:
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []
 
+options: [minutes, language, text-column, vocab-size, seq-len, steps, lr, batch-size, report-to, seed]
+
 jobs:
   # Drops only documents that are mostly repetition. Languages are annotated and counted; to keep one alone:
-  # --set language=de
+  # --language de
   clean:
     entry: tokenmill.data.pipeline.run
     inputs: {source: documents}

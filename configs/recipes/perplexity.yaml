@@ -8,7 +8,7 @@
 # all other text a high perplexity: check the metadata of the job scored, then set yours. CCNet tokenizes with
 # SentencePiece; we use words unless sentencepiece_path is set. Needs KenLM's programs lmplz and build_binary.
 #
-#     tokenmill run perplexity --set inputs.good=DOCUMENTS --set "inputs.crawl=CRAWL/*.warc.gz"
+#     tokenmill run perplexity --good DOCUMENTS --crawl "CRAWL/*.warc.gz"
 name: perplexity
 
 inputs:
@@ -17,8 +17,10 @@ inputs:
   robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/consent.md)
   language_model: []    # lid.176.ftz of fastText; else it is downloaded once
   # Blocklists of domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
-  # the University of Toulouse, unpacked: --set inputs.url_lists=blacklists
+  # the University of Toulouse, unpacked: --url-lists blacklists
   url_lists: configs/data/url_lists
+
+options: [text-column]
 
 jobs:
   url_list:

@@ -2,13 +2,20 @@
 #
 # Metadata becomes typed columns. The card has the sources, steps, funnel, opt-outs and licences; see docs/publishing.md.
 #
-#     tokenmill run publish --run-dir runs/publish --set inputs.documents=runs/web --set jobs.publish.config.folder=FOLDER
+#     tokenmill run publish --data runs/web --to FOLDER
 #
-# - To the Hub, as a private repository: --set jobs.publish.config.folder=hf://datasets/OWNER/NAME
+# - To the Hub, as a private repository: --to hf://datasets/OWNER/NAME
 name: publish
 
 inputs:
   documents: null  # a run, RUN:job.port, or files; of files the card knows no steps
+
+options:
+  - {name: to, key: jobs.publish.config.folder, help: A folder or hf://datasets/OWNER/NAME.}
+  - {name: title, key: jobs.publish.config.title}
+  - {name: licence, key: jobs.publish.config.licence}
+  - {name: private, key: jobs.publish.config.private, help: With false the repository is public.}
+  - text-column
 
 jobs:
   # A first pass finds the types of the metadata, so that all files have one schema.

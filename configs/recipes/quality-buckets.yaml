@@ -4,8 +4,7 @@
 # met. The numbers are Dolma 3's (Olmo 3, arXiv 2512.13961): 20 buckets, none of the lowest 40 %, at most seven copies.
 # The curve from bucket to copies is this project's. See docs/selection.md.
 #
-#     tokenmill run quality-buckets --set inputs.documents=DOCUMENTS \
-#         --set jobs.histograms.config.score.key=score --set jobs.plan.config.budget_tokens=1_000_000_000
+#     tokenmill run quality-buckets --data DOCUMENTS --score-key score --budget-tokens 1_000_000_000
 #
 # - Shares by topic: --set jobs.histograms.config.score.group_key=topic --set "jobs.plan.config.group_shares={science: 0.3}"
 name: quality-buckets
@@ -14,6 +13,13 @@ inputs:
   documents: null  # documents with a score in their metadata
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []
+
+options:
+  - {name: budget-tokens, key: jobs.plan.config.budget_tokens}
+  - {name: score-key, key: jobs.histograms.config.score.key}
+  - text-column
+  - vocab-size
+  - validation-share
 
 jobs:
   tokenizer:

@@ -8,7 +8,7 @@
 # work keeps the best tenth instead: in the job chosen, replace the sampling by {kind: classifier, keep: [{label: good,
 # min_score: ...}]}.
 #
-#     tokenmill run quality-classifier --set inputs.good=DOCUMENTS --set "inputs.crawl=CRAWL/*.warc.gz"
+#     tokenmill run quality-classifier --good DOCUMENTS --crawl "CRAWL/*.warc.gz"
 name: quality-classifier
 
 inputs:
@@ -17,8 +17,10 @@ inputs:
   robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/consent.md)
   language_model: []    # lid.176.ftz of fastText; else it is downloaded once
   # Blocklists of domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
-  # the University of Toulouse, unpacked: --set inputs.url_lists=blacklists
+  # the University of Toulouse, unpacked: --url-lists blacklists
   url_lists: configs/data/url_lists
+
+options: [text-column]
 
 jobs:
   url_list:

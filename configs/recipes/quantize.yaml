@@ -4,7 +4,7 @@
 # GPTQ calibrates on 90 % of the documents; the rest is held out. Each quantized model is the output of the job named
 # after it.
 #
-#     tokenmill run quantize --run-dir runs/bits --set inputs.model=MODEL --set "inputs.documents=texts/*.jsonl"
+#     tokenmill run quantize --run-dir runs/bits --model MODEL --data "texts/*.jsonl"
 name: quantize
 
 inputs:
@@ -12,6 +12,8 @@ inputs:
   tokenizer: null  # of a checkpoint: RUN:tokenizer.tokenizer; external models have their own
   documents: null  # text for calibration and perplexity
   items: []  # multiple-choice benchmarks, by name or as files, as for the recipe evaluate
+
+options: [text-column, validation-share]
 
 jobs:
   tokens:

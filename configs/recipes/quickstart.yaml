@@ -3,7 +3,7 @@
 # Small enough for two cores and ten minutes. In a checkout, tools/quickstart makes the inputs and runs it. Filters and
 # their order are FineWeb's (arXiv 2406.17557).
 #
-#     tokenmill run quickstart --set "inputs.crawl=CRAWL/*.warc.gz" --set inputs.items=high-signal
+#     tokenmill run quickstart --data "CRAWL/*.warc.gz" --items high-signal
 name: quickstart
 
 inputs:
@@ -13,6 +13,8 @@ inputs:
   language_model: []    # lid.176.ftz of fastText; else it is downloaded once
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []
+
+options: [vocab-size, seq-len, steps, lr, batch-size, report-to, seed]
 
 jobs:
   extract:

@@ -7,7 +7,7 @@
 # says 20 buckets of 450), corrected lines of at most ten words and of at most 5 % of a document, at least 20 characters
 # left by the cuts. Its 5-grams are of GPT-2's tokens, ours of words.
 #
-#     tokenmill run refinedweb --set "inputs.crawl=CRAWL/*.warc.gz"
+#     tokenmill run refinedweb --data "CRAWL/*.warc.gz"
 name: refinedweb
 
 inputs:
@@ -15,11 +15,13 @@ inputs:
   robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/consent.md)
   language_model: []    # lid.176.ftz of fastText, like the paper's of CCNet; else it is downloaded once
   # Blocklists of domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
-  # the University of Toulouse, unpacked: --set inputs.url_lists=blacklists; the paper's has
+  # the University of Toulouse, unpacked: --url-lists blacklists; the paper's has
   # 4.6 million domains, as recalled of some of their categories: --set "jobs.url_list.config.categories=[adult, ...]"
   url_lists: configs/data/url_lists
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []
+
+options: [vocab-size]
 
 jobs:
   # Section 3.1, "document preparation": URL filter, trafilatura, language at 0.65. Sites that other data sets cover are

@@ -3,8 +3,7 @@
 # Repeats the survivors of deduplication by the size of their duplicate cluster. The copies are FineWeb2's rehydration
 # weights (github.com/huggingface/fineweb-2); a budget scales them all by one factor. See docs/selection.md.
 #
-#     tokenmill run rehydrate --set inputs.documents=WEB_RUN:decontaminate.documents \
-#         --set jobs.plan.config.budget_tokens=1_000_000_000
+#     tokenmill run rehydrate --data WEB_RUN:decontaminate.documents --budget-tokens 1_000_000_000
 #
 # WEB_RUN alone means the same: a run's last documents, after PII removal and decontamination.
 name: rehydrate
@@ -13,6 +12,12 @@ inputs:
   documents: null  # deduplicated documents; one without cluster_size in its metadata is a cluster of one
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []
+
+options:
+  - {name: budget-tokens, key: jobs.plan.config.budget_tokens}
+  - text-column
+  - vocab-size
+  - validation-share
 
 jobs:
   tokenizer:

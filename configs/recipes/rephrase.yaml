@@ -4,8 +4,7 @@
 # Of 20 quality buckets, 0 to 11 are rewritten in the style of Wikipedia, and 12 to 19 become questions and answers, a
 # condensed text, extracted knowledge and a list of facts. Sampling at temperature 0.5 and top-p 0.9.
 #
-#     tokenmill run rephrase --set inputs.documents=DOCUMENTS --set inputs.model=FOLDER_OR_GGUF \
-#         --set jobs.histograms.config.score.key=score
+#     tokenmill run rephrase --data DOCUMENTS --model FOLDER_OR_GGUF --score-key score
 #
 # Deviations:
 # - The buckets are of one score; Nemotron-CC takes the highest bucket of three classifiers.
@@ -24,6 +23,15 @@ inputs:
   tokenizer: null  # only for a checkpoint: its tokenizer.json; other models bring theirs
   # A tokenizer for the token shards: a tokenizer.json, a folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer-of-text: []
+
+options:
+  - {name: score-key, key: jobs.histograms.config.score.key}
+  - text-column
+  - vocab-size
+  - validation-share
+  - max-new-tokens
+  - temperature
+  - tp
 
 jobs:
   histograms:

@@ -2,12 +2,11 @@
 #
 # Reinforcement learning from human feedback (Ouyang et al. 2022, arXiv 2203.02155; docs/reinforcement-learning.md).
 #
-#     tokenmill run rlhf --run-dir runs/rlhf --set inputs.model=MODEL \
-#         --set inputs.conversations=ROWS --set inputs.preferences=ROWS
+#     tokenmill run rlhf --model MODEL --conversations ROWS --preferences ROWS
 #
-# - PPO: --set jobs.policy.config.method=ppo
+# - PPO: --method ppo
 # - Rollouts by 8 array tasks: --set jobs.policy.config.rollouts.num_parts=8 --set jobs.rollouts.sharding.count=8
-# - Benchmarks before and after: --set benchmarks.suite=instruct --set benchmarks.allow_code=true
+# - Benchmarks before and after: --suite instruct --allow-code
 name: rlhf
 
 inputs:
@@ -15,6 +14,17 @@ inputs:
   tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
   conversations: null  # rows with messages, or with prompt and completion
   preferences: null    # rows with prompt, chosen and rejected; the policy answers their prompts
+
+options:
+  - {name: method, key: jobs.policy.config.method}
+  - reward
+  - num-generations
+  - max-new-tokens
+  - temperature
+  - beta
+  - lora
+  - suite
+  - report-to
 
 jobs:
   examples:

@@ -4,8 +4,7 @@
 # trainings, one in each shard, a quarter of a core-hour in all. The job fit draws power laws through the best of each budget,
 # and predicts loss and sizes for a larger one. Its output `size` is an input for that training.
 #
-#     tokenmill run scaling-ladder --set inputs.tokens=runs/tokens:merge.tokens \
-#         --set inputs.heldout=runs/tokens:tokens.heldout
+#     tokenmill run scaling-ladder --data runs/tokens:merge.tokens --heldout runs/tokens:tokens.heldout
 #
 # - The budget to predict: --set jobs.fit.config.flops=1e14
 # - On GPUs: --set jobs.ladder.resources.gpus=1 --set "jobs.ladder.config.flops=[1e16, 3e16, 1e17, 3e17]"

@@ -2,21 +2,23 @@
 #
 # Instruction tuning on conversations (docs/alignment.md).
 #
-#     tokenmill run sft --run-dir runs/sft --set inputs.model=MODEL --set inputs.conversations=ROWS
+#     tokenmill run sft --model MODEL --data ROWS
 #     tokenmill chat runs/sft
 #
-# - Your own schedule: --set learning_rate=1e-4, and --set num_epochs=3 or --set num_steps=100
-# - A model without a chat template: --set jobs.examples.config.chat_template=plain
-# - On GPUs: --set 'jobs.sft.resources+={tasks: 8, gpus: 1}'
-# - LoRA: --set jobs.sft.config.lora.rank=16
+# - Your own schedule: --lr 1e-4, and --epochs 3 or --steps 100
+# - A model without a chat template: --chat-template plain
+# - On GPUs: --gpus 8
+# - LoRA: --lora
 # - New tokens: --set 'new_tokens.tokens=[<calc>, </calc>]'
-# - Benchmarks before and after: --set benchmarks.suite=instruct --set benchmarks.allow_code=true
+# - Benchmarks before and after: --suite instruct --allow-code
 name: sft
 
 inputs:
   model: null          # OWNER/NAME on the Hub, a Hugging Face folder, a GGUF file, a checkpoint or RUN:job.checkpoint
   tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
   conversations: null  # JSON lines, CSV or Parquet: rows with messages, or with prompt and completion
+
+options: [lr, epochs, steps, batch-size, max-length, lora, lora-rank, qlora, chat-template, suite, report-to, seed]
 
 jobs:
   examples:

@@ -6,7 +6,7 @@
 # The model is ours: RoPE, and a gated MLP of three eighths of the weights, which learns faster and more. Tokens are
 # bytes: with no more than 257 ids the tokenizer has no merges.
 #
-#     tokenmill run shakespeare --set inputs.text=DOCUMENTS --set inputs.heldout=HELDOUT_DOCUMENTS
+#     tokenmill run shakespeare --data DOCUMENTS --heldout HELDOUT_DOCUMENTS
 name: shakespeare
 
 inputs:
@@ -14,6 +14,9 @@ inputs:
   heldout: null  # validation documents: the rest
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []
+
+options: [steps, lr, warmup-steps, batch-size, microbatch-size, seq-len, vocab-size, tp, pp, fsdp, save-steps,
+          report-to]
 
 jobs:
   tokenizer:

@@ -9,8 +9,7 @@
 # The published configs (github.com/huggingface/smollm) differ from the blog: they decay from step 4,198,001 over 522,000
 # steps, and their 32K stage has a RoPE base of 2,000,000 and 20,000 steps of 72 sequences, with a cosine schedule.
 #
-#     tokenmill run smollm3 --set inputs.web=WEB_SHARDS --set inputs.code=CODE_SHARDS \
-#         --set inputs.maths=MATHS_SHARDS --set inputs.heldout=HELDOUT_SHARDS
+#     tokenmill run smollm3 --web WEB_SHARDS --code CODE_SHARDS --maths MATHS_SHARDS --heldout HELDOUT_SHARDS
 name: smollm3
 
 inputs:
@@ -18,6 +17,8 @@ inputs:
   code: null     # token shards
   maths: null    # token shards
   heldout: null  # validation token shards
+
+options: [fsdp, save-steps, report-to]
 
 jobs:
   train:

@@ -6,7 +6,7 @@
 # Left out: malware (the paper runs ClamAV) and opt-outs. Vendored and generated files are found by the rules of
 # docs/code.md, where the paper uses go-enry. The recipe `code` goes on to tokens.
 #
-#     tokenmill run stack-v2 --set inputs.code=DOCUMENTS
+#     tokenmill run stack-v2 --data DOCUMENTS
 name: stack-v2
 
 inputs:
@@ -15,6 +15,8 @@ inputs:
   # uses docstrings and solutions of HumanEval and MBPP, docstrings of APPS, questions of GSM8K and prompts of DS-1000,
   # and ignores white space.
   evaluation_sets: []
+
+options: [text-column]
 
 jobs:
   filter:

@@ -4,11 +4,13 @@
 # Allal et al. 2024, huggingface.co/blog/cosmopedia): web samples in topic clusters, conditioned on audience and format.
 # The prompts are documents, for a batch inference job.
 #
-#     tokenmill run synthetic-prompts --set inputs.seeds=DOCUMENTS
+#     tokenmill run synthetic-prompts --data DOCUMENTS
 name: synthetic-prompts
 
 inputs:
   seeds: null  # documents of one language: JSON lines with a text
+
+options: [text-column]
 
 jobs:
   topics:

@@ -4,7 +4,7 @@
 # github.com/huggingface/cosmopedia): web samples in topic clusters, prompts by audience and format, sampling at
 # temperature 0.6, MinHash deduplication, decontamination by 10-grams of benchmarks.
 #
-#     tokenmill run synthetic --set inputs.seeds=DOCUMENTS --set inputs.model=FOLDER_OR_GGUF
+#     tokenmill run synthetic --data DOCUMENTS --model FOLDER_OR_GGUF
 #
 # For a served model, copy this recipe and give the job generate an endpoint: see docs/generating-data.md.
 name: synthetic
@@ -16,6 +16,8 @@ inputs:
   evaluation_sets: []  # suites or benchmarks by name, or files, whose items must not be in the text
   # A tokenizer for the token shards: a tokenizer.json, a folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer-of-text: []
+
+options: [text-column, vocab-size, validation-share, max-new-tokens, temperature, tp]
 
 jobs:
   topics:

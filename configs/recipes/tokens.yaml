@@ -4,13 +4,15 @@
 # each shard, then chunks of a million tokens over all shards: the order depends on the seed alone, not on the number of
 # tasks.
 #
-#     tokenmill run tokens --set inputs.documents=DOCUMENTS
+#     tokenmill run tokens --data DOCUMENTS
 name: tokens
 
 inputs:
   documents: null  # document files: the output of any recipe, JSON lines, Parquet
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []
+
+options: [text-column, vocab-size, validation-share]
 
 jobs:
   tokenizer:

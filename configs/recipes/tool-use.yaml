@@ -3,19 +3,22 @@
 # The model calls a calculator, reads its results and answers; the last number of its answer counts. Clip-higher,
 # dynamic sampling and masking are DAPO's (Yu et al. 2025, arXiv 2503.14476; docs/reinforcement-learning.md).
 #
-#     tokenmill run tool-use --run-dir runs/tools --set inputs.model=MODEL --set inputs.problems=ROWS
+#     tokenmill run tool-use --run-dir runs/tools --model MODEL --data ROWS
 #
 # Rows: {"question": "What is 37 * 54?", "answer": "1998"}. The model's chat template must have tools, and the model
 # must call one now and then; sft teaches that.
 #
 # - An environment in TRL's convention: --set 'jobs.policy.config.environment={factory: mine.Shop}'
-# - Benchmarks before and after: --set benchmarks.suite=instruct --set benchmarks.allow_code=true
+# - Benchmarks before and after: --suite instruct --allow-code
 name: tool-use
 
 inputs:
   model: null          # a Hugging Face folder, a GGUF file, a checkpoint or RUN:job.checkpoint
   tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
   problems: null       # rows with prompt or question, and answer
+
+options: [reward, lr, steps, batch-size, num-generations, max-new-tokens, temperature, beta, lora, suite, report-to,
+          seed]
 
 jobs:
   examples:

@@ -3,7 +3,7 @@
 # Evaluates the weights every 200 steps, without keeping checkpoints. Training pauses during evaluation, so use few
 # items. The recipe follow-training evaluates in a separate job.
 #
-#     tokenmill run train-and-evaluate --set "inputs.documents=texts/*.jsonl" --set inputs.items=high-signal
+#     tokenmill run train-and-evaluate --data "texts/*.jsonl" --items high-signal
 name: train-and-evaluate
 
 inputs:
@@ -11,6 +11,9 @@ inputs:
   items: null      # a suite, benchmarks by name, or files, as for the recipe evaluate
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []
+
+options: [steps, lr, warmup-steps, batch-size, microbatch-size, seq-len, vocab-size, tp, pp, fsdp, save-steps,
+          report-to]
 
 jobs:
   tokenizer:

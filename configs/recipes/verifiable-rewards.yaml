@@ -3,17 +3,20 @@
 # Reinforcement learning on answers that a program can check (Shao et al. 2024, arXiv 2402.03300;
 # docs/reinforcement-learning.md).
 #
-#     tokenmill run verifiable-rewards --run-dir runs/maths --set inputs.model=MODEL --set inputs.problems=ROWS
+#     tokenmill run verifiable-rewards --run-dir runs/maths --model MODEL --data ROWS
 #
 # Rows as GSM8K has them: {"question": "What is 17 + 25?", "answer": "42"}. The last number of an answer counts.
 #
-# - Benchmarks before and after: --set benchmarks.suite=reasoning
+# - Benchmarks before and after: --suite reasoning
 name: verifiable-rewards
 
 inputs:
   model: null          # a Hugging Face folder, a GGUF file, a checkpoint or RUN:job.checkpoint
   tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
   problems: null       # rows with prompt or question, and answer
+
+options: [reward, lr, steps, batch-size, num-generations, max-new-tokens, temperature, beta, lora, suite, report-to,
+          seed]
 
 jobs:
   examples:

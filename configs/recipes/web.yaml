@@ -3,10 +3,10 @@
 # The recipe to use for a crawl. It is `fineweb` with a learned extractor in place of trafilatura. It also drops pages
 # of other languages before their extraction, honours opt-outs, and keeps code, tables and formulas whole.
 #
-#     tokenmill run web --run-dir runs/web --set "inputs.crawl=CRAWL/*.warc.gz"
+#     tokenmill run web --data "CRAWL/*.warc.gz"
 #
 # Filters and MinHash have FineWeb's thresholds (Penedo et al. 2024, arXiv 2406.17557). For another language they
-# take FineWeb2's: --set language=de (docs/languages.md).
+# take FineWeb2's: --language de (docs/languages.md).
 name: web
 
 language: null  # English; or another, or a list: de, [de, en, zh]
@@ -16,7 +16,7 @@ inputs:
   robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/consent.md)
   language_model: []  # lid.176.ftz of fastText; else it is downloaded once
   # Blocklists of domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
-  # the University of Toulouse, unpacked: --set inputs.url_lists=blacklists
+  # the University of Toulouse, unpacked: --url-lists blacklists
   url_lists: configs/data/url_lists
   # For decontamination, suites or benchmarks by name, or files: documents that share an n-gram with an item are
   # dropped.
@@ -25,6 +25,8 @@ inputs:
   tokenizer: []
   # Finished runs of earlier crawls: their documents, tokenizer and removals count here too (docs/next-crawl.md).
   earlier: []
+
+options: [language, vocab-size, validation-share]
 
 jobs:
   # The cheapest tests come first: address, language of the page, then its text and the language of that.

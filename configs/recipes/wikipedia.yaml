@@ -3,7 +3,7 @@
 # Reads the articles of a dump in any language, with their formulas, tables and code (docs/wikipedia.md). The quality
 # rules for web pages are left out: they are tuned for English, and would drop lists and short articles.
 #
-#     tokenmill run wikipedia --run-dir runs/wiki --set inputs.dump=enwiki-latest-pages-articles-multistream.xml.bz2
+#     tokenmill run wikipedia --run-dir runs/wiki --data enwiki-latest-pages-articles-multistream.xml.bz2
 name: wikipedia
 
 inputs:
@@ -12,6 +12,8 @@ inputs:
   evaluation_sets: []
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []
+
+options: [vocab-size, validation-share]
 
 jobs:
   # Drops pages that are little more than columns of numbers.

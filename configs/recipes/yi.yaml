@@ -10,7 +10,7 @@
 # with the recipe perplexity, then add {kind: perplexity, model_path: ..., max_perplexity: ...} before the classifier of
 # the job learned. The coherence and safety scorers are the paper's own models.
 #
-#     tokenmill run yi --set "inputs.crawl=CRAWL/*.warc.gz" --set inputs.good=DOCUMENTS
+#     tokenmill run yi --crawl "CRAWL/*.warc.gz" --good DOCUMENTS
 name: yi
 
 inputs:
@@ -19,10 +19,12 @@ inputs:
   good: null            # good documents, JSON lines with a text; the paper takes Wikipedia
   language_model: []    # lid.176.ftz of fastText; else it is downloaded once
   # Blocklists of domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
-  # the University of Toulouse, unpacked: --set inputs.url_lists=blacklists
+  # the University of Toulouse, unpacked: --url-lists blacklists
   url_lists: configs/data/url_lists
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []
+
+options: [vocab-size]
 
 jobs:
   # Text and language; the paper begins with CCNet's language and perplexity scores.

@@ -56,7 +56,9 @@ __all__ = [
     "WorldError",
 ]
 
-ErrorTag = Literal["", "may_pass", "no_answer", "no_such_revision", "offline", "out_of_range"]
+ErrorTag = Literal[
+    "", "may_pass", "no_answer", "no_such_revision", "offline", "out_of_range", "unknown_flag", "unknown_key"
+]
 """Cases that a caller handles apart from other errors of their class. No code reads a message for this."""
 
 

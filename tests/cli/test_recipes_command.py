@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from lib.flags_as_set import replace_flags
 from typer.main import get_command
 from typer.testing import CliRunner, Result
 
@@ -84,7 +85,7 @@ def test_the_list_describes_eleven_recipes_and_names_the_others():
 def test_the_command_line_of_a_recipe_is_understood(name: str) -> None:
     about = shown(name)
     assert all(item["description"] for item in about["inputs"])
-    _, subcommand, *words = shlex.split(about["command"])
+    subcommand, *words = replace_flags(shlex.split(about["command"])[1:])
     printed = invoke(name).stdout.partition("\nRun\n")[2].replace("\\\n", "").splitlines()[0]
     assert shlex.split(printed) == shlex.split(about["command"])
     group: Any = get_command(app)
@@ -141,16 +142,16 @@ def test_a_file_without_a_header_and_with_entries_that_are_not_installed() -> No
     assert invoke("own.yaml").stdout == (
         f"own\n{Path('own.yaml').absolute()}\n"
         "\nInputs\n"
-        "  pages  required  [bold]WARC[/] files, the user's\n"
-        "  lists  optional  Above the key. And beside it. (default: a #1)\n"
-        "  extra  optional\n"
+        "  --data   required  [bold]WARC[/] files, the user's (also --pages)\n"
+        "  --lists  optional  Above the key. And beside it. (default: a #1)\n"
+        "  --extra  optional\n"
         "\nJobs\n"
         "  job    entry              after\n"
         "  first  not.installed.run  -\n"
         "  other  not.installed.run  -\n"
         "  last   not.installed.run  first, other\n"
         "\nRun\n"
-        "  tokenmill run own.yaml --run-dir runs/own --set inputs.pages=PATH\n"
+        "  tokenmill run own.yaml --run-dir runs/own --data PATH\n"
     )
     assert invoke("own.yaml", "--quiet").stdout == shown("own.yaml")["command"] + "\n"
 

@@ -3,6 +3,7 @@
 import shlex
 
 import pytest
+from lib.flags_as_set import replace_flags
 
 from tokenmill import config, recipes
 from tokenmill.errors import ConfigError
@@ -50,7 +51,7 @@ def test_an_option_of_a_block_that_an_earlier_override_adds():
     ("text", "answer"),
     [
         ("seed=1", "jobs.train.config.seed"),
-        ("steps=1", "did you mean 'jobs.train.config.num_steps'"),
+        ("num_step=1", "did you mean 'jobs.train.config.num_steps'"),
         ("document=a", "did you mean 'inputs.documents'"),
         ("train.time_limit=9", "jobs.train.resources.time_seconds"),
         ("jobs.train.config.learning_rate=1", "did you mean 'schedule.peak_learning_rate'"),
@@ -72,7 +73,8 @@ def test_a_short_key_of_the_benchmarks_is_named():
 def test_four_gpus_are_four_ranks():
     with pytest.raises(ConfigError) as caught:
         recipes.full_overrides("llama-135m", ["gpus=4"])
-    [job] = recipes.load_recipe("llama-135m", shlex.split(caught.value.fix)[1:], need_inputs=False).jobs
+    words = replace_flags(["run", "llama-135m", *shlex.split(caught.value.fix)])
+    [job] = recipes.load_recipe("llama-135m", words[3::2], need_inputs=False).jobs
     assert (job.resources.tasks, job.resources.gpus) == (4, 1)
 
 

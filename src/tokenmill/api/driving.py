@@ -78,6 +78,7 @@ from tokenmill.operations.progress import progress
 from tokenmill.operations.results import print_next, print_results, results_of
 from tokenmill.operations.tables import print_completion, print_views
 from tokenmill.operations.watch import JobView, Watcher, plain
+from tokenmill.recipes.overrides import describe_lost_values
 from tokenmill.recipes.upgrades import load_for_run
 from tokenmill.run_folder import secrets
 from tokenmill.run_folder.jobs.job import Recipe
@@ -144,6 +145,8 @@ def load_run(
     command = describe_command(recipe, recipes.full_overrides(recipe, overrides))
     loaded, recipe = load_for_run(recipe, command.overrides, run_dir)
     loaded = releasing(loaded) if manner.release else loaded
+    for line in describe_lost_values(command.overrides):
+        print(f"warning: {line}", file=sys.stderr)
     for line in () if output.quiet or output.json else recipes.replaced_mappings(recipe, overrides):
         print(line, file=sys.stderr)
     return RecipeRun(

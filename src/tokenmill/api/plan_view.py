@@ -2,6 +2,7 @@
 
 import contextlib
 import logging
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
@@ -37,6 +38,8 @@ from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.planning.summary import PlanSummary, summarize_plan
 from tokenmill.operations.planning.summary_text import print_summary
 from tokenmill.operations.tables import print_one_script, print_plan
+from tokenmill.recipes.keys.short import describe_short_keys
+from tokenmill.recipes.overrides import describe_lost_values
 from tokenmill.recipes.upgrades import load_for_run
 from tokenmill.run_folder.jobs.job import Recipe
 
@@ -124,8 +127,12 @@ def load_for_plan(
     full = recipes.full_overrides(recipe, overrides)
     loaded, recipe = load_for_run(recipe, full, run_dir)
     loaded = follow_edits(loaded, run_dir, view.warn)
-    notes = [] if output.quiet or output.json else recipes.replaced_mappings(recipe, overrides)
-    for sentence in [*changed_jobs(loaded, run_dir), *notes]:
+    notes = []
+    if not (output.quiet or output.json):
+        notes = recipes.replaced_mappings(recipe, full)
+        for line in describe_short_keys(overrides, full):  # nothing is wrong with these
+            print(line, file=sys.stderr)
+    for sentence in [*changed_jobs(loaded, run_dir), *notes, *describe_lost_values(full)]:
         view.warn(sentence)
     loaded, _ = fit_recipe(loaded, recipe, run_dir, hardware, full, warn=view.warn)
     if view.has_details:

@@ -1,7 +1,7 @@
 """``tokenmill.run`` and ``tokenmill.plan``."""
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Unpack
+from typing import Any
 
 from tokenmill import recipes
 from tokenmill.api.arguments import (
@@ -11,16 +11,16 @@ from tokenmill.api.arguments import (
     build_options,
     build_overrides,
     called_from_python,
-    check_keywords,
     path_text,
 )
 from tokenmill.api.driving import RunMode, load_run, start_run
+from tokenmill.api.flags import read_keyword_flags, resolve_flags
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import output_of_function
 from tokenmill.api.placement import PlacementOptions, make_executor
 from tokenmill.api.plan_view import RunPlan, load_for_plan, show_plan
 from tokenmill.api.runs import Run
-from tokenmill.config import Override
+from tokenmill.config import Override, load_yaml
 from tokenmill.errors import ConfigError
 from tokenmill.executors.main_module import names_in_main
 from tokenmill.run_folder.jobs.job import Recipe
@@ -59,7 +59,7 @@ def run(
     *,
     sweep: Mapping[str, Any] | None = None,
     quiet: bool = False,
-    **options: Unpack[RunKeywords],
+    **options: Any,
 ) -> Run:
     """Run a recipe, or continue a run, as ``tokenmill run`` does; complete jobs are left as they are.
 
@@ -69,7 +69,7 @@ def run(
         overrides: values by their dotted keys; a key that ends in ``+`` merges a mapping.
         sweep: the values to try, by their dotted keys.
         quiet: show neither progress nor results.
-        options: the flags of the command, such as ``executor="slurm", site="mine", detach=True``.
+        options: the flags of the command and of its recipe, such as ``lr=1e-4, site="mine", gpus=8``.
 
     Raises:
         ConfigError: the recipe, an override or an option is wrong.
@@ -77,14 +77,15 @@ def run(
         JobError: a job has failed.
     """
     where = "tokenmill.run"
-    check_keywords(options, RunKeywords, where)
     manner = build_options(RunMode, options, where)
     placement = build_placement(options, where)
     telling = build_options(NotifyOptions, options, where)
     output = output_of_function(quiet=quiet)
     folder = path_text(run_dir, "run_dir")
     with called_from_python(where, trust_run=options.get("trust_run", False)):
-        work = load_run(path_text(recipe, "recipe"), folder, _with_sweep(overrides, sweep), manner, output)
+        name = path_text(recipe, "recipe")
+        given = [*_resolve_keywords(name, options, RunKeywords, placement), *_with_sweep(overrides, sweep)]
+        work = load_run(name, folder, given, manner, output)
         _refuse_main_module(work.recipe, placement)
         start_run(work, manner, placement, telling, output)
     return Run(folder)
@@ -97,7 +98,7 @@ def plan(
     *,
     sweep: Mapping[str, Any] | None = None,
     quiet: bool = False,
-    **options: Unpack[PlanKeywords],
+    **options: Any,
 ) -> RunPlan:
     """Check a recipe, and show what ``run`` would do with the same arguments; nothing is written.
 
@@ -106,15 +107,14 @@ def plan(
         InputError: an input is missing or empty.
     """
     where = "tokenmill.plan"
-    check_keywords(options, PlanKeywords, where)
     hardware = build_options(RunMode, options, where).hardware
     placement = build_options(PlacementOptions, options, where)
     output = output_of_function(quiet=quiet)
     folder = path_text(run_dir, "run_dir")
     with called_from_python(where):
-        loaded = load_for_plan(
-            path_text(recipe, "recipe"), folder, _with_sweep(overrides, sweep), hardware, output
-        )
+        name = path_text(recipe, "recipe")
+        given = [*_resolve_keywords(name, options, PlanKeywords, placement), *_with_sweep(overrides, sweep)]
+        loaded = load_for_plan(name, folder, given, hardware, output)
         _refuse_main_module(loaded, placement)
         return show_plan(output, loaded, folder, make_executor(placement, only_look=True), hardware)
 
@@ -130,6 +130,19 @@ def build_placement(options: Mapping[str, Any], where: str) -> PlacementOptions:
         fix = "let torchrun start the command: torchrun … -m tokenmill.cli run RECIPE --executor torchrun"
         raise ConfigError("only the command line runs under torchrun", where=where, fix=fix)
     return placement
+
+
+def _resolve_keywords(
+    recipe: str, options: Mapping[str, Any], keywords: type[Any], placement: PlacementOptions
+) -> list[Override]:
+    """Return the overrides of those options that are not among the function's own ``keywords``."""
+    own = keywords.__annotations__
+    flags = read_keyword_flags({name: value for name, value in options.items() if name not in own})
+    if not flags:
+        return []
+    values = load_yaml(recipes.find_recipe(recipe))
+    names = [f"--{name.replace('_', '-')}" for name in own]
+    return resolve_flags(values, flags, placement, own=names, is_plan=keywords is PlanKeywords)
 
 
 def _with_sweep(overrides: Overrides | None, sweep: object) -> list[Override]:

@@ -17,6 +17,8 @@ from tokenmill import config, recipes, storage
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inputs.finder import HOME, use_input_home
 from tokenmill.recipes.draft import is_shipped
+from tokenmill.recipes.keys.short import preview_overrides
+from tokenmill.recipes.overrides import describe_lost_values
 from tokenmill.recipes.upgrades import load_for_run
 from tokenmill.run_folder.files.paths import find_run, is_run, locate_run_file
 from tokenmill.run_folder.files.places import Relocator
@@ -87,6 +89,16 @@ def read_command(run_dir: str) -> SavedCommand:
     return _relocate(config.build(SavedCommand, storage.read_json(url), url), run_dir)
 
 
+def read_recipe_values(run_dir: str) -> config.Values:
+    """Return the file of a run's recipe, with the overrides of its jobs that the run has so far."""
+    saved = read_command(run_dir)
+    if saved.text:
+        values = config.parse_yaml(saved.text, saved.recipe)
+    else:
+        values = config.load_yaml(_shipped_file(saved.recipe))
+    return preview_overrides(values, saved.overrides)
+
+
 def read_moved_command(run_dir: str) -> SavedCommand | None:
     """Return the last command if its paths have moved; the driver that records the new place saves it."""
     url = storage.join(run_dir, _FILE)
@@ -137,7 +149,10 @@ def load_changed(run_dir: str, overrides: Sequence[str]) -> tuple[Recipe, str, S
     run_url = storage.absolute(run_dir)
     file = _find_file(saved, run_url)
     new = recipes.full_overrides(file, overrides, after=saved.overrides)
-    for note in recipes.replaced_mappings(file, overrides, after=saved.overrides):
+    for note in [
+        *recipes.replaced_mappings(file, overrides, after=saved.overrides),
+        *describe_lost_values(new),
+    ]:
         print(note, file=sys.stderr)
     folder = saved.working_dir if os.access(saved.working_dir, os.X_OK) else os.getcwd()
     # A replaced override stays, since those after it may name what it has added.

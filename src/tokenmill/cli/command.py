@@ -57,7 +57,9 @@ app = typer.Typer(
 )
 
 
-def command(function: Callable[..., None], group: typer.Typer = app, name: str = "") -> Callable[..., None]:
+def command(
+    function: Callable[..., None], group: typer.Typer = app, name: str = "", command_class: Any = None
+) -> Callable[..., None]:
     """Register a function as a command of ``group``; its docstring is the help.
 
     Dataclass parameters are flattened into options, and errors are printed as one block on stderr.
@@ -94,7 +96,7 @@ def command(function: Callable[..., None], group: typer.Typer = app, name: str =
     wrapper.__name__, wrapper.__doc__ = name or function.__name__, function.__doc__
     wrapper.__annotations__ = {item.name: item.annotation for item in flat}
     wrapper.__dict__["__signature__"] = inspect.Signature(flat)  # typer reads options from it
-    group.command()(wrapper)
+    group.command(cls=command_class)(wrapper)
     return function
 
 
@@ -141,7 +143,8 @@ def _exit_on_error(debug: bool) -> Iterator[None]:
         else:
             message = f"{type(error).__name__}: {error}\n  fix: this is unexpected; --debug shows where it is"
         print(f"error: {message}", *getattr(error, "__notes__", ()), sep="\n  note: ", file=sys.stderr)
-        raise typer.Exit(1) from None
+        is_usage = isinstance(error, TokenmillError) and error.tag == "unknown_flag"
+        raise typer.Exit(2 if is_usage else 1) from None
 
 
 RecipeArgument = Annotated[

@@ -24,8 +24,8 @@ from tokenmill.cli.command import (
     SetOption,
     SweepOption,
     choose_run_dir,
-    command,
 )
+from tokenmill.cli.recipe_flags import read_flag_overrides, recipe_command
 from tokenmill.cli.simulation import SimulationOptions, show_simulation
 from tokenmill.config import parse_overrides
 from tokenmill.errors import ConfigError
@@ -48,7 +48,7 @@ class PlanOptions(EstimateOptions):
     ] = False
 
 
-@command
+@recipe_command
 def plan(
     recipe: RecipeArgument,
     run_dir: RunOption = None,
@@ -59,10 +59,14 @@ def plan(
     placement: PlacementOptions,
     output: Output,
 ) -> None:
-    """Show a run's time, disk and cost, and what would stop it; only --pilot runs anything."""
+    """Show a run's time, disk and cost, and what would stop it; only --pilot runs anything.
+
+    It takes the flags of `run`, which `tokenmill plan RECIPE --help` lists.
+    """
     is_default_folder = run_dir is None
     run_dir = choose_run_dir(recipe, run_dir)
-    overrides = [*parse_overrides(overrides), *recipes.overrides_of_options(foresight.sweep or ())]
+    of_flags = read_flag_overrides(recipe, placement, is_plan=True)
+    overrides = [*of_flags, *parse_overrides(overrides), *recipes.overrides_of_options(foresight.sweep or ())]
     has_pilot = rehearsal.pilot or rehearsal.pilot_share > 0
     if has_pilot and foresight.only_layouts:
         raise ConfigError("--only-layouts has no pilot", where="--pilot", fix="leave one of the two out")

@@ -1,5 +1,6 @@
 """``tokenmill resume``."""
 
+import sys
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Annotated
@@ -18,17 +19,17 @@ from tokenmill.api.driving import (
 from tokenmill.api.notifications import NotifyOptions, load_notify_options
 from tokenmill.api.options import DetailsOption
 from tokenmill.api.placement import PlacementOptions, load_placement, use_frozen_code
-from tokenmill.api.saved_command import load_changed, read_command
+from tokenmill.api.saved_command import load_changed, read_command, read_recipe_values
 from tokenmill.cli.command import (
     ControllerOption,
     DetachOption,
     Output,
     RunArgument,
     SetOption,
-    command,
 )
+from tokenmill.cli.recipe_flags import current_line, recipe_command
 from tokenmill.cli.run import serve_torchrun_rank
-from tokenmill.config import parse_overrides
+from tokenmill.config import Override, parse_overrides
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.operations.repeating import use_repeated_modules
 from tokenmill.run_folder.files.paths import locate_run_file
@@ -56,7 +57,7 @@ class ResumeOptions(PlacementOptions):
     details: DetailsOption = False
 
 
-@command
+@recipe_command
 def resume(
     run_dir: RunArgument,
     detach: DetachOption = False,
@@ -67,7 +68,10 @@ def resume(
     telling: NotifyOptions,
     output: Output,
 ) -> None:
-    """Continue a run and retry failed shards, with the values, executor and frozen code that it last had."""
+    """Continue a run and retry failed shards, with the values, executor and frozen code that it last had.
+
+    It takes the flags of `run`, as in: tokenmill resume runs/sft --time 24:00:00
+    """
     confirm_run(run_dir)
     given = asdict(placement)
     update_code = given.pop("update_code", False)  # it is not saved for later commands
@@ -78,6 +82,7 @@ def resume(
     if overrides:
         read_command(run_dir)  # without one, the run's frozen code may not know the option
     chosen = load_placement(run_dir, PlacementOptions(**given))
+    overrides = [*_resolve_flags(run_dir, chosen, is_plan=dry_run), *overrides]
     if not update_code and not dry_run:
         use_frozen_code(run_dir, chosen, "resume")
     with use_repeated_modules(run_dir):
@@ -98,6 +103,17 @@ def resume(
             dry_run=dry_run, detach=detach, controller=controller, keep_old_inputs=keeps_old, details=details
         )
         start_run(run, manner, chosen, load_notify_options(run_dir, telling), output)
+
+
+def _resolve_flags(run_dir: str, placement: PlacementOptions, *, is_plan: bool) -> list[Override]:
+    line = current_line()
+    if not line.flags:
+        return []
+    overrides = line.resolve(read_recipe_values(run_dir), placement, is_plan=is_plan)
+    if sys.argv[1:2] == ["resume"]:
+        # The command may start again under the run's frozen code, which may know only --set.
+        sys.argv[2:] = [*(word for each in overrides for word in ("--set", each)), *line.own_words]
+    return overrides
 
 
 def _change_run(run_dir: str, overrides: Sequence[str], release: bool, update_code: bool) -> RecipeRun:

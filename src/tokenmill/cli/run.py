@@ -18,8 +18,8 @@ from tokenmill.cli.command import (
     SetOption,
     SweepOption,
     choose_run_dir,
-    command,
 )
+from tokenmill.cli.recipe_flags import read_flag_overrides, recipe_command
 from tokenmill.config import parse_overrides
 from tokenmill.run_folder.files.paths import is_run
 
@@ -33,7 +33,7 @@ class RunOptions(RunMode):
     sweep: SweepOption = None
 
 
-@command
+@recipe_command
 def run(
     recipe: RecipeArgument,
     run_dir: RunOption = None,
@@ -44,8 +44,17 @@ def run(
     telling: NotifyOptions,
     output: Output,
 ) -> None:
-    """Run a recipe, or continue a run; complete jobs are left as they are."""
-    overrides = [*parse_overrides(overrides), *recipes.overrides_of_options(manner.sweep or ())]
+    """Run a recipe, or continue a run; complete jobs are left as they are.
+
+    \b
+    tokenmill run sft --model MODEL --data rows.jsonl --lora
+    tokenmill run sft --model MODEL --data rows.jsonl --partition gpu --gpus 8
+
+    `tokenmill run RECIPE --help` lists the flags of a recipe, and those of sbatch, such as --nodes and
+    --time.
+    """  # noqa: D301
+    of_flags = read_flag_overrides(recipe, placement, is_plan=manner.dry_run)
+    overrides = [*of_flags, *parse_overrides(overrides), *recipes.overrides_of_options(manner.sweep or ())]
     folder = choose_run_dir(recipe, run_dir)
     if not manner.dry_run:
         serve_torchrun_rank(placement, folder)

@@ -16,14 +16,17 @@ from pathlib import Path
 from typing import Any
 
 from tokenmill import config, recipes, storage
-from tokenmill.api.saved_command import read_command
+from tokenmill.api.saved_command import read_recipe_values
 from tokenmill.editing.keys import DescribedKey, list_recipe_keys
 from tokenmill.editing.schemas import load_schema
 from tokenmill.editing.shells import CompletedWord
 from tokenmill.errors import TokenmillError
 from tokenmill.inputs.named_files import named_files
 from tokenmill.object_store.names import RUN_JSON
+from tokenmill.recipes.flags.declared import list_flags, name_input_flags
+from tokenmill.recipes.keys.outline import RecipeOutline
 from tokenmill.recipes.keys.short import find_model_input, preview_overrides
+from tokenmill.recipes.keys.standard import ALL_OPTIONS
 from tokenmill.run_folder.reading import read_run
 
 __all__: list[str] = []
@@ -57,6 +60,9 @@ def complete(words: Sequence[str]) -> list[CompletedWord]:
     commands = json.loads(COMMANDS_FILE.read_bytes())
     line = _parse(before, commands)
     options = commands[line.command]["options"]
+    if line.arguments and (flags := _find_recipe_flags(line)):
+        options |= flags | options
+        line = _parse(before, commands)
     if before and re.fullmatch(r"[\d&]?[<>]+", before[-1]):
         found = _find_paths(typed)
     elif line.option:
@@ -157,12 +163,24 @@ def _read_recipe(line: _Line) -> dict[str, Any]:
     name = line.command if line.command in ("doctor", "serve") else _first_argument(line)
     if not name or line.command == "sync":
         return {}
-    saved = read_command(name) if line.command == "resume" else None
-    if saved and saved.text:
-        values = config.parse_yaml(saved.text, saved.recipe)
+    if line.command == "resume":
+        values = read_recipe_values(name)
     else:
-        values = config.load_yaml(recipes.find_recipe(saved.recipe if saved else name))
-    return preview_overrides(values, [*(saved.overrides if saved else ()), *line.overrides]).mapping
+        values = config.load_yaml(recipes.find_recipe(name))
+    return preview_overrides(values, line.overrides).mapping
+
+
+def _find_recipe_flags(line: _Line) -> dict[str, Any]:
+    """Return the flags of the line's recipe, in the form of the options in ``COMMANDS_FILE``."""
+    if line.command not in ("run", "plan", "resume"):
+        return {}
+    try:
+        outline = RecipeOutline(config.Values(_read_recipe(line), config.Place("")))
+        flags: dict[str, Any] = {flag: [] for flag in list_flags(outline)}
+    except (TokenmillError, OSError):  # the command itself will say what is wrong
+        return {}
+    flags |= {flag: None for flag in flags if flag[2:] in ALL_OPTIONS and not ALL_OPTIONS[flag[2:]].metavar}
+    return flags | {f"--{flag}": "path" for flag in name_input_flags(outline)} | {"--job": list(outline.jobs)}
 
 
 def _find_overrides(typed: str, line: _Line) -> list[CompletedWord]:

@@ -41,7 +41,7 @@ def list_keys(schema: Schema, written: Mapping[str, Any]) -> list[DescribedKey]:
 
 def list_recipe_keys(schema: Schema, recipe: Mapping[str, Any]) -> list[DescribedKey]:
     """Return the keys of a recipe, without the sections that ``--set`` cannot add to it."""
-    absent = {"benchmarks", "budget"} - recipe.keys()
+    absent = {"benchmarks", "budget"} - recipe.keys() | {"options"}
     return [key for key in list_keys(schema, recipe) if key.name.partition(".")[0] not in absent]
 
 

@@ -27,8 +27,9 @@ from tokenmill.recipes.external_models import (
     resolve_hub_names,
     with_import_memory,
 )
+from tokenmill.recipes.flags.declared import read_options
 from tokenmill.recipes.given_tokenizer import use_given_tokenizers
-from tokenmill.recipes.keys.short import expand_overrides, preview_overrides
+from tokenmill.recipes.keys.short import describe_short_keys, expand_overrides, preview_overrides
 from tokenmill.recipes.overrides import (
     apply_overrides,
     apply_pending_overrides,
@@ -63,6 +64,28 @@ __all__ = [
 ]
 
 _RECIPES = "configs/recipes"
+_OTHER_NAMES = {
+    "grpo": "verifiable-rewards",
+    "rlvr": "verifiable-rewards",
+    "finetune": "sft",
+    "fine-tune": "sft",
+    "tokenize": "tokens",
+    "continued-pretraining": "continue-pretraining",
+}
+"""The usual name of a task -> its recipe. A user's own recipe of that name comes first."""
+_TASKS = {
+    "lora peft": "sft --model MODEL --data ROWS --lora",
+    "qlora": "sft --model MODEL --data ROWS --qlora",
+    "kto": "dpo --model MODEL --data ROWS --loss-type kto --examples.kind labelled",
+    "orpo simpo ipo": "dpo --model MODEL --data ROWS --loss-type {name}",
+    "ppo rloo": "rlhf --model MODEL --data ROWS --preferences PAIRS --method {name}",
+    "reward reward-model": "rlhf --model MODEL --data ROWS --preferences PAIRS",
+    "train pretrain pretraining gpt2": "own-model --data TEXTS",
+    "dedup deduplicate minhash filter clean crawl commoncrawl common-crawl": "web --data DOCUMENTS_OR_WARC",
+    "tokenizer": "tokens --data DOCUMENTS --vocab-size 32000",
+    "generate infer inference": "batch --model MODEL --data ROWS",
+}
+"""Names of tasks -> the recipe that does them, with its flags."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -79,6 +102,7 @@ class _RecipeFile:
     new_tokens: Mapping[str, Any] | None = None
     sweep: Mapping[str, Any] | None = None
     tracking: Mapping[str, Any] | None = None
+    options: Any = None
 
 
 # These passes import their module only for a recipe that needs it, so that other commands start sooner.
@@ -302,6 +326,7 @@ def read_draft(
         raise ConfigError(
             "a recipe without jobs", where=values.place.source, expected="jobs: {name: {entry: ...}}"
         )
+    read_options(values)
     config.build(TrackingConfig, file.tracking or {}, values.place.at("tracking"))
     return RecipeDraft(
         name=file.name,
@@ -342,10 +367,7 @@ def replaced_mappings(path: str, overrides: Sequence[str], *, after: Sequence[st
     notes = []
     parsed = config.parse_overrides(overrides)
     for given, full in zip(parsed, expand_overrides(values, parsed), strict=True):
-        key = given.key.removeprefix("sweep.")
-        full_key = full.key.removeprefix("sweep.")
-        if full_key.startswith(("jobs.", "benchmarks.")) and key not in (full_key, "budget.minutes"):
-            notes.append(f"{key} is short for {full_key}")
+        notes += describe_short_keys([given], [full])
         notes += describe_side_effects(values, full)
     return notes
 
@@ -380,6 +402,12 @@ def find_recipe(name: str) -> str:
     try:
         return find("recipe", name, _RECIPES)
     except ConfigError as error:
+        if name in _OTHER_NAMES:
+            return find_recipe(_OTHER_NAMES[name])
+        for names, arguments in _TASKS.items():
+            if name in names.split():
+                fix = f"tokenmill run {arguments.format(name=name)}"
+                raise ConfigError(error.what, where=error.where, fix=fix) from None
         advice = error.fix
         if is_path(name):
             near = config.nearest(Path(name).stem, list_recipes())

@@ -40,8 +40,8 @@ LANGUAGE_KEY = ("language",)
 of a short key, such as the name of a job or of a block."""
 _WITHOUT_SECTION = {
     "benchmarks": "after the run: tokenmill evaluate RUN --suite NAME",
-    "budget": "chat-model has one, and own-model takes --set budget.minutes=N; other trainings take "
-    "--set num_steps=N, and `tokenmill plan` estimates their time",
+    "budget": "chat-model has one, and own-model takes --minutes N; other trainings take "
+    "--steps N, and `tokenmill plan` estimates their time",
 }
 """The advice for an override of a section that the recipe lacks, by the section's name."""
 
@@ -131,6 +131,38 @@ def describe_side_effects(values: config.Values, text: str) -> list[str]:
             f"{override.origin} also changes {', '.join(aliases)}, through a YAML alias of the recipe"
         )
     return notes
+
+
+def describe_lost_values(overrides: Sequence[str]) -> list[str]:
+    """Return a warning for each override of one command whose value a later one replaces; keys are full.
+
+    >>> describe_lost_values(["a.b=1", "a+={c: 2}", "a.c=2"])
+    []
+    >>> describe_lost_values(["a.b=1", "a={c: 2}"])
+    ['a.b is given twice: --set a={c: 2} replaces the value 1']
+    """
+    given: dict[config.Path, Any] = {}
+    warnings = []
+    for override in parse_overrides(overrides):
+        new = {tuple(map(str, keys)): value for keys, value in flatten(override.value, override.path)}
+        replaced = list(new) if override.is_merge else [override.path]
+        for path in [path for path in given if any(path[: len(each)] == each for each in replaced)]:
+            old = given.pop(path)
+            if path in new and new[path] == old:
+                continue
+            shown = config.format_value(old, override.origin)
+            warning = f"{'.'.join(path)} is given twice: {override.origin} replaces the value {shown}"
+            if (
+                path[0] == "inputs"
+                and len(path) == 2
+                and isinstance(old, str)
+                and isinstance(new.get(path), str)
+            ):
+                both = Override.from_value(".".join(path), [old, new[path]])
+                warning += f". To read both: {both.option}"
+            warnings.append(warning)
+        given |= new
+    return warnings
 
 
 def _find_aliases(mapping: Mapping[str, Any], path: config.Path) -> list[str]:

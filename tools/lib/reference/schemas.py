@@ -15,6 +15,7 @@ from tokenmill.editing.schema_builder import SchemaBuilder
 from tokenmill.executors.sites.site import Site
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
 from tokenmill.recipes.budget.config import BudgetConfig
+from tokenmill.recipes.flags.declared import RecipeOption
 from tokenmill.recipes.keys.schema import Schema, build_case, refer_to, referred_name
 from tokenmill.recipes.new_tokens import NewTokensConfig
 from tokenmill.recipes.sweep.section import SweepOptions
@@ -44,6 +45,8 @@ class RecipeFile:
     """Adds the jobs that score models on benchmarks."""
     budget: BudgetConfig | None = None
     """Time and hardware, from which the sizes of all jobs follow."""
+    options: tuple[str | RecipeOption, ...] = ()
+    """The flags that ``tokenmill run RECIPE --help`` shows: standard options by name, and its own."""
     new_tokens: NewTokensConfig | None = None
     """Tokens to add to a model and its tokenizer."""
     sweep: SweepOptions | None = None

@@ -2,11 +2,11 @@
 
 import typing
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from tokenmill import config
-from tokenmill.recipes.keys.schema import TypeSchemaBuilder
+from tokenmill.recipes.keys.schema import Schema, TypeSchemaBuilder
 from tokenmill.recipes.keys.walking import ABSENT, walk_keys
 from tokenmill.run_folder.jobs.job import Job
 
@@ -24,6 +24,8 @@ class OptionKey:
     """Whether the recipe has a value there."""
     is_open: bool = False
     """Whether it is a mapping that takes any key."""
+    schema: Schema = field(default_factory=dict, compare=False)
+    """The type of its value."""
 
 
 def find_job_keys(name: str, job: Mapping[str, Any]) -> Iterator[OptionKey]:
@@ -49,7 +51,8 @@ def find_keys(hint: Any, written: Any, path: config.Path) -> Iterator[OptionKey]
     builder = TypeSchemaBuilder(has_references=False)
     for key in walk_keys(builder.build(hint), builder.definitions, written, path):
         if not _is_reference(key.value):
-            yield OptionKey(path=key.path, is_written=key.value not in (ABSENT, None), is_open=key.is_open)
+            is_written = key.value not in (ABSENT, None)
+            yield OptionKey(path=key.path, is_written=is_written, is_open=key.is_open, schema=key.schema)
 
 
 def _is_reference(value: object) -> bool:

@@ -21,6 +21,13 @@ from tokenmill.errors import ConfigError
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
 from tokenmill.recipes.budget.config import BudgetConfig
 from tokenmill.recipes.keys.options import OptionKey, find_job_keys, find_keys
+from tokenmill.recipes.keys.outline import MODEL_INPUTS, RecipeOutline, read_mapping
+from tokenmill.recipes.keys.standard import (
+    RESOURCE_OPTIONS,
+    STANDARD_OPTIONS,
+    find_advice,
+    find_standard_name,
+)
 from tokenmill.recipes.overrides import LANGUAGE_KEY, RECIPE_KEYS
 from tokenmill.recipes.sweep.section import SweepOptions
 from tokenmill.run_folder.jobs.job import Job
@@ -28,8 +35,6 @@ from tokenmill.run_folder.jobs.ports import role_of_entry
 
 __all__ = ["expand_overrides", "find_model_input", "preview_overrides"]
 
-_MODEL_INPUTS = ("model", "checkpoint", "checkpoints")
-"""A recipe keeps its own of these names, because the names and identities of its jobs follow from it."""
 _LEARNING_RATES = ("learning_rate", "peak_learning_rate")
 _SYNONYMS = {"learning_rate": _LEARNING_RATES, "lr": ("lr", *_LEARNING_RATES)}
 _MAX_SHOWN = 6
@@ -60,16 +65,27 @@ def preview_overrides(values: config.Values, overrides: Sequence[str]) -> config
     """
     for override in parse_overrides(overrides):
         section, *rest = override.path
-        is_added_job = section == "jobs" and rest and rest[0] not in _section(values, "jobs")
+        is_added_job = section == "jobs" and rest and rest[0] not in read_mapping(values.mapping, "jobs")
         if section in values.mapping and section not in ("inputs", "sweep") and not is_added_job:
             with contextlib.suppress(ConfigError):
                 values = config.override(values, [override])
     return values
 
 
+def describe_short_keys(given: Sequence[str], expanded: Sequence[Override]) -> list[str]:
+    """Return a note for each short key among the overrides that stands for an option of a job."""
+    notes = []
+    for short, full in zip(parse_overrides(given), expanded, strict=True):
+        key = short.key.removeprefix("sweep.")
+        full_key = full.key.removeprefix("sweep.")
+        if full_key.startswith(("jobs.", "benchmarks.")) and key not in (full_key, "budget.minutes"):
+            notes.append(f"{key} is short for {full_key}")
+    return notes
+
+
 def find_model_input(inputs: Collection[str]) -> str:
     """Return which of a recipe's inputs ``inputs.model`` means; ``model`` if it has none."""
-    return next((name for name in _MODEL_INPUTS if name in inputs), "model")
+    return next((name for name in MODEL_INPUTS if name in inputs), "model")
 
 
 def _is_swept(path: config.Path) -> bool:
@@ -78,8 +94,9 @@ def _is_swept(path: config.Path) -> bool:
 
 
 def _expand(values: config.Values, path: config.Path, override: Override) -> config.Path:
-    inputs = _section(values, "inputs")
-    jobs = {name: job for name, job in _section(values, "jobs").items() if isinstance(job, Mapping)}
+    outline = RecipeOutline(values)
+    inputs = outline.inputs
+    jobs = outline.jobs
     if path in (("model",), ("inputs", "model")) and (name := find_model_input(inputs)) in inputs:
         return ("inputs", name)
     if path == ("budget", "minutes") and "budget" not in values.mapping:
@@ -94,13 +111,45 @@ def _expand(values: config.Values, path: config.Path, override: Override) -> con
     first += [("budget", name) for name in _names(BudgetConfig) if "budget" in values.mapping]
     if found := [full for full in first if full[1:] == path]:
         return found[0]
-    _refuse_gpus(jobs, path, override)
     if has_language:  # for the hint after a typo
         first.append(LANGUAGE_KEY)
     keys = [key for name, job in jobs.items() for key in find_job_keys(name, job)]
     if "benchmarks" in values.mapping:
         keys += [key for key in find_keys(BenchmarksConfig, None, ("benchmarks",)) if len(key.path) == 2]
-    return _choose([*(OptionKey(path=full, is_written=True) for full in first), *keys], path, override)
+    keys = [*(OptionKey(path=full, is_written=True) for full in first), *keys]
+    return _find_by_meaning(outline, keys, path, override) or _choose(keys, path, override)
+
+
+def _find_by_meaning(
+    outline: RecipeOutline, keys: Sequence[OptionKey], path: config.Path, override: Override
+) -> config.Path:
+    """Return the key for the name of a standard option, such as TRL's ``max_length``; empty if it is none.
+
+    Raises:
+        ConfigError: the name is known, but only a flag or another option does what it asks for.
+    """
+    if path == ("gpus",) and outline.select_jobs("training"):
+        what = "resources.gpus counts the GPUs of each task, and training runs one task per GPU"
+        raise ConfigError(what, where=_as_typed(override), fix=f"--gpus {override.value_text}")
+    if len(path) > 1 or any(_fits(path, key.path) for key in keys):
+        return ()
+    [word] = path
+    name = find_standard_name(word)
+    flag = f"--{name} {shlex.quote(override.value_text)}"
+    fix = ""
+    if name in RESOURCE_OPTIONS:
+        fix = f"{flag}, as in sbatch"
+    elif source := {"data": outline.data_input, "model": outline.model_input}.get(name):
+        return ("inputs", source)
+    elif name in STANDARD_OPTIONS and (targets := outline.find_targets(STANDARD_OPTIONS[name])):
+        key = outline.keys.get(targets[0])
+        # A switch or a list has other values as a flag than as a key.
+        if len(targets) == 1 and STANDARD_OPTIONS[name].metavar and not (key and "items" in key.schema):
+            return targets[0]
+        fix = f"{flag}, which sets {', '.join('.'.join(each) for each in targets)}"
+    if fix := fix or find_advice(word):
+        raise ConfigError(f"unknown key {word!r}", where=_as_typed(override), fix=fix, tag="unknown_key")
+    return ()
 
 
 def _choose(keys: Sequence[OptionKey], path: config.Path, override: Override) -> config.Path:
@@ -129,6 +178,7 @@ def _choose(keys: Sequence[OptionKey], path: config.Path, override: Override) ->
         expected=f"an input, an option of a job, or a full key below {', '.join(RECIPE_KEYS)}",
         fix=(f"did you mean {' or '.join(repr('.'.join(full)) for full in near)}? " if near else "")
         + "`tokenmill fields RECIPE JOB` lists the options",
+        tag="unknown_key",
     )
 
 
@@ -146,30 +196,9 @@ def _find_near(keys: Sequence[OptionKey], path: config.Path) -> list[config.Path
     return sorted(dict.fromkeys(near), key=lambda full: full[0] != "inputs" and path[0] not in full)[:3]
 
 
-def _refuse_gpus(jobs: Mapping[str, Mapping[str, Any]], path: config.Path, override: Override) -> None:
-    """Answer ``gpus=4``: as ``resources.gpus`` it would give four GPUs to each rank, which uses one."""
-    gangs = [name for name, job in jobs.items() if job.get("layout") == "gang" and path[:-1] in ((), (name,))]
-    if path[-1] == "gpus" and gangs:
-        count = override.value if isinstance(override.value, int) else "N"
-        wanted = f"{{tasks: {count}, gpus: 1}}" if count else "{gpus: 0}"
-        fix = f"--set {shlex.quote(f'jobs.{gangs[-1]}.resources+={wanted}')}"
-        for name in (name for name, job in jobs.items() if count and _is_sizing(job)):
-            fix += f" --set jobs.{name}.resources.gpus=1 --set jobs.{name}.config.num_ranks={count}"
-        raise ConfigError(
-            "a training has one GPU in each of its tasks, so the number of its GPUs is that of its tasks",
-            where=_as_typed(override),
-            fix=fix,
-        )
-
-
 def _is_sizing(job: Mapping[str, Any]) -> bool:
     """Return whether a job sizes a training by minutes of its own, not by a copy of another job's."""
     return not isinstance(job.get("config"), str) and role_of_entry(str(job.get("entry"))).name == "size"
-
-
-def _section(values: config.Values, name: str) -> Mapping[str, Any]:
-    section = values.mapping.get(name)
-    return section if isinstance(section, Mapping) else {}
 
 
 def _names(cls: type[Any]) -> list[str]:

@@ -1,0 +1,63 @@
+"""The flags of a recipe in a command or a Python call, and the machines that they are for."""
+
+import os
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+from tokenmill import config, system
+from tokenmill.api.options import print_warning
+from tokenmill.api.placement import PlacementOptions, make_executor, site_of
+from tokenmill.recipes.flags.resources import NodeFacts
+from tokenmill.recipes.flags.translation import translate_flags
+from tokenmill.recipes.flags.typed import TypedFlag
+from tokenmill.recipes.keys.standard import RESOURCE_OPTIONS, find_standard_name
+from tokenmill.run_folder.jobs.job import Resources
+
+__all__: list[str] = []
+
+
+def resolve_flags(
+    values: config.Values,
+    flags: Sequence[TypedFlag],
+    placement: PlacementOptions,
+    *,
+    own: Collection[str],
+    is_plan: bool,
+) -> list[config.Override]:
+    """Return the overrides that flags stand for; ``own`` has the options of the command itself.
+
+    A plan may be for several nodes though it names no cluster.
+    """
+    names = {find_standard_name(flag.name) for flag in flags}
+    nodes = NodeFacts()
+    if names & RESOURCE_OPTIONS.keys():
+        executor = make_executor(placement, only_look=True)
+        site = site_of(executor)
+        nodes = NodeFacts(
+            cores_per_node=site.for_job(Resources()).cores_per_node,
+            gpus_per_node=site.for_job(Resources(gpus=1)).gpus_per_node,
+        )
+        if executor.name in ("local", "processes") and not (is_plan and "nodes" in names):
+            nodes = NodeFacts(is_one_machine=True, cores_per_node=system.count_cores())
+        if "time" in names and not executor.queues:
+            print_warning(
+                "warning: --time is SLURM's time limit, and stops nothing here. --partition NAME or "
+                "--site NAME submits to SLURM; --steps N shortens a training, or --minutes N in own-model"
+            )
+    return translate_flags(values, flags, nodes, own)
+
+
+def read_keyword_flags(keywords: Mapping[str, Any]) -> list[TypedFlag]:
+    """Return the flags that keywords stand for; one whose value is None is not given.
+
+    >>> [str(flag) for flag in read_keyword_flags({"lr": 1e-4, "lora": True, "data": ["a", "b"]})]
+    ['--lr 0.0001', '--lora true', '--data a b']
+    """
+    flags = []
+    for name, value in keywords.items():
+        items = value if isinstance(value, list | tuple) and value else [value]
+        if all(isinstance(item, str | os.PathLike) for item in items):
+            flags.append(TypedFlag(name, tuple(map(os.fspath, items))))
+        elif value is not None:
+            flags.append(TypedFlag(name, (config.format_value(value, name),)))
+    return flags

@@ -1,0 +1,142 @@
+"""Commands that take the flags of a recipe, which the parser cannot know before it has read the recipe."""
+
+import os
+import re
+import shlex
+from collections.abc import Callable, Mapping, Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import typer
+from typer.core import TyperCommand
+
+from tokenmill import config, recipes
+from tokenmill.api.flags import resolve_flags
+from tokenmill.api.placement import PlacementOptions
+from tokenmill.cli.command import command, show_errors
+from tokenmill.cli.recipe_text import print_recipe_help
+from tokenmill.recipes.flags.typed import TypedFlag
+from tokenmill.recipes.keys.standard import ALL_OPTIONS, find_standard_name
+
+__all__: list[str] = []
+
+_OPTION = re.compile(r"--([^\s=]+)(?:=(.*))?|-([A-Za-z])=?(\S+)?", re.DOTALL)
+_ASSIGNMENT = re.compile(r"([A-Za-z][\w.-]*)=(.*)", re.DOTALL)
+"""A flag as Hydra and torchtune take it."""
+_RUN_DIR_NAMES = ("--output-dir", "--output", "--out-dir", "--out", "--save-dir", "-o")
+
+
+@dataclass(kw_only=True)
+class SplitLine:
+    """The words of a command, divided between its parser and its recipe."""
+
+    own_words: list[str] = field(default_factory=list)
+    flags: list[TypedFlag] = field(default_factory=list)
+    arguments: list[str] = field(default_factory=list)
+    own_options: tuple[str, ...] = ()
+
+    def resolve(
+        self, values: config.Values, placement: PlacementOptions, *, is_plan: bool
+    ) -> list[config.Override]:
+        """Return the overrides that the flags stand for in a recipe."""
+        return resolve_flags(values, self.flags, placement, own=self.own_options, is_plan=is_plan)
+
+
+# The commands' functions are released with their parameters, so the flags reach them beside those.
+_LINE: ContextVar[SplitLine] = ContextVar("line")
+
+
+def current_line() -> SplitLine:
+    """Return the line of the running command; an empty one if a program has called the command's function."""
+    return _LINE.get(SplitLine())
+
+
+def read_flag_overrides(recipe: str, placement: PlacementOptions, *, is_plan: bool) -> list[config.Override]:
+    """Return the overrides that the flags of the running command stand for."""
+    line = current_line()
+    if not line.flags:
+        return []
+    return line.resolve(config.load_yaml(recipes.find_recipe(recipe)), placement, is_plan=is_plan)
+
+
+def split_words(words: Sequence[str], takes_value: Mapping[str, bool]) -> SplitLine:
+    """Divide a command's words; ``takes_value`` has its own options.
+
+    A flag takes all words up to the next option, so that the shell may expand ``--data *.jsonl``.
+
+    >>> line = split_words(["sft", "--data", "a", "b", "--dry_run", "-N2", "lr=1e-4"], {"--dry-run": False})
+    >>> line.own_words, [str(flag) for flag in line.flags]
+    (['sft', '--dry-run'], ['--data a b', '-N 2', '--lr 1e-4'])
+    """
+    line = SplitLine(own_options=tuple(takes_value))
+    rest = list(words)
+    while rest:
+        word = rest.pop(0)
+        if word == "--":
+            line.own_words += [word, *rest]
+            line.arguments += rest
+            break
+        match = _OPTION.fullmatch(word) or (_ASSIGNMENT.fullmatch(word) if line.arguments else None)
+        if not match:
+            line.own_words.append(word)
+            line.arguments.append(word)
+            continue
+        name, *attached = [part for part in match.groups() if part is not None]
+        flag = TypedFlag(name, tuple(attached))
+        option = flag.option.replace("_", "-")
+        if option in _RUN_DIR_NAMES and "--run-dir" in takes_value:
+            option = "--run-dir"
+        if option not in takes_value:
+            line.flags.append(flag if attached else _take_values(flag, rest, has_recipe=bool(line.arguments)))
+        elif takes_value[option]:
+            line.own_words += [option, *(attached or [rest.pop(0) for _ in rest[:1]])]
+        else:
+            line.own_words.append("=".join([option, *attached]))
+    return line
+
+
+def _take_values(flag: TypedFlag, rest: list[str], *, has_recipe: bool) -> TypedFlag:
+    """Move a flag's values from the words that follow it."""
+    standard = ALL_OPTIONS.get(find_standard_name(flag.name))
+    needs_value = standard is None or bool(standard.metavar)
+    words: list[str] = []
+    while rest and rest[0] != "--" and not _OPTION.fullmatch(rest[0]):
+        is_next_flag = _ASSIGNMENT.fullmatch(rest[0]) and not os.path.exists(rest[0])
+        if (words or not needs_value) and (is_next_flag or not has_recipe):
+            break
+        words.append(rest.pop(0))
+    return replace(flag, words=tuple(words))
+
+
+class RecipeCommand(TyperCommand):
+    """A command whose one argument is a recipe, or a run that has one."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Set the recipe's flags aside, and answer ``RECIPE --help`` with them."""
+        options: list[Any] = [each for each in self.get_params(ctx) if each.param_type_name == "option"]
+        takes_value = {name: not each.is_flag for each in options for name in each.opts + each.secondary_opts}
+        line = ctx.meta["line"] = split_words(args, takes_value)
+        names_recipe = bool(line.arguments) and self.name != "resume"
+        if names_recipe and not set(ctx.help_option_names).isdisjoint(line.own_words):
+            with show_errors(debug=False):
+                print_recipe_help(line.arguments[0], str(self.name))
+            raise typer.Exit
+        if names_recipe and len(line.arguments) > 1:
+            recipe, *others = line.arguments
+            example = shlex.join(["tokenmill", str(self.name), recipe, "--data", *others])
+            ctx.fail(f"Inputs have flags, such as --data and --model. Try `{example}`.")
+        return super().parse_args(ctx, list(line.own_words))  # it empties the list that it is given
+
+    def invoke(self, ctx: Any) -> Any:
+        """Run the command with its flags at hand."""
+        token = _LINE.set(ctx.meta["line"])
+        try:
+            return super().invoke(ctx)
+        finally:
+            _LINE.reset(token)
+
+
+def recipe_command(function: Callable[..., None]) -> Callable[..., None]:
+    """Register a command that takes the flags of its recipe."""
+    return command(function, command_class=RecipeCommand)

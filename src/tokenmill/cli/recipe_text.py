@@ -1,0 +1,310 @@
+"""The description of a recipe, for ``tokenmill recipes NAME`` and ``tokenmill run NAME --help``.
+
+All that it shows comes from the recipe's file, and no entry is imported. Comments are optional::
+
+    # Training: The stage, and a summary of one line
+    #
+    # A description. Paragraphs are wrapped again; an item begins with "- "; indented lines are kept.
+    #
+    #     tokenmill run NAME --data SHARDS
+    #
+    # Notes on the command. Without an example, one is made of the required inputs.
+    name: NAME
+    inputs:
+      tokens: null  # a description, here or in the lines above
+"""
+
+import contextlib
+import itertools
+import re
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from tokenmill import config, storage
+from tokenmill.editing.keys import DescribedKey, list_recipe_keys
+from tokenmill.editing.schemas import load_schema, without_schema_line
+from tokenmill.errors import ConfigError, MissingExtraError
+from tokenmill.operations.tables import print_heading, terminal_width
+from tokenmill.recipes import find_recipe, load_outline, recipe_of_values
+from tokenmill.recipes.flags.declared import name_input_flags, read_options
+from tokenmill.recipes.keys.outline import RecipeOutline
+from tokenmill.recipes.keys.standard import RESOURCE_OPTIONS, STANDARD_OPTIONS
+from tokenmill.run_folder.jobs.job import Recipe
+
+__all__: list[str] = []
+
+STAGES = ("End to end", "Data", "Training", "Evaluation", "Alignment", "Inference", "Cluster")
+"""Stages that a recipe's first line may name, in the order of the list."""
+_MIN_COLUMN_WIDTH = 16
+_SHELL_WORD = r"""(?:'[^']*'|"[^"]*"|\S)+"""
+_PROSE_PART = re.compile(rf"--[\w-]+ (?!-){_SHELL_WORD}|\S+")
+_COMMAND_PART = re.compile(rf"(?:--[\w-]+ (?!-))?{_SHELL_WORD}")
+"""An option with its value: lines break between such parts only."""
+_SHOWN_RESOURCES = ("gpus", "nodes", "gpus-per-node", "ntasks", "cpus-per-task", "mem", "time")
+_COMMON_OPTIONS = (
+    ("--partition NAME", "Submit to SLURM; also --account, --qos and --constraint."),
+    ("--site NAME", "Submit to SLURM with the settings of a site file."),
+    ("--run-dir FOLDER", "Folder of the run; the same command continues it."),
+    ("--set KEY=VALUE", "Change any other value of the recipe."),
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class RecipeHeader:
+    """The comment lines with which a recipe file begins."""
+
+    stage: str = ""
+    summary: str = ""
+    paragraphs: tuple[str, ...] = ()
+    """One line each; examples keep their indentation."""
+
+
+def read_header(text: str) -> RecipeHeader:
+    """Return the header of a recipe's text."""
+    lines = itertools.dropwhile(
+        lambda line: line.strip() in ("", "---"), without_schema_line(text).splitlines()
+    )
+    comments = itertools.takewhile(lambda line: line.startswith("#"), lines)
+    texts = [line.lstrip("#").removeprefix(" ").rstrip() for line in comments]
+    first, *others = list(itertools.dropwhile(lambda line: not line, texts)) or [""]
+    stage, _, summary = first.partition(": ")
+    if stage.capitalize() in STAGES:
+        return RecipeHeader(stage=stage.capitalize(), summary=summary.strip(), paragraphs=_paragraphs(others))
+    first, *others = _paragraphs([first, *others]) or [""]
+    if first.startswith(" "):
+        return RecipeHeader(paragraphs=(first, *others))
+    return RecipeHeader(summary=first, paragraphs=tuple(others))
+
+
+def _paragraphs(lines: Sequence[str]) -> tuple[str, ...]:
+    """Wrapped lines joined; an empty line, an item and an indented line end a paragraph."""
+    paragraphs = [""]
+    for line in lines:
+        last = paragraphs[-1]
+        if last.endswith("\\") or (line and last and not (line.startswith((" ", "- ")) or last[0] == " ")):
+            paragraphs[-1] = last.removesuffix("\\").rstrip() + " " + line.strip()
+        else:
+            paragraphs.append(line)
+    return tuple(filter(None, paragraphs))
+
+
+def describe_recipe(name: str, *, has_members: bool = True) -> dict[str, Any]:
+    """Header, inputs, jobs and command line of a recipe, as plain values."""
+    url = find_recipe(name)
+    values = config.load_yaml(url)
+    recipe = load_outline(values)
+    text = storage.read_text(url)
+    header = read_header(text)
+    inputs = list(_inputs(recipe, values, text.splitlines()))
+    graph = _with_members(recipe, values) if has_members else recipe
+    jobs = [{"name": job.name, "entry": job.entry, "after": graph.parents(job)} for job in graph.in_order()]
+    names = (recipe.name, Path(url).stem)
+    header = replace(
+        header, paragraphs=tuple(rename_example(line, names, name) for line in header.paragraphs)
+    )
+    about = asdict(header)
+    about |= _split_at_example(about.pop("paragraphs"), name) or {
+        "description": header.paragraphs,
+        "command": _command_line(name, inputs),
+        "notes": (),
+    }
+    about |= {"inputs": inputs, "options": _describe_options(values), "jobs": jobs}
+    return {"name": recipe.name, "file": storage.absolute(url), **about}
+
+
+def _describe_options(values: config.Values) -> list[dict[str, str]]:
+    """Return the declared options, each with its default if that can be told without importing an entry."""
+    declared = read_options(values)
+    keys = list_recipe_keys(load_schema("recipe"), values.mapping) if declared else []
+    is_sized = any(key.name.endswith(".inputs.size") for key in keys)  # its defaults are chosen at run time
+    rows = []
+    for name, own in declared.items():
+        if own:
+            found = [key for key in keys if f".{key.name}".endswith(f".{own.keys[0]}")]
+            text = own.help or (found[0].meaning if found else "") or f"Sets {', '.join(own.keys)}."
+            metavar = "" if found and found[0].type == "boolean" else "VALUE"
+        else:
+            standard = STANDARD_OPTIONS[name]
+            found = _match_keys(standard.keys, keys)
+            text = standard.help
+            metavar = standard.metavar
+        defaults = {key.value or ("" if is_sized else key.default) for key in found}
+        default = defaults.pop() if metavar and len(defaults) == 1 else ""
+        is_plain = re.fullmatch(r"[\w.+-]+", default) and default not in ("0", "null")
+        rows.append(
+            {"flag": f"--{name} {metavar}".strip(), "help": text, "default": default if is_plain else ""}
+        )
+    return rows
+
+
+def _match_keys(candidates: str, keys: Sequence[DescribedKey]) -> list[DescribedKey]:
+    """Return the keys that a standard option may mean, whatever the roles of their jobs."""
+    for candidate in candidates.split():
+        names = candidate.rpartition(":")[2].split(",")
+        if found := [key for key in keys if key.name.rpartition(".config.")[2] in names]:
+            return found
+    return []
+
+
+def _with_members(outline: Recipe, values: config.Values) -> Recipe:
+    """Return the jobs of all members of a recipe's sweep; its outline if it has none, or needs overrides."""
+    if values.mapping.get("sweep"):
+        with contextlib.suppress(ConfigError, MissingExtraError):  # ``run`` and ``plan`` report these
+            return recipe_of_values(values, need_inputs=False)
+    return outline
+
+
+def rename_example(line: str, names: Sequence[str], new: str) -> str:
+    """A line whose example runs ``new``, if it ran a recipe of one of these names."""
+    match = re.match(rf"(#?\s+tokenmill run )({_SHELL_WORD})", line)
+    old = match[2].strip("'\"").rpartition("/")[2] if match else ""
+    if match and new.isprintable() and re.sub(r"\.ya?ml$", "", old) in names:
+        return match[1] + shlex.quote(new) + line[match.end() :]
+    return line
+
+
+def _split_at_example(paragraphs: Sequence[str], name: str) -> dict[str, Any]:
+    """Text before the recipe's own example, the example, and the text after it; empty without one."""
+    starts = (f"tokenmill run {shlex.quote(name)} ", f"tokenmill {name} ")  # doctor and serve have commands
+    for index, line in enumerate(paragraphs):
+        if line.startswith(" ") and line.lstrip().startswith(starts):
+            before, after = paragraphs[:index], paragraphs[index + 1 :]
+            return {"description": before, "command": line.strip(), "notes": after}
+    return {}
+
+
+def _command_line(name: str, inputs: Sequence[Mapping[str, Any]]) -> str:
+    words = ["tokenmill", "run", name, "--run-dir", f"runs/{re.sub(r'[.]ya?ml$', '', Path(name).name)}"]
+    for item in inputs:
+        words += [item["flag"], "PATH"] if item["required"] else []
+    return shlex.join(words)
+
+
+def _inputs(recipe: Recipe, values: config.Values, lines: Sequence[str]) -> Iterator[dict[str, Any]]:
+    flags = name_input_flags(RecipeOutline(values))
+    for name in values.mapping.get("inputs", ()):
+        origin = values.place.origins.get(("inputs", name), "")
+        yield {
+            "name": name,
+            "flag": next(f"--{flag}" for flag, meant in flags.items() if meant == name),
+            "required": values.mapping["inputs"][name] is None and not _comes_with_model(name, recipe),
+            "default": recipe.inputs.get(name, ()),
+            "description": _comment_of(name, lines[: int(origin.removeprefix("line ") or 0)]),
+        }
+
+
+def _comes_with_model(name: str, recipe: Recipe) -> bool:
+    """Whether an input is only read as a tokenizer, which ``external_models`` takes from a given model."""
+    ports = {port for job in recipe.jobs for port, source in job.inputs.items() if source == name}
+    return ports == {"tokenizer"} and any(
+        job.inputs.get("checkpoint") in recipe.inputs for job in recipe.jobs
+    )
+
+
+def _comment_of(key: str, lines: Sequence[str]) -> str:
+    """Comments above the last line and at its end, if that line is the key's own."""
+    if not lines or not lines[-1].lstrip().startswith(f"{key}:"):
+        return ""
+    above = itertools.takewhile(lambda line: line.lstrip().startswith("#"), reversed(lines[:-1]))
+    beside = re.search(r"""^(?:'[^']*'|"[^"]*"|[^'"])*?\s#(.*)""", lines[-1])
+    comments = [*reversed([line.lstrip().lstrip("#") for line in above]), beside[1] if beside else ""]
+    return " ".join(" ".join(comments).split())
+
+
+def print_recipe(about: Mapping[str, Any]) -> None:
+    """Print all that ``describe_recipe`` has found."""
+    title = about["name"] + (f" ({about['stage'].lower()})" if about["stage"] else "")
+    _print_wrapped(": ".join(filter(None, [title, about["summary"]])))
+    print(about["file"])
+    _print_paragraphs(about["description"], "")
+    _print_flags(about)
+    print_heading("Jobs")
+    jobs = [(job["name"], job["entry"], ", ".join(job["after"]) or "-") for job in about["jobs"]]
+    print_rows([("job", "entry", "after"), *jobs])
+    print_heading("Run")
+    print_command(about["command"], "  ")
+    _print_paragraphs(about["notes"], "  ", is_after_command=True)
+
+
+def print_recipe_help(name: str, command: str) -> None:
+    """Print the help of ``tokenmill COMMAND NAME``: an example, and the flags that most users need."""
+    about = describe_recipe(name, has_members=False)
+    print(f"Usage: tokenmill {command} {shlex.quote(name)} [OPTIONS]\n")
+    _print_wrapped(about["summary"] or about["name"], "  ", "  ")
+    print_heading("Example")
+    print_command(about["command"].replace("tokenmill run ", f"tokenmill {command} ", 1), "  ")
+    _print_flags(about)
+    print_heading("Resources, as in sbatch")
+    shown = {name: RESOURCE_OPTIONS[name] for name in _SHOWN_RESOURCES}
+    print_rows([(f"--{flag} {option.metavar}", option.help) for flag, option in shown.items()])
+    print_heading("Every recipe")
+    print_rows(_COMMON_OPTIONS)
+    print(f"\n`tokenmill {command} --help` lists the other options of the command.")
+    print(f"`tokenmill fields {shlex.quote(name)} JOB` lists every key; each also works as a flag.")
+
+
+def _print_flags(about: Mapping[str, Any]) -> None:
+    if about["inputs"]:
+        print_heading("Inputs")
+        print_rows([_input_row(item) for item in about["inputs"]])
+    if about["options"]:
+        print_heading("Options")
+        print_rows([(row["flag"], _with_default(row["help"], row["default"])) for row in about["options"]])
+
+
+def _input_row(item: Mapping[str, Any]) -> tuple[str, str, str]:
+    text = _with_default(item["description"], ", ".join(item["default"]))
+    if item["flag"] == "--data" and item["name"] != "data":
+        text += f" (also --{item['name'].replace('_', '-')})"
+    return item["flag"], "required" if item["required"] else "optional", text
+
+
+def _with_default(text: str, default: str) -> str:
+    return f"{text} (default: {default})" if default else text
+
+
+def _print_paragraphs(paragraphs: Sequence[str], indent: str, *, is_after_command: bool = False) -> None:
+    """Print paragraphs with empty lines between them; items and commands follow their like directly."""
+    previous = " " if is_after_command else ""
+    for text in paragraphs:
+        if text[0] != previous or text[0] not in " -":
+            print()
+        previous = text[0]
+        if text.startswith(" "):
+            print_command(text.strip(), "  ")
+        else:
+            _print_wrapped(text, indent, indent + "  " * text.startswith("- "))
+
+
+def print_rows(rows: Sequence[Sequence[str]]) -> None:
+    """Print aligned columns and wrap the last; unlike ``print_table`` it never shortens a name."""
+    widths = [max(len(row[index]) for row in rows) for index in range(len(rows[0]) - 1)]
+    for *cells, last in rows:
+        start = "  " + "".join(f"{cell:<{width}}  " for cell, width in zip(cells, widths, strict=True))
+        has_room = len(start) + _MIN_COLUMN_WIDTH <= terminal_width()
+        _print_wrapped(last, start, " " * len(start) if has_room else "      ")
+
+
+def _print_wrapped(text: str, first: str = "", indent: str = "") -> None:
+    print(*_wrap(_PROSE_PART.findall(text), first, indent, terminal_width()), sep="\n")
+
+
+def print_command(line: str, indent: str) -> None:
+    """Print a command in lines that a shell joins again."""
+    can_wrap = line.startswith("tokenmill ") and " #" not in line
+    parts = _COMMAND_PART.findall(line) if can_wrap else [line]
+    print(*_wrap(parts, indent, indent + "    ", terminal_width() - len(" \\")), sep=" \\\n")
+
+
+def _wrap(parts: Sequence[str], first: str, indent: str, width: int) -> list[str]:
+    """Lines of whole parts; the first begins with ``first``, the others with ``indent``."""
+    lines = [first + "".join(parts[:1])]
+    for part in parts[1:]:
+        if len(lines[-1]) + 1 + len(part) <= width:
+            lines[-1] += f" {part}"
+        else:
+            lines.append(indent + part)
+    return [line.rstrip() for line in lines]

@@ -1,0 +1,81 @@
+"""The section ``options`` of a recipe, which names the flags that its users usually need.
+
+No entry is imported here, so that the help and completion are quick and need no extra.
+"""
+
+import re
+from dataclasses import dataclass
+
+from tokenmill import config
+from tokenmill.errors import ConfigError
+from tokenmill.recipes.keys.outline import RecipeOutline
+from tokenmill.recipes.keys.standard import RESOURCE_OPTIONS, STANDARD_OPTIONS, find_standard_name
+
+__all__: list[str] = []
+
+
+@dataclass(frozen=True, kw_only=True)
+class RecipeOption:
+    """A flag of the recipe's own."""
+
+    name: str
+    """The flag without its dashes, such as min-words."""
+    key: str | tuple[str, ...]
+    """The key of ``--set`` that gets the flag's value, or a list of such keys."""
+    help: str = ""
+    """The flag's line in ``tokenmill run RECIPE --help``; empty: the description of the key."""
+
+    def __post_init__(self) -> None:
+        if not re.fullmatch(r"[a-z][a-z0-9_-]+", self.name):
+            expected = "two or more small letters, digits and dashes, such as min-words"
+            raise ConfigError("not the name of a flag", where="name", expected=expected, got=self.name)
+        if not self.keys or not all(self.keys):
+            raise ConfigError("an option has no key", where="key", expected="jobs.JOB.config.OPTION")
+
+    @property
+    def keys(self) -> tuple[str, ...]:
+        """All keys that get the value."""
+        return (self.key,) if isinstance(self.key, str) else self.key
+
+
+@dataclass(frozen=True, kw_only=True)
+class _OptionsSection:
+    options: tuple[str | RecipeOption, ...] | None
+
+
+def read_options(values: config.Values) -> dict[str, RecipeOption | None]:
+    """Return the declared options by their names with dashes; None stands for a standard option.
+
+    Raises:
+        ConfigError: the section is malformed, has a name twice, or names an unknown standard option.
+    """
+    section = config.build(_OptionsSection, {"options": values.mapping.get("options")}, values.place)
+    options: dict[str, RecipeOption | None] = {}
+    for index, item in enumerate(section.options or ()):
+        where = str(values.place.at("options", index))
+        name = find_standard_name(item) if isinstance(item, str) else item.name.replace("_", "-")
+        if isinstance(item, str) and name not in STANDARD_OPTIONS:
+            near = config.nearest(item, STANDARD_OPTIONS)
+            raise ConfigError(
+                f"{item!r} is no standard option",
+                where=where,
+                fix=f"{near} Write your own as {{name: {item}, key: jobs.JOB.config.OPTION}}; inputs and "
+                "resources are flags without being listed".lstrip(),
+            )
+        if name in options:
+            raise ConfigError(f"the option {name} is declared twice", where=where, fix="remove one of them")
+        options[name] = None if isinstance(item, str) else item
+    return options
+
+
+def name_input_flags(outline: RecipeOutline) -> dict[str, str]:
+    """Return the input that each flag gives, with ``model`` and ``data`` first."""
+    flags = {"model": outline.model_input, "data": outline.data_input}
+    flags |= {str(name).replace("_", "-"): str(name) for name in outline.inputs}
+    return {flag: name for flag, name in flags.items() if name}
+
+
+def list_flags(outline: RecipeOutline) -> list[str]:
+    """Return the usual flags of a recipe, with their dashes."""
+    names = [*name_input_flags(outline), *read_options(outline.values), *RESOURCE_OPTIONS]
+    return [f"--{name}" for name in dict.fromkeys(names)]

@@ -1,0 +1,251 @@
+"""The flags of sbatch, as overrides of ``resources``. Names and units are those of sbatch(1).
+
+sbatch describes one job, and a recipe has many. The flags are for its main jobs: the trainings; without any,
+the jobs that run a model; without those, all jobs. ``--job`` names others.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from tokenmill.config import Override
+from tokenmill.errors import ConfigError
+from tokenmill.quantities import parse_duration, parse_size
+from tokenmill.recipes.flags.typed import TypedFlag
+from tokenmill.recipes.keys.outline import RecipeOutline, read_mapping
+
+__all__: list[str] = []
+
+_GPU_COUNTS = ("gpus", "gpus-per-node", "gpus-per-task")
+_COUNTS = (*_GPU_COUNTS, "nodes", "ntasks", "ntasks-per-node")
+_MEMORIES = ("mem", "mem-per-gpu", "mem-per-cpu")
+
+
+@dataclass(frozen=True, kw_only=True)
+class NodeFacts:
+    """The facts about the machines that complete the flags; 0 is unknown."""
+
+    is_one_machine: bool = False
+    cores_per_node: int = 0
+    gpus_per_node: int = 0
+
+
+def translate_resources(
+    outline: RecipeOutline, flags: Mapping[str, TypedFlag], named: Sequence[str], nodes: NodeFacts
+) -> list[Override]:
+    """Return the overrides for flags by their standard names, and for the jobs that ``--job`` has named.
+
+    Raises:
+        ConfigError: a value is malformed, flags contradict each other, or no job can use them.
+    """
+    if not flags:
+        return []
+    request = _Request(flags, nodes)
+    with_models = [] if named else _find_model_jobs(outline)
+    jobs = list(named or with_models or outline.jobs)
+    if request.wants_gpus and not (named or with_models):
+        raise request.refuse(
+            "no job of this recipe is known to use a GPU",
+            f"--ntasks N gives more workers; or name the job with --job, one of {', '.join(outline.jobs)}",
+        )
+    overrides = []
+    # Only these can use more tasks. The gangs of a data recipe are small, and their size is in their
+    # identity.
+    counted = named or with_models or [job for job in jobs if _is_sharded(outline.jobs[job])] or jobs
+    has_budget = "budget" in outline.values.mapping and not named
+    if has_budget and request.counts:
+        overrides.append(request.translate_for_budget())
+    for name in jobs:
+        job = outline.jobs.get(name, {})  # the loader adds some jobs, and refuses unknown ones
+        if isinstance(job.get("resources"), str) and not named:
+            continue  # a reference, which follows the job that it copies
+        counts = request.translate_counts(job) if name in counted else {}
+        changes = request.translate_limits(job, counts)
+        if job.get("layout") != "gang":
+            counts.pop("tasks_per_node", 0)  # SLURM places the tasks of an array wherever there is room
+        if not has_budget:
+            overrides += _follow_with_sizing(outline, job, counts)
+            changes = counts | changes
+        if changes:
+            overrides.append(Override.from_value(f"jobs.{name}.resources+", changes))
+    return overrides
+
+
+def _find_model_jobs(outline: RecipeOutline) -> list[str]:
+    if trainings := outline.select_jobs("training"):
+        return trainings
+    # A job that only chooses a size or fits a curve may name a device too, but takes no time.
+    jobs = list(dict.fromkeys(path[1] for path in outline.keys if path[0] == "jobs" and path[-1] == "device"))
+    return [job for job in jobs if _is_sharded(outline.jobs[job])] or jobs
+
+
+def _is_sharded(job: Mapping[str, Any]) -> bool:
+    return job.get("layout") != "gang" and read_mapping(job, "sharding").get("mode") != "whole"
+
+
+def _follow_with_sizing(
+    outline: RecipeOutline, job: Mapping[str, Any], changes: Mapping[str, int]
+) -> list[Override]:
+    """Let the job that sizes a training measure on the training's device, for its number of ranks."""
+    parent = str(read_mapping(job, "inputs").get("size")).partition(".")[0]
+    if job.get("layout") != "gang" or parent not in outline.select_jobs("size"):
+        return []
+    overrides = []
+    if "gpus" in changes:
+        overrides.append(Override.from_value(f"jobs.{parent}.resources+", {"gpus": changes["gpus"]}))
+    if "tasks" in changes and ("jobs", parent, "config", "num_ranks") in outline.keys:
+        overrides.append(Override.from_value(f"jobs.{parent}.config.num_ranks", changes["tasks"]))
+    return overrides
+
+
+def _read_numbers(job: Mapping[str, Any]) -> dict[str, int]:
+    return {key: value for key, value in read_mapping(job, "resources").items() if isinstance(value, int)}
+
+
+def _read_count(flag: TypedFlag, *, at_least: int) -> int:
+    text = flag.read_word()
+    if flag.name == "gres":
+        text = "1" if text == "gpu" else text.removeprefix("gpu:")
+    gpu_type, _, number = text.rpartition(":")
+    if gpu_type and number.isdecimal():
+        option = "--gpus-per-node" if flag.name == "gres" else flag.option
+        raise ConfigError(
+            "only a number of GPUs can be given here",
+            where=str(flag),
+            fix=f"{option} {number}; choose their type with --partition or --constraint, or with "
+            f"gpu_type: {gpu_type} in your site file",
+        )
+    if not text.isdecimal() or int(text) < at_least:
+        expected = f"a whole number of at least {at_least}"
+        raise ConfigError("not a count", where=str(flag), expected=expected, got=text, fix=f"{flag.option} 2")
+    return int(text)
+
+
+class _Request:
+    """The flags of one command, with their counts read."""
+
+    def __init__(self, flags: Mapping[str, TypedFlag], nodes: NodeFacts) -> None:
+        self.flags = flags
+        self.nodes = nodes
+        self.counts = {
+            name: _read_count(flag, at_least=0 if name in _GPU_COUNTS else 1)
+            for name, flag in flags.items()
+            if name in _COUNTS
+        }
+        self.cpus = _read_count(flags["cpus-per-task"], at_least=1) if "cpus-per-task" in flags else 0
+        gpus = [self.counts[name] for name in _GPU_COUNTS if name in self.counts]
+        self.names_gpus = bool(gpus)
+        self.wants_gpus = any(gpus)
+        if self.wants_gpus and not all(gpus):
+            raise self.refuse("the numbers of GPUs contradict each other", "give one of them")
+        if nodes.is_one_machine and self.counts.get("nodes", 1) > 1:
+            raise self.refuse("several nodes need SLURM", "add --partition NAME or --site NAME")
+
+    def refuse(self, what: str, fix: str) -> ConfigError:
+        """Return the error about these flags."""
+        return ConfigError(what, where=" ".join(map(str, self.flags.values())), fix=fix)
+
+    def translate_for_budget(self) -> Override:
+        """Return the override for a recipe whose budget divides the hardware among its jobs."""
+        changes = self.translate_counts({"layout": "gang"})
+        if self.names_gpus:
+            return Override.from_value("budget.gpus", changes["gpus"] * changes.get("tasks", 1))
+        return Override.from_value("budget.cpus", changes["tasks"] * (self.cpus or 1))
+
+    def translate_counts(self, job: Mapping[str, Any]) -> dict[str, int]:
+        """Return ``tasks``, ``gpus`` and ``tasks_per_node`` of a job, as far as the flags change them."""
+        written = _read_numbers(job)
+        changes = {}
+        if self.names_gpus:
+            # An inference engine starts its tensor parallel ranks within one task.
+            tp = read_mapping(read_mapping(job, "config"), "engine").get("tp")
+            usual = tp if isinstance(tp, int) and tp > 0 else 1
+            changes["gpus"] = self.counts.get("gpus-per-task", usual) if self.wants_gpus else 0
+        gpus = changes.get("gpus", written.get("gpus", 0))
+        tasks = self._count_tasks("ntasks", "gpus", gpus)
+        per_node = self._count_tasks("ntasks-per-node", "gpus-per-node", gpus)
+        num_nodes = self.counts.get("nodes", 0)
+        if num_nodes and not per_node:
+            per_node = math.ceil(tasks / num_nodes) or self._fill_node(job, gpus)
+        tasks = tasks or (num_nodes or 1) * per_node
+        if per_node and tasks != (num_nodes or tasks // per_node) * per_node:
+            fix = "give --nodes and a number for each node, or only the total"
+            raise self.refuse(f"{tasks} tasks do not fill the nodes with {per_node} each", fix)
+        if tasks:
+            changes["tasks"] = tasks
+        if tasks and (per_node or written.get("tasks_per_node")):
+            changes["tasks_per_node"] = per_node
+        return changes
+
+    def _count_tasks(self, tasks_flag: str, gpus_flag: str, gpus_per_task: int) -> int:
+        """Return the tasks that a pair of flags asks for; 0 if neither is given."""
+        tasks = self.counts.get(tasks_flag, 0)
+        gpus = self.counts.get(gpus_flag, 0)
+        if not gpus:
+            return tasks
+        if gpus % gpus_per_task:
+            fix = f"--{gpus_flag} {math.ceil(gpus / gpus_per_task) * gpus_per_task}"
+            raise self.refuse(f"each task uses {gpus_per_task} GPUs", fix)
+        if tasks and tasks * gpus_per_task != gpus:
+            fix = f"leave --{tasks_flag} out; tokenmill starts the processes for all GPUs, without torchrun"
+            raise self.refuse(f"{gpus} GPUs take {gpus // gpus_per_task} tasks, not {tasks}", fix)
+        return gpus // gpus_per_task
+
+    def _fill_node(self, job: Mapping[str, Any], gpus: int) -> int:
+        """Return the tasks on each node when ``--nodes`` comes alone."""
+        written = _read_numbers(job)
+        if written.get("tasks_per_node"):
+            return written["tasks_per_node"]
+        if gpus and self.nodes.gpus_per_node:
+            return max(1, self.nodes.gpus_per_node // gpus)
+        if gpus or job.get("layout") == "gang":
+            fix = "add --gpus-per-node 8 with your number of GPUs, or --ntasks-per-node N to run on CPUs"
+        elif self.nodes.cores_per_node:
+            return max(1, self.nodes.cores_per_node // (self.cpus or written.get("cpus") or 1))
+        else:
+            fix = "add --ntasks-per-node 64 with your number of cores"
+        raise self.refuse("--nodes does not say how much of each node to use", fix)
+
+    def translate_limits(self, job: Mapping[str, Any], counts: Mapping[str, int]) -> dict[str, int]:
+        """Return the cores, the time and the memory of a job's tasks, as far as the flags change them."""
+        changes = {"cpus": self.cpus} if self.cpus else {}
+        if flag := self.flags.get("time"):
+            changes["time_seconds"] = math.ceil(parse_duration(flag.read_word(), str(flag), unit_seconds=60))
+        memories = [name for name in _MEMORIES if name in self.flags]
+        if len(memories) > 1:
+            raise self.refuse("the memory is given in two ways", f"keep only --{memories[0]}")
+        for name in memories:
+            flag = self.flags[name]
+            size = parse_size(flag.read_word(), str(flag), unit_bytes=2**20)
+            now = {**_read_numbers(job), **counts, **changes}
+            if name == "mem-per-cpu":
+                # The cores are written too, or a task with GPUs would get more of them for this memory.
+                changes["cpus"] = now.get("cpus", 1)
+                size *= changes["cpus"]
+            elif name == "mem-per-gpu":
+                if not (now.get("gpus") or self.wants_gpus):
+                    raise self.refuse("the job has no GPUs", "add --gpus N, or give --mem")
+                size *= now.get("gpus") or 1
+            else:
+                size //= self._count_sharing_tasks(job, now)
+            changes["memory_bytes"] = size
+        if not all(changes.values()):
+            fix = "give an amount, such as --time 12:00:00 or --mem 64G"
+            raise self.refuse("0 does not mean unlimited here, since tasks are planned by their limits", fix)
+        return changes
+
+    def _count_sharing_tasks(self, job: Mapping[str, Any], now: Mapping[str, int]) -> int:
+        """Return the tasks of a job that share the memory of a node."""
+        if now.get("tasks_per_node"):
+            return now["tasks_per_node"]
+        if job.get("layout") != "gang":
+            return 1  # as with sbatch --array, each task is a job of its own
+        tasks = now.get("tasks") or 1
+        capacity = self.nodes.gpus_per_node if now.get("gpus") else 1
+        if self.nodes.is_one_machine or tasks <= max(1, capacity):
+            return tasks
+        if capacity > 1 and tasks % capacity == 0:
+            return capacity
+        fix = "give --mem-per-gpu or --mem-per-cpu, or add --nodes N"
+        raise self.refuse("--mem is for each node, and the number of nodes is not known", fix)

@@ -1,0 +1,219 @@
+"""From the flags of a command to the overrides of its recipe.
+
+A flag is the first of these that the recipe has: one of its own options, an input, a flag of sbatch, a
+standard option, or a key of ``--set``.
+"""
+
+import difflib
+import re
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from typing import Any
+
+from tokenmill import config
+from tokenmill.config import Override
+from tokenmill.errors import ConfigError
+from tokenmill.recipes.flags.declared import list_flags, name_input_flags, read_options
+from tokenmill.recipes.flags.resources import NodeFacts, translate_resources
+from tokenmill.recipes.flags.typed import TypedFlag
+from tokenmill.recipes.keys.options import OptionKey
+from tokenmill.recipes.keys.outline import RecipeOutline
+from tokenmill.recipes.keys.schema import Schema
+from tokenmill.recipes.keys.short import expand_overrides, preview_overrides
+from tokenmill.recipes.keys.standard import (
+    RESOURCE_OPTIONS,
+    STANDARD_OPTIONS,
+    find_advice,
+    find_standard_name,
+)
+from tokenmill.recipes.keys.walking import list_members
+
+__all__: list[str] = []
+
+_PEFT_LAYERS = {
+    "q_proj": "query",
+    "k_proj": "key",
+    "v_proj": "value",
+    "o_proj": "output",
+    "gate_proj": "gate",
+    "up_proj": "up",
+    "down_proj": "down",
+}
+
+
+def translate_flags(
+    values: config.Values, flags: Sequence[TypedFlag], nodes: NodeFacts, own: Collection[str] = ()
+) -> list[Override]:
+    """Return the overrides that flags stand for in a recipe file; ``own`` has the command's own options.
+
+    Raises:
+        ConfigError: a flag is unknown (with the tag ``unknown_flag``), fits several jobs, or has a wrong
+            value.
+    """
+    translator = _Translator(RecipeOutline(values), own)
+    merged = translator.merge_repeats(flags)
+    resources = {name: flag for name, flag in merged.items() if translator.is_resource(name)}
+    others = {name: flag for name, flag in merged.items() if name not in resources}
+    job_flag = resources.pop("job", None)
+    jobs = job_flag.read_items() if job_flag else []
+    overrides = [each for name, flag in others.items() for each in translator.translate(name, flag, jobs)]
+    # These come last, since --tp decides how many GPUs a task of an inference job has.
+    overrides += translate_resources(
+        RecipeOutline(preview_overrides(values, overrides)), resources, jobs, nodes
+    )
+    for job in jobs:
+        if not any(each.path[:2] == ("jobs", job) for each in overrides):
+            raise ConfigError(
+                f"no flag changes the job {job}",
+                where=str(job_flag),
+                expected=f"a flag such as --time, and one of {', '.join(translator.outline.jobs)}",
+                fix="leave --job out; it chooses the jobs that flags apply to, and all jobs run in any case",
+            )
+    return overrides
+
+
+class _Translator:
+    """The meanings of flags in one recipe."""
+
+    def __init__(self, outline: RecipeOutline, own: Collection[str]) -> None:
+        self.outline = outline
+        self.own = own
+        self.declared = {name: option for name, option in read_options(outline.values).items() if option}
+        self.inputs = name_input_flags(outline)
+        for name in self.declared:
+            if f"--{name}" in own:
+                where = str(outline.values.place.at("options"))
+                raise ConfigError(
+                    f"--{name} is an option of the command", where=where, fix="choose another name"
+                )
+
+    def merge_repeats(self, flags: Sequence[TypedFlag]) -> dict[str, TypedFlag]:
+        """Return the flags by their names. One that is given twice, in any spelling, has all the values."""
+        merged: dict[str, TypedFlag] = {}
+        for flag in flags:
+            name = flag.name.replace("_", "-")
+            if name not in self.declared and name not in self.inputs:
+                name = find_standard_name(name) or name
+            if name in self.inputs and name not in self.declared:
+                name = self.inputs[name].replace("_", "-")
+            first = merged.setdefault(name, replace(flag, words=()))
+            merged[name] = replace(first, words=first.words + flag.words)
+        return merged
+
+    def is_resource(self, name: str) -> bool:
+        """Return whether a flag has the meaning that sbatch gives it."""
+        return name in RESOURCE_OPTIONS and name not in self.declared and name not in self.inputs
+
+    def translate(self, name: str, flag: TypedFlag, jobs: Sequence[str]) -> list[Override]:
+        """Return the overrides of a flag that is not one of sbatch."""
+        if name in self.declared:
+            return [self._assign(self._expand(key, flag), flag) for key in self.declared[name].keys]
+        if name in self.inputs:
+            return [self._assign(("inputs", self.inputs[name]), flag)]
+        if name in STANDARD_OPTIONS and (targets := self.outline.find_targets(STANDARD_OPTIONS[name], jobs)):
+            return self._translate_standard(name, flag, targets, jobs)
+        parents, dot, last = flag.name.rpartition(".")  # the name of a job may have a dash
+        key = parents + dot + last.replace("-", "_")
+        in_jobs = [
+            job for job in jobs if any(path[1:2] + path[-1:] == (job, key) for path in self.outline.keys)
+        ]
+        try:
+            paths = [self._expand(f"{job}.{key}", flag) for job in in_jobs] or [self._expand(key, flag)]
+        except ConfigError as error:
+            if error.tag != "unknown_key" and not find_advice(name):
+                raise
+            raise self._refuse_unknown(name, flag) from None
+        # A word such as --model or --name must not reach a key that only happens to end alike.
+        if len(paths[0]) == 1 or name in ("model", "data", "config") or _is_advised_against(name, paths[0]):
+            raise self._refuse_unknown(name, flag)
+        return [self._assign(path, flag) for path in paths]
+
+    def _translate_standard(
+        self, name: str, flag: TypedFlag, targets: Sequence[config.Path], jobs: Sequence[str]
+    ) -> list[Override]:
+        option = STANDARD_OPTIONS[name]
+        if option.metavar:
+            overrides = [self._assign(path, _in_own_words(name, flag)) for path in targets]
+        else:
+            value = option.on if flag.read_switch() else option.off
+            # Merged, so that --lora keeps the rank that the recipe or another flag has given.
+            sign = "+" if isinstance(value, dict) else ""
+            overrides = [Override.from_value(".".join(path) + sign, value) for path in targets]
+        if len(targets) > 1 and not option.is_for_all and targets[0][1] not in jobs:
+            raise ConfigError(
+                f"{flag.option} fits several jobs",
+                where=str(flag),
+                got=", ".join(path[1] for path in targets),
+                fix=f"choose with --job {targets[0][1]}, or give each job its value: {overrides[0].option}",
+            )
+        if option.implies and flag.read_switch():
+            overrides += self.translate(option.implies, TypedFlag(option.implies), jobs)
+        return overrides
+
+    def _expand(self, key: str, flag: TypedFlag) -> config.Path:
+        """Return the full form of a key; an error quotes the flag's value with it."""
+        text = " ".join(flag.words) or "true"
+        override = Override(Override.from_value(key, None).path, text, text, is_merge=False)
+        return expand_overrides(self.outline.values, [override])[0].path
+
+    def _assign(self, path: config.Path, flag: TypedFlag) -> Override:
+        value: Any
+        if path[0] == "inputs":
+            words = flag.read_words()
+            value = list(words) if len(words) > 1 else words[0]
+        else:
+            key = self.outline.keys.get(path)
+            parent = self.outline.keys.get(path[:-1])
+            value = flag.read_value(key.schema if key else _find_item_schema(parent))
+        # Messages and the saved command quote the override, so it keeps the user's spelling if it can.
+        text = flag.words[0] if flag.words else ""
+        if re.fullmatch(r"[\w./][\w./:+*-]*", text) and repr(config.parse_value(text, "")) == repr(value):
+            return Override(path, value, text, is_merge=False)
+        return Override.from_value(".".join(path), value)
+
+    def _refuse_unknown(self, name: str, flag: TypedFlag) -> ConfigError:
+        known = [*self.own, *list_flags(self.outline)]
+        for standard, option in STANDARD_OPTIONS.items():
+            if self.outline.find_targets(option):
+                known += [f"--{each}" for each in (standard, *option.aliases.split())]
+        known += [f"--{path[-1].replace('_', '-')}" for path in self.outline.keys if len(path) > 3]
+        # Only a slip of the finger is corrected. A name that is merely similar has another meaning.
+        near = difflib.get_close_matches(f"--{name}", set(known) - {f"--{name}"}, 1, 0.85)
+        fix = find_advice(name)
+        if not fix and near:
+            fix = f"did you mean {TypedFlag(near[0].lstrip('-'), flag.words)}?"
+        usual = [each for each in list_flags(self.outline) if each[2:] not in RESOURCE_OPTIONS]
+        return ConfigError(
+            f"the recipe {self.outline.values.mapping.get('name')} has no option {flag.option}",
+            where=str(flag),
+            expected="" if fix else ", ".join([*usual, "or a flag of sbatch"]),
+            fix=fix or "add --help to see the usual options; `tokenmill fields RECIPE JOB` lists all",
+            tag="unknown_flag",
+        )
+
+
+def _is_advised_against(name: str, path: config.Path) -> bool:
+    """Return whether a word with a known meaning has matched a key deep inside some other option."""
+    return bool(find_advice(name)) and len(path) > len(("jobs", "JOB", "config", "OPTION"))
+
+
+def _find_item_schema(parent: OptionKey | None) -> Schema:
+    """Return the type of the values of a mapping that takes any key; empty if it is not known."""
+    members = list_members(parent.schema) if parent and parent.is_open else []
+    return next((each["additionalProperties"] for each in members if each.get("additionalProperties")), {})
+
+
+def _in_own_words(name: str, flag: TypedFlag) -> TypedFlag:
+    """Return a flag whose values are those of its key, where TRL and PEFT write them differently."""
+    items: list[Any]
+    if name == "reward":
+        functions = [re.sub(r"(\.py)?:", ".", item) for item in flag.read_items()]
+        items = [{"kind": "function", "function": function} for function in functions]
+    elif name == "lora-target-modules":
+        items = [_PEFT_LAYERS.get(item, item) for item in flag.read_items()]
+        items = [] if items == ["all-linear"] else items
+    elif name == "report-to" and flag.words == ("none",):
+        items = []
+    else:
+        return flag
+    return replace(flag, words=(config.format_value(items, str(flag)),))

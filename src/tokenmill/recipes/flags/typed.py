@@ -1,0 +1,94 @@
+"""A flag as it was typed, and the value that it gives to a key."""
+
+import shlex
+from dataclasses import dataclass
+from typing import Any
+
+from tokenmill import config
+from tokenmill.errors import ConfigError
+from tokenmill.recipes.keys.schema import Schema, referred_name
+from tokenmill.recipes.keys.walking import list_members
+
+__all__: list[str] = []
+
+_BOOLEANS = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
+
+
+@dataclass(frozen=True)
+class TypedFlag:
+    """An option that the command itself does not have, with the words that followed it."""
+
+    name: str
+    """Its name without the leading dashes."""
+    words: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        """Return the flag as it is typed into a shell."""
+        return shlex.join([self.option, *self.words])
+
+    @property
+    def option(self) -> str:
+        """Its name with the leading dashes."""
+        return f"-{self.name}" if len(self.name) == 1 else f"--{self.name}"
+
+    def read_words(self) -> tuple[str, ...]:
+        """Return its values. An empty one is refused, since it mostly comes from an unset shell variable."""
+        if not self.words or not all(self.words):
+            raise ConfigError(f"{self.option} needs a value", where=str(self), fix=f"{self.option} VALUE")
+        return self.words
+
+    def read_word(self) -> str:
+        """Return its one value."""
+        first, *others = dict.fromkeys(self.read_words())
+        if others:
+            raise ConfigError(
+                f"{self.option} takes one value",
+                where=str(self),
+                got=", ".join(self.words),
+                fix=f"{self.option} {shlex.quote(first)}; put a text with spaces in quotes",
+            )
+        return first
+
+    def read_items(self) -> list[str]:
+        """Return its values, which spaces or commas separate."""
+        return [item.strip() for word in self.read_words() for item in word.split(",") if item.strip()]
+
+    def read_switch(self) -> bool:
+        """Return whether a switch is on; as in TRL, ``true`` or ``false`` may follow it."""
+        word = self.read_word().lower() if self.words else "true"
+        if word not in _BOOLEANS:
+            raise ConfigError(
+                f"{self.option} is a switch",
+                where=str(self),
+                expected="no value, true or false",
+                got=word,
+                fix=f"{self.option} alone; --help lists the options that take values",
+            )
+        return _BOOLEANS[word]
+
+    def read_value(self, schema: Schema) -> Any:
+        """Return its value for a key of a type. Unlike in ``--set``, texts need no quotes, lists no brackets.
+
+        >>> TypedFlag("prompt", ("{text}",)).read_value({"type": "string"})
+        '{text}'
+        >>> TypedFlag("sizes", ("1,2", "3")).read_value({"type": "array"})
+        [1, 2, 3]
+        """
+        members = {_name_type(each): each for each in list_members(schema)}
+        types = members.keys() - {"null"}
+        if types == {"boolean"} or ("boolean" in types and not self.words):
+            return self.read_switch()
+        if types == {"string"}:
+            return self.read_word()
+        if "array" in types and not self.read_words()[0].startswith(("[", "{")):
+            # A word with a space is a sentence, whose commas separate nothing.
+            items = self.words if any(" " in word for word in self.words) else self.read_items()
+            if len(items) > 1 or types == {"array"}:
+                inner = members["array"].get("items")
+                inner = inner if isinstance(inner, dict) else {}
+                return [TypedFlag(self.name, (item,)).read_value(inner) for item in items]
+        return config.parse_value(self.read_word(), str(self))
+
+
+def _name_type(schema: Schema) -> str:
+    return referred_name(schema) or str(schema.get("type", "any"))

@@ -1,0 +1,95 @@
+"""The jobs of a recipe file with their roles and keys, and the keys that a standard option means in it."""
+
+import functools
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+from tokenmill import config
+from tokenmill.recipes.benchmarks_config import BenchmarksConfig
+from tokenmill.recipes.budget.config import BudgetConfig
+from tokenmill.recipes.keys.options import OptionKey, find_job_keys, find_keys
+from tokenmill.recipes.keys.standard import StandardOption
+from tokenmill.run_folder.jobs.kinds import JobKind
+from tokenmill.run_folder.jobs.ports import role_of_entry
+from tokenmill.run_folder.jobs.tracking import TrackingConfig
+
+__all__: list[str] = []
+
+MODEL_INPUTS = ("model", "checkpoint", "checkpoints")
+"""A recipe keeps its own of these names, because the names and identities of its jobs follow from it."""
+_NO_DATA = (*MODEL_INPUTS, "tokenizer", "teacher", "adapter")
+
+
+def read_mapping(parent: Mapping[str, Any], key: str) -> Mapping[str, Any]:
+    """Return the mapping under a key. Any other value counts as empty, and is left to the loader's checks."""
+    value = parent.get(key)
+    return value if isinstance(value, Mapping) else {}
+
+
+class RecipeOutline:
+    """A recipe as it is written. Entries are imported only when a role or a key is asked for."""
+
+    def __init__(self, values: config.Values) -> None:
+        self.values = values
+        self.inputs = read_mapping(values.mapping, "inputs")
+        written = read_mapping(values.mapping, "jobs")
+        self.jobs = {name: job for name, job in written.items() if isinstance(job, Mapping)}
+
+    @property
+    def model_input(self) -> str:
+        """The input that ``--model`` gives; empty if there is none."""
+        return next((name for name in MODEL_INPUTS if name in self.inputs), "")
+
+    @property
+    def data_input(self) -> str:
+        """The input that ``--data`` gives: the first that is no model or tokenizer, if there is one."""
+        if "data" in self.inputs:
+            return "data"
+        return next((str(name) for name in self.inputs if name not in _NO_DATA), "")
+
+    @functools.cached_property
+    def kinds(self) -> dict[str, JobKind]:
+        """The kind of each job."""
+        roles = {name: role_of_entry(str(job.get("entry"))) for name, job in self.jobs.items()}
+        return {name: JobKind(role=role.name, config_at=role.config_at) for name, role in roles.items()}
+
+    @functools.cached_property
+    def keys(self) -> dict[config.Path, OptionKey]:
+        """The keys of all jobs, and of the sections that have options."""
+        keys = [key for name, job in self.jobs.items() for key in find_job_keys(name, job)]
+        keys += find_keys(TrackingConfig, None, ("tracking",))
+        sections = {"benchmarks": BenchmarksConfig, "budget": BudgetConfig, "language": str | tuple[str, ...]}
+        for name, hint in sections.items():
+            if name in self.values.mapping:
+                keys += find_keys(hint, None, (name,))
+        return {key.path: key for key in keys}
+
+    def select_jobs(self, role: str) -> list[str]:
+        """Return the jobs with a role, which may be one of the groups in ``StandardOption.keys``."""
+        if role == "reader":
+            sources = {name: read_mapping(job, "inputs").values() for name, job in self.jobs.items()}
+            return [name for name in self.jobs if self.data_input in sources[name]]
+        if role == "training":
+            return [name for name, kind in self.kinds.items() if kind.is_training]
+        return [name for name, kind in self.kinds.items() if role in ("*", kind.role)]
+
+    def find_targets(self, option: StandardOption, only: Collection[str] = ()) -> list[config.Path]:
+        """Return the keys that an option means. Of several jobs, those in ``only`` are taken if any is."""
+        for candidate in option.keys.split():
+            role, _, names = candidate.rpartition(":")
+            if not role and tuple(names.split(".")) in self.keys:
+                return [tuple(names.split("."))]
+            jobs = self.select_jobs(role) if role else []
+            jobs = [job for job in jobs if job in only] or jobs
+            if found := [path for job in jobs if (path := self._find_in_job(job, names.split(",")))]:
+                return found
+        return []
+
+    def _find_in_job(self, job: str, names: Sequence[str]) -> config.Path:
+        for name in names:
+            for start in ("config", self.kinds[job].options_key):
+                path = ("jobs", job, *f"{start}.{name}".split("."))
+                parent = self.keys.get(path[:-1])
+                if path in self.keys or (parent and parent.is_open):
+                    return path
+        return ()

@@ -1,0 +1,244 @@
+"""The flags of a recipe give the jobs that ``--set`` gives, or an error with what to type."""
+
+import json
+import shlex
+import sys
+
+import pytest
+from typer.testing import CliRunner
+
+import tokenmill
+from tokenmill import config, recipes
+from tokenmill.cli import app
+from tokenmill.cli.recipe_flags import split_words
+from tokenmill.editing.completion import complete
+from tokenmill.errors import ConfigError
+from tokenmill.recipes.flags.declared import read_options
+from tokenmill.recipes.flags.resources import NodeFacts
+from tokenmill.recipes.flags.translation import translate_flags
+from tokenmill.recipes.keys.outline import RecipeOutline
+from tokenmill.recipes.keys.standard import ALL_OPTIONS, STANDARD_OPTIONS
+
+GIB = 2**30
+CLUSTER = NodeFacts(cores_per_node=64, gpus_per_node=4)
+OWN = """
+name: own
+inputs:
+  documents: null  # the texts
+options:
+  - {name: keep, key: jobs.read.config.blocks.sample.share, help: Share of the texts to keep.}
+  - text-column
+jobs:
+  read:
+    entry: tokenmill.data.pipeline.run
+    inputs: {source: documents}
+    config: {blocks: [{kind: sample, share: 1.0}]}
+"""
+
+
+def read_values(name):
+    return config.load_yaml(recipes.find_recipe(name))
+
+
+def translate(line, nodes=CLUSTER):
+    split = split_words(shlex.split(line), {"--detach": False})
+    [name] = split.arguments
+    return name, translate_flags(read_values(name), split.flags, nodes, split.own_options)
+
+
+def load(line):
+    return recipes.load_recipe(*translate(line), need_inputs=False)
+
+
+def invoke(line, code=0):
+    result = CliRunner().invoke(app, shlex.split(line))
+    assert result.exit_code == code, result.output
+    return result.output
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "own.yaml").write_text(OWN)
+    for name in ("a", "b"):
+        (tmp_path / f"{name}.jsonl").write_text(json.dumps({"id": name, "text": f"The text {name}."}) + "\n")
+    return tmp_path
+
+
+SAME = {
+    "sft --lr 1e-4 --epochs=2": "sft.learning_rate=1e-4 sft.num_epochs=2",
+    "sft --learning_rate 1e-4 --num_train_epochs 2": "sft.learning_rate=1e-4 sft.num_epochs=2",
+    "sft lr=1e-4 --lora epochs=2": "sft.learning_rate=1e-4 sft.num_epochs=2 lora.rank=16",
+    "--lora --steps 5 sft": "lora.rank=16 sft.num_steps=5",
+    "sft --lora_r 8 --use_peft True": "lora.rank=8",
+    "sft --lora false": "",
+    "sft --qlora": "lora.rank=16 sft.nf4=true",
+    "sft --lora-target-modules q_proj v_proj": "lora.layers=[query,value]",
+    "sft --max_length 4096": "examples.max_tokens=4096",
+    "sft --gradient_checkpointing --fsdp": "parallel.recompute=full parallel.sharding=parameters",
+    "sft --report_to wandb,tensorboard": "tracking.trackers=[wandb,tensorboard]",
+    "sft --prompt-column 2024": "'examples.columns.prompt=\"2024\"'",
+    "sft --keep-best false --optimizer.beta2 0.9": "keep_best=false optimizer.beta2=0.9",
+    "sft --schedule cosine --warmup_ratio 0.1": "sft.schedule=cosine warmup_share=0.1",
+    "dpo --beta 0.2 --loss_type ipo": "dpo.beta=0.2 dpo.loss=ipo",
+    "grpo --reward json:dumps": "'policy.rewards=[{kind: function, function: json.dumps}]'",
+    "rlhf --job sft --lr 1e-4": "sft.learning_rate=1e-4",
+    "llama-8b --lr 1e-3 --tp 4 --seq-len 4096": "peak_learning_rate=1e-3 parallel.tp=4 train.seq_len=4096",
+    "continue-pretraining --lr 1e-4": "trainer.schedule.peak_learning_rate=1e-4",
+    "own-model --minutes 2 --language de,fr": "budget.minutes=2 language=[de,fr]",
+    "own-model --gpus 2": "train.tasks=2 train.gpus=1 size.gpus=1 size.num_ranks=2",
+    "chat-model --hours 4 -N2 --gres=gpu:4": "budget.hours=4 budget.gpus=8",
+    "batch --prompt '{text}: yes, or no?'": "'answer.prompt=\"{text}: yes, or no?\"'",
+}
+
+
+@pytest.mark.parametrize("line", SAME)
+def test_a_flag_gives_the_jobs_of_its_set(line):
+    expected = recipes.load_recipe(translate(line)[0], shlex.split(SAME[line]), need_inputs=False)
+    assert load(line) == expected
+
+
+RESOURCES = {
+    "sft --nodes 2 --gpus-per-node 8": ("sft", {"tasks": 16, "gpus": 1, "tasks_per_node": 8}),
+    "sft --gpus-per-node 2": ("sft", {"tasks": 2, "gpus": 1, "tasks_per_node": 2}),
+    "sft -G 8 -N 4 -c 6": ("sft", {"tasks": 8, "tasks_per_node": 2, "cpus": 6}),
+    "sft -n 4 --gpus-per-task 1": ("sft", {"tasks": 4, "gpus": 1}),
+    "sft --ntasks 2": ("sft", {"tasks": 2, "gpus": 0}),
+    # The units of bare numbers are those of sbatch(1): minutes and mebibytes.
+    "sft --time 90 --mem 1024": ("sft", {"time_seconds": 5400, "memory_bytes": GIB}),
+    "sft -t 1-12 --gpus 8 --mem 64G": ("sft", {"time_seconds": 129_600, "memory_bytes": 16 * GIB}),
+    "sft --gpus 8 --mem-per-gpu 20G": ("sft", {"memory_bytes": 20 * GIB}),
+    "sft -c 4 --mem-per-cpu 2G": ("sft", {"memory_bytes": 8 * GIB}),
+    "sft --gpus 8 --time 12:00:00": ("examples", {"gpus": 0, "time_seconds": 3600}),
+    "sft --job examples --time 2:00:00": ("examples", {"time_seconds": 7200}),
+    "dpo --gpus 8": ("reference", {"gpus": 1}),
+    "llama-8b --nodes 4": ("train", {"tasks": 16, "tasks_per_node": 4}),
+    "llama-135m --gpus 0": ("train", {"tasks": 8, "gpus": 0}),
+    "batch --gpus 8 --tp 4": ("answer", {"tasks": 2, "gpus": 4}),
+    "tokens --nodes 2 --mem 128G": ("tokens", {"tasks": 128, "memory_bytes": 2 * GIB}),
+    "tokens --ntasks 100": ("tokenizer", {"tasks": 0}),
+}
+
+
+@pytest.mark.parametrize("line", RESOURCES)
+def test_the_flags_of_sbatch_become_resources(line):
+    name, expected = RESOURCES[line]
+    [resources] = [job.resources for job in load(line).jobs if job.name == name]
+    assert {key: getattr(resources, key) for key in expected} == expected
+
+
+REFUSED = {
+    "sft --nodes 2": "add --gpus-per-node",
+    "sft --nodes 2 --gpus 5": "do not fill",
+    "sft -N 2 --gpus-per-node 8 --gpus 8": "do not fill",
+    "sft --gpus-per-node 8 --ntasks-per-node 1": "leave --ntasks-per-node out",
+    "sft --gres gpu:a100:4": "--gpus-per-node 4; .* gpu_type: a100",
+    "sft --gpus many": "not a count",
+    "sft --mem 0": "give an amount",
+    "sft --mem 1G --mem-per-cpu 1G": "two ways",
+    "sft --lr 1e-4 --learning-rate 1e-5": "takes one value",
+    "sft --model ''": "needs a value",
+    "sft --lora 16": "is a switch",
+    "sft --per_device_train_batch_size 4": "--batch-size N",
+    "sft --epoch 2": r"did you mean --epochs 2\?",
+    "sft --detatch": r"did you mean --detach\?",
+    "sft --name mine": "--run-dir runs/NAME",
+    "sft --job sft": "no flag changes",
+    "llama-8b --epochs 2": "--steps N",
+    "llama-8b --model gpt2": "run continue-pretraining",
+    "rlhf --lr 1e-4": "--job sft",
+    "tokens --gpus 2": "--ntasks N",
+    "lora --data a": "tokenmill run sft .* --lora",
+}
+
+
+@pytest.mark.parametrize("line", REFUSED)
+def test_a_flag_without_effect_is_refused(line):
+    with pytest.raises(ConfigError, match=REFUSED[line]):
+        translate(line)
+
+
+def test_set_knows_the_names_of_trl_and_sbatch():
+    assert recipes.full_overrides("sft", ["max_length=9"]) == ["jobs.examples.config.max_tokens=9"]
+    assert recipes.full_overrides("sft", ["sweep.lora_r=[4, 8]"]) == [
+        "sweep.jobs.sft.config.lora.rank=[4, 8]"
+    ]
+    for text, fix in {
+        "nodes=2": "--nodes 2",
+        "gpus=4": "--gpus 4",
+        "report_to=wandb": "--report-to wandb",
+    }.items():
+        with pytest.raises(ConfigError, match=fix):
+            recipes.full_overrides("sft", [text])
+
+
+def test_no_name_has_two_meanings():
+    names = [each for name, option in ALL_OPTIONS.items() for each in (name, *option.aliases.split())]
+    assert len(names) == len(set(names))
+
+
+@pytest.mark.not_quick
+def test_every_declared_option_has_a_key_and_every_standard_option_a_recipe():
+    used = set()
+    for recipe in recipes.list_recipes():
+        outline = RecipeOutline(read_values(recipe))
+        fitting = {name for name, option in STANDARD_OPTIONS.items() if outline.find_targets(option)}
+        used |= fitting
+        for name, own in read_options(outline.values).items():
+            assert tuple(own.key.split(".")) in outline.keys if own else name in fitting, (recipe, name)
+    assert used == STANDARD_OPTIONS.keys()
+
+
+def read_identities(folder):
+    return [job["identity"] for job in json.loads((folder / "run.json").read_text())["jobs"]]
+
+
+def test_flags_keywords_and_set_give_one_identity(project):
+    invoke("run own.yaml --data a.jsonl --documents b.jsonl --keep 0.99 -o flags --executor local")
+    invoke("run own.yaml --set documents=[a.jsonl,b.jsonl] --set sample.share=0.99 -o set --executor local")
+    tokenmill.run("own.yaml", "python", data=["a.jsonl", project / "b.jsonl"], keep=0.99, executor="local")
+    invoke("run own.yaml --data a.jsonl b.jsonl -o resumed --executor local")
+    assert read_identities(project / "resumed") != read_identities(project / "set")
+    assert "stops nothing here" in invoke("resume resumed --keep 0.99 --time 2:00:00")
+    for name in ("flags", "python", "resumed"):
+        assert read_identities(project / name) == read_identities(project / "set")
+
+
+@pytest.mark.usefixtures("project")
+def test_frozen_code_that_knows_no_flags_is_given_set(monkeypatch):
+    invoke("run own.yaml --data a.jsonl --executor local")
+    monkeypatch.setattr(sys, "argv", ["tokenmill", "resume", "runs/own", "--keep", "0.99", "--quiet"])
+    invoke(shlex.join(sys.argv[1:]))
+    assert sys.argv[2:] == ["--set", "jobs.read.config.blocks.sample.share=0.99", "runs/own", "--quiet"]
+
+
+@pytest.mark.usefixtures("project")
+def test_a_value_that_a_later_one_replaces_is_named():
+    for command in ("plan", "run --quiet --executor local"):
+        assert "To read both" in invoke(f"{command} own.yaml --set documents=a.jsonl --set documents=b.jsonl")
+    assert "given twice" in invoke("plan own.yaml --data b.jsonl --keep 0.5 --set sample.share=0.6")
+
+
+@pytest.mark.usefixtures("project")
+def test_wrong_usage_says_what_to_type():
+    assert "--keep" in invoke("run own.yaml --colour red", 2)
+    assert "tokenmill run own.yaml --data a.jsonl" in invoke("run own.yaml a.jsonl", 2)
+    assert "--partition NAME" in invoke("run own.yaml --data a.jsonl --nodes 2", 1)
+
+
+@pytest.mark.usefixtures("project")
+def test_help_and_completion_have_the_flags_of_a_users_recipe():
+    shown = " ".join(invoke("run own.yaml --help").split())
+    assert "--keep VALUE Share of the texts to keep. (default: 1.0)" in shown
+    assert "--data required the texts" in shown
+    assert "--keep" in [word.text for word in complete(["run", "own.yaml", "--ke"])]
+    assert [word.text for word in complete(["plan", "sft", "--lora", "--data", "a."])] == ["a.jsonl"]
+
+
+@pytest.mark.parametrize(
+    ("section", "message"),
+    [("[lr, learning_rate]", "twice"), ("[epoch]", "'epochs'"), ("[{name: --x, key: a}]", "not the name")],
+)
+def test_a_wrong_declaration_is_refused(section, message):
+    with pytest.raises(ConfigError, match=message):
+        read_options(config.parse_yaml(f"options: {section}", "mine.yaml"))
