@@ -109,6 +109,11 @@ class Offline:
         self.subject = Subject(method=name, config=self._config, train=self._train, heldout=self._heldout)
         if self._config != config and self._task.rank == 0:
             self._report_choice()
+        if config.heldout_examples and not len(self._heldout) and self._task.rank == 0:
+            text = (
+                "no row is held out, so the training has no validation loss; add rows, or raise heldout_share"
+            )
+            self._task.alert("no_heldout", text, key=self._task.job_url.rpartition("/")[2])
 
     def _report_choice(self) -> None:
         config, count = self._config, len(self._train)

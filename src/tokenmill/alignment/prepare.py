@@ -142,10 +142,11 @@ def run(config: PrepareConfig, task: Task) -> None:
         write_tokenizer(task, tokenizer)
 
 
-def try_rows(config: PrepareConfig, task: Task, tokenizer: Tokenizer) -> None:
-    """Raise what ``run`` would raise for the shard with this tokenizer; no output is written."""
-    for _ in _examples(config, task, _tokenizer(config, task, tokenizer), {}):
-        pass
+def try_rows(config: PrepareConfig, task: Task, tokenizer: Tokenizer) -> int:
+    """Return the number of held-out examples, or raise what ``run`` would raise; no output is written."""
+    return sum(
+        is_heldout for is_heldout, _ in _examples(config, task, _tokenizer(config, task, tokenizer), {})
+    )
 
 
 def write_tokenizer(task: Task, tokenizer: Tokenizer) -> None:

@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, TypedDict, TypeVar
 
 from tokenmill import config
+from tokenmill.api.typed_paths import expand_path
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.control.trust import trust_scope
 from tokenmill.executors.main_module import without_main_module
@@ -25,7 +26,7 @@ Overrides = Mapping[str, Any] | Sequence[str]
 
 
 def path_text(path: object, where: str) -> str:
-    """Return a path, a URL or a run as text, with ``~`` expanded as a shell would.
+    """Return a path, a URL or a run as text, with ``~`` and variables expanded as a shell would.
 
     Raises:
         ConfigError: it is none of these, or is empty.
@@ -33,7 +34,7 @@ def path_text(path: object, where: str) -> str:
     text = os.fspath(path) if isinstance(path, str | os.PathLike) else None
     if not text or not isinstance(text, str):
         raise ConfigError("not a path", where=where, expected="a text, a Path or a Run", got=f"{path!r:.100}")
-    return os.path.expanduser(text)
+    return expand_path(text, where)
 
 
 def build_overrides(overrides: Overrides | None) -> list[config.Override]:

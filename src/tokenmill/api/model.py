@@ -46,6 +46,7 @@ class LoadKeywords(TypedDict, total=False):
     no_triton: bool
     plain: bool
     no_check_first_step: bool
+    context: int
     cache_tokens: int
     cache_dtype: str
     threads: int

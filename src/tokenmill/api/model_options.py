@@ -39,7 +39,9 @@ class ModelLoadOptions:
     tokenizer: Annotated[str, typer.Option("--tokenizer", metavar="FILE", help="Another tokenizer.")] = ""
     device: Annotated[str, typer.Option("--device", help="cpu or cuda; by default cuda if available.")] = ""
     dtype: Annotated[str, typer.Option("--dtype", help="By default bfloat16 on a GPU, else float32.")] = ""
-    weights: Annotated[str, typer.Option("--weights", help="Quantize weights: int8, int4 or nf4.")] = ""
+    weights: Annotated[
+        str, typer.Option("--quantization", "--weights", help="Quantize weights: int8, int4 or nf4.")
+    ] = ""
     tp: Annotated[
         int, typer.Option("--tp", min=1, help="Tensor parallel ranks on this machine, one GPU each.")
     ] = 1
@@ -56,6 +58,15 @@ class ModelLoadOptions:
     plain: Annotated[
         bool, typer.Option("--plain", help="Plain mode: only stock operators of torch, and no CUDA graphs.")
     ] = False
+    context: Annotated[
+        int,
+        typer.Option(
+            "--context",
+            metavar="N",
+            min=0,
+            help="Limit prompt and answer together to N tokens. 0 takes the model's context length.",
+        ),
+    ] = 0
     cache_tokens: Annotated[
         int,
         typer.Option(
@@ -137,6 +148,7 @@ class ModelLoadOptions:
             triton=not self.no_triton,
             plain=self.plain or in_plain_mode(),  # ranks that this process starts must do as it does
             check_first_step=not self.no_check_first_step,
+            seq_len=self.context,
             cache_tokens=self.cache_tokens,
             cache_dtype=self.cache_dtype,
             tp=self.tp,
@@ -178,7 +190,9 @@ class ModelLoadOptions:
 class TextOptions:
     """Sampling and stopping options; None stands for an option that the user did not give."""
 
-    max_new_tokens: Annotated[int, typer.Option("--max-new-tokens", min=1, help="Output token limit.")] = 512
+    max_new_tokens: Annotated[
+        int, typer.Option("--max-new-tokens", "--max-tokens", min=1, help="Output token limit.")
+    ] = 512
     temperature: Annotated[
         float | None,
         typer.Option("--temperature", help="0 is greedy decoding. Default: 0; in chat the model's own."),

@@ -6,6 +6,8 @@ is one block on stderr; the exit code is 1, or 2 for wrong usage. The work that 
 ``tokenmill.api``. The other modules support the commands::
 
     command                     the decorator, common options, output and errors
+    parsing/                    other names of commands and options, paths, examples
+    resources                   ``--gpus``, ``--time`` and ``--mem`` of ``evaluate`` and ``serve``
     queue                       the tasks of a run in SLURM's queue
     pilot, simulation           predictions for ``plan``
     evaluate_models             ``evaluate MODEL``
@@ -13,8 +15,8 @@ is one block on stderr; the exit code is 1, or 2 for wrong usage. The work that 
 """
 
 import atexit
+import difflib
 import importlib
-import shlex
 from collections.abc import Iterator
 from gc import freeze, set_threshold  # the submodule cli.gc would replace a global named gc
 from typing import Any
@@ -23,8 +25,10 @@ import typer
 from typer.core import TyperGroup
 
 from tokenmill.api.stream_encoding import adapt_streams
-from tokenmill.cli.command import app, show_errors
+from tokenmill.cli.command import WANTS_JSON, app, print_json_error, refuse_usage, show_errors
+from tokenmill.cli.parsing.other_commands import advise_command, translate_command
 from tokenmill.environment import use_utf8
+from tokenmill.errors import TokenmillError
 from tokenmill.values import missing_package
 
 __all__ = ["COMMANDS", "app", "main"]
@@ -78,23 +82,13 @@ _GROUPS = {
 COMMANDS = {name: line for group in _GROUPS.values() for name, line in group.items()}
 """Command -> its line in ``--help``, in this order."""
 _EXAMPLES = {
-    "Run recipes": "run own-model --set inputs.documents=my-texts",
+    "Run recipes": "run own-model --data my-texts",
     "Use models": "chat HuggingFaceTB/SmolLM2-135M-Instruct",
     "Inspect runs and data": "explain runs/own-model train",
     "Set up and maintain": "site mine --probe",
 }
-_GUESSES = {
-    "train": "recipes own-model",
-    "pretrain": "recipes llama-1.2b",
-    "finetune": "recipes sft",
-    "fine-tune": "recipes sft",
-    "compare": "ui runs",
-    "list": "status runs",
-    "reproduce": "repeat RUN",
-    "stop": "cancel RUN",
-    "version": "--version",
-}
-"""A word that other programs have as a command -> the command to try."""
+_MIN_TYPO_SIMILARITY = 0.65
+"""It admits two swapped letters in a command of three."""
 VERBS = {name: (name.replace("-", "_"), summary) for name, summary in COMMANDS.items()}
 """The module and the line of each command.
 
@@ -128,6 +122,7 @@ class _LazyCommands(dict[str, Any]):
 class _LazyGroup(TyperGroup):
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
+        self.suggest_commands = False  # typer would offer `site` for `submit`
         self.registered = self.commands
         self.commands = _LazyCommands(self.registered)
 
@@ -138,13 +133,25 @@ class _LazyGroup(TyperGroup):
         return self.commands[cmd_name] if cmd_name in COMMANDS else None
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        ctx.meta[WANTS_JSON] = "--json" in args
+        args = translate_command(args)
         name = args[0]
         if name not in COMMANDS and not ctx.resilient_parsing:
             if name == "help":
                 return self.resolve_command(ctx, [*args[1:], "--help"])
-            if advice := _guess_command(name):
-                ctx.fail(f"No such command {name!r}. Try `tokenmill {advice}`.")
+            if advice := advise_command(args):
+                refuse_usage(ctx, f"No such command {name!r}. {advice}")
+            if near := difflib.get_close_matches(name, COMMANDS, 1, _MIN_TYPO_SIMILARITY):
+                refuse_usage(ctx, f"No such command {name!r}. Did you mean {near[0]!r}?")
         return super().resolve_command(ctx, args)
+
+    def invoke(self, ctx: Any) -> Any:
+        try:
+            return super().invoke(ctx)
+        except Exception as error:  # typer does not export the class of its errors of usage
+            if ctx.meta.get(WANTS_JSON) and hasattr(error, "format_message"):
+                print_json_error("UsageError", TokenmillError(error.format_message()))
+            raise
 
     def format_commands(self, ctx: object, formatter: Any) -> None:
         # A name of two words gets a line of its own, or all summaries would wrap at 80 columns.
@@ -155,15 +162,6 @@ class _LazyGroup(TyperGroup):
                 formatter.write_text(f"$ tokenmill {_EXAMPLES[title]}")
         formatter.write_paragraph()
         formatter.write_text("Begin with `tokenmill recipes`. `tokenmill COMMAND -h` lists the options.")
-
-
-def _guess_command(word: str) -> str:
-    """Return what to type in place of a word that is no command; empty if nothing is known."""
-    from tokenmill.recipes import list_recipes  # deferred: only a mistake needs it
-
-    if word in list_recipes() or word.endswith((".yaml", ".yml")):
-        return f"run {shlex.quote(word)}"
-    return _GUESSES.get(word, "")
 
 
 app.info.cls = _LazyGroup

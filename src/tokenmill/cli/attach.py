@@ -4,6 +4,7 @@ import contextlib
 import shlex
 import subprocess
 import sys
+import time
 from collections.abc import Mapping
 from typing import Annotated, Any
 
@@ -12,6 +13,7 @@ import typer
 from tokenmill.backends.queues import on_route, queue_access
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.cli.queue import Queue
+from tokenmill.errors import InputError
 from tokenmill.operations.attach import (
     follow,
     outcome_of,
@@ -25,6 +27,10 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import find_shard, folders_of
 
 __all__: list[str] = []
+
+_POLL_SECONDS = 2.0
+_LINE_BYTES = 500
+"""Bytes that are read for each line of ``--tail``; few lines of a log are longer."""
 
 
 @command
@@ -45,15 +51,53 @@ def attach(
     if shell:
         _open_shell(folder, attempt, output)
         return
-    record = AttemptRecord(attempt)
-    print(f"{job}/{record.shard} attempt {record.attempt} on {record.host}", file=sys.stderr)
-    queue = Queue(run_dir)
     with contextlib.suppress(KeyboardInterrupt):
-        for text in follow(folder, attempt, goes_on=queue.is_active):
-            print(text, end="", flush=True)
+        _print_log(folder, attempt, Queue(run_dir))
     outcome = outcome_of(folder, attempt)
     ended = {"job": job, **attempt, "outcome": outcome}
     output.show(ended, lambda: print(f"outcome: {outcome}", file=sys.stderr))
+
+
+def follow_logs(run_dir: str, target: str, num_lines: int) -> bool:
+    """Follow one running attempt after another until a run or job ends; return whether there was any."""
+    job, shard = find_shard(run_dir, target)
+    queue = Queue(run_dir)
+    has_followed = False
+    is_waiting = False
+    while queue.is_active():
+        folders = [folder for folder in folders_of(run_dir, job).values() if folder.manifest() is None]
+        if not folders:
+            break
+        if running := _find_running(folders, shard):
+            _print_log(*running, queue, num_lines)
+            print(f"outcome: {outcome_of(*running)}", file=sys.stderr)
+            has_followed = True
+        else:
+            if not is_waiting:
+                print("Waiting for a task to start. Ctrl-C ends only the display.", file=sys.stderr)
+            time.sleep(_POLL_SECONDS)
+        is_waiting = not running
+    return has_followed
+
+
+def _find_running(folders: list[JobFolder], shard: int | None) -> tuple[JobFolder, dict[str, Any]] | None:
+    for folder in folders:
+        with contextlib.suppress(InputError):  # no attempt of this job runs
+            return folder, running_attempt(folder, shard)
+    return None
+
+
+def _print_log(folder: JobFolder, attempt: Mapping[str, Any], queue: Queue, num_lines: int = 0) -> None:
+    """Print the end of an attempt's log, and then what it writes until it ends."""
+    record = AttemptRecord(attempt)
+    print(f"{folder.job.name}/{record.shard} attempt {record.attempt} on {record.host}", file=sys.stderr)
+    if num_lines:
+        texts = follow(folder, attempt, goes_on=queue.is_active, first_bytes=_LINE_BYTES * num_lines)
+        print(*next(texts, "").splitlines(keepends=True)[-num_lines:], sep="", end="", flush=True)
+    else:
+        texts = follow(folder, attempt, goes_on=queue.is_active)
+    for text in texts:
+        print(text, end="", flush=True)
 
 
 def _open_shell(folder: JobFolder, attempt: Mapping[str, Any], output: Output) -> None:

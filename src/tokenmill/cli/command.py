@@ -6,15 +6,18 @@ import os
 import sys
 import traceback
 from collections.abc import Callable, Iterator
-from dataclasses import fields, is_dataclass
+from dataclasses import dataclass, field, fields, is_dataclass
 from typing import Annotated, Any
 
 import typer
+from typer.core import TyperCommand
 
 import tokenmill
 from tokenmill import storage
-from tokenmill.api.options import ControllerOption, DetachOption, Output, SetOption
+from tokenmill.api.options import ControllerOption, DetachOption, Output, SetOption, print_warning
 from tokenmill.api.stream_encoding import escape_symbols
+from tokenmill.cli.parsing.vocabulary import EXAMPLES
+from tokenmill.cli.parsing.words import CommandLine, find_other_names, is_argument
 from tokenmill.commit import find_commit
 from tokenmill.environment import variables
 from tokenmill.errors import TokenmillError
@@ -22,7 +25,7 @@ from tokenmill.executors.control.trust import TRUST_OPTION, trust_scope
 from tokenmill.listing.cache import cached_listings
 from tokenmill.run_folder.secrets import Redactor, secret_values
 from tokenmill.run_folder.secrets.declared import build_redactor, run_redactor
-from tokenmill.run_folder.secrets.streams import filtered_streams, hide_in_streams
+from tokenmill.run_folder.secrets.streams import clean_text, filtered_streams, hide_in_streams
 from tokenmill.values import missing_package
 
 __all__ = [
@@ -36,7 +39,7 @@ __all__ = [
     "show_errors",
 ]
 
-_OTHER_USERS_OF_RUNS = ("alerts", "attach", "doctor", "serve", "status", "sync")
+_OTHER_USERS_OF_RUNS = ("alerts", "attach", "doctor", "logs", "serve", "status", "sync")
 """Commands that may reach ``confirm_run``, besides those that have the options of an executor."""
 _TRUST_PARAMETER = inspect.Parameter(
     "trust_run",
@@ -57,7 +60,91 @@ app = typer.Typer(
 )
 
 
-def command(function: Callable[..., None], group: typer.Typer = app, name: str = "") -> Callable[..., None]:
+WANTS_JSON = "tokenmill.wants_json"
+"""Key of a context's ``meta``: whether an error of usage is also printed as JSON."""
+_RECIPE_COMMANDS = ("run", "plan", "resume")
+"""Their options depend on the recipe, so the tables of ``parsing`` cannot explain an unknown one."""
+
+
+class TokenmillCommand(TyperCommand):
+    """A command that accepts other names of its options, expands paths, and has an example in its help."""
+
+    @property
+    def full_name(self) -> str:
+        """The words between ``tokenmill`` and the arguments."""
+        name = self.name or ""
+        return f"evaluate {name}" if f"evaluate {name}" in EXAMPLES else name.removesuffix("-models")
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Rewrite the words as the command declares them, and parse those."""
+        line = CommandLine(self.full_name, self.get_params(ctx), args)
+        if line.has("--help", "-h"):
+            return super().parse_args(ctx, ["--help"])
+        ctx.meta[WANTS_JSON] = line.has("--json")
+        if not line.has_unknown_options():
+            if problem := line.explain_arguments():
+                refuse_usage(ctx, problem)
+        elif self.name not in _RECIPE_COMMANDS:
+            refuse_usage(ctx, line.explain_options())
+        with filtered_streams(), _exit_on_error(_TrackedOutput(json=line.has("--json"))):
+            line.resolve_paths()
+        for name in line.list_repeated():  # no error, since scripts append options to override earlier ones
+            print_warning(f"warning: {name} is given more than once, and only its last value is used")
+        if sys.argv[1:2] == [self.name]:
+            # A run's frozen code may be started with these, and an earlier release knows no other spellings.
+            sys.argv[2:] = line.words()
+        return super().parse_args(ctx, line.words())
+
+    def list_argument_options(self) -> dict[str, Any]:
+        """Return the arguments that can be given as options, by the usual name of that option."""
+        found: dict[str, Any] = {}
+        for name, parameter in find_other_names(self.full_name, self.params).items():
+            if is_argument(parameter) and parameter not in found.values():
+                found[name] = parameter
+        return found
+
+    def format_help_text(self, ctx: Any, formatter: Any) -> None:
+        """Write the description, and then the example, which is never wrapped so that it can be pasted."""
+        super().format_help_text(ctx, formatter)
+        if example := EXAMPLES.get(self.full_name):
+            formatter.write(f"\nExample:\n  tokenmill {example}\n")
+
+    def format_epilog(self, ctx: Any, formatter: Any) -> None:
+        """Name the options that can stand for arguments."""
+        super().format_epilog(ctx, formatter)
+        if names := self.list_argument_options():
+            formatter.write_paragraph()
+            formatter.write_text(f"You can also give arguments by name: {', '.join(names)}.")
+
+
+def refuse_usage(ctx: Any, message: str) -> None:
+    """Raise typer's error of usage, for a message that may repeat what was typed."""
+    ctx.fail(clean_text(Redactor(secret_values(variables())).text(message)))
+
+
+@dataclass(frozen=True, kw_only=True)
+class _TrackedOutput(Output):
+    """Remembers its results, since a second JSON document would make stdout unreadable."""
+
+    shown: list[Any] = field(default_factory=list)
+
+    def show(self, value: Any, table: Callable[[], object], quiet: str = "") -> None:
+        self.shown.append(value)
+        super().show(value, table, quiet)
+
+
+def print_json_error(kind: str, error: TokenmillError) -> None:
+    """Print an error on stdout as a JSON object, without the secrets that the streams hide."""
+    parts = {key: clean_text(str(getattr(error, key))) for key in ("what", "where", "expected", "got", "fix")}
+    Output(json=True).show({"error": {"type": kind, **parts}}, lambda: None)
+
+
+def command(
+    function: Callable[..., None],
+    group: typer.Typer = app,
+    name: str = "",
+    cls: type[TyperCommand] = TokenmillCommand,
+) -> Callable[..., None]:
     """Register a function as a command of ``group``; its docstring is the help.
 
     Dataclass parameters are flattened into options, and errors are printed as one block on stderr.
@@ -67,12 +154,12 @@ def command(function: Callable[..., None], group: typer.Typer = app, name: str =
         key: item.annotation for key, item in parameters.items() if is_dataclass(item.annotation)
     }
     flat = [item for key, item in parameters.items() if key not in groups]
-    for cls in groups.values():
+    for kind in groups.values():
         flat += [
             inspect.Parameter(
                 item.name, inspect.Parameter.KEYWORD_ONLY, default=item.default, annotation=item.type
             )
-            for item in fields(cls)
+            for item in fields(kind)
         ]
     if "placement" in groups or function.__name__ in _OTHER_USERS_OF_RUNS:
         flat.append(_TRUST_PARAMETER)
@@ -80,11 +167,18 @@ def command(function: Callable[..., None], group: typer.Typer = app, name: str =
     def wrapper(**values: Any) -> None:
         is_trusted = values.pop(_TRUST_PARAMETER.name, False)
         arguments = dict(values)
-        for key, cls in groups.items():
-            values[key] = cls(**{item.name: values.pop(item.name) for item in fields(cls)})
-        if values["output"].json or values["output"].quiet:
+        for key, kind in groups.items():
+            given = {item.name: values.pop(item.name) for item in fields(kind)}
+            values[key] = _TrackedOutput(**given) if key == "output" else kind(**given)
+        output = values["output"]
+        if output.json or output.quiet:
             escape_symbols()
-        with show_errors(values["output"].debug), cached_listings(), trust_scope(is_trusted=is_trusted):
+        with (
+            filtered_streams(),
+            _exit_on_error(output),
+            cached_listings(),
+            trust_scope(is_trusted=is_trusted),
+        ):
             _hide_secrets(arguments)
             try:
                 function(**values)
@@ -94,7 +188,7 @@ def command(function: Callable[..., None], group: typer.Typer = app, name: str =
     wrapper.__name__, wrapper.__doc__ = name or function.__name__, function.__doc__
     wrapper.__annotations__ = {item.name: item.annotation for item in flat}
     wrapper.__dict__["__signature__"] = inspect.Signature(flat)  # typer reads options from it
-    group.command()(wrapper)
+    group.command(cls=cls)(wrapper)
     return function
 
 
@@ -114,12 +208,12 @@ def show_errors(debug: bool) -> Iterator[None]:
 
     Neither the error nor anything else that is printed within the context has control characters.
     """
-    with filtered_streams(), _exit_on_error(debug):
+    with filtered_streams(), _exit_on_error(_TrackedOutput(debug=debug)):
         yield
 
 
 @contextlib.contextmanager
-def _exit_on_error(debug: bool) -> Iterator[None]:
+def _exit_on_error(output: _TrackedOutput) -> Iterator[None]:
     try:
         yield
     except typer.Exit:
@@ -133,7 +227,10 @@ def _exit_on_error(debug: bool) -> Iterator[None]:
     except Exception as error:
         # Only errors lose these: by its name, NUM_TOKENS is a secret too, and a table may show that number.
         hide_in_streams(Redactor(secret_values(variables())).text)
-        if debug:
+        if output.json and not output.shown:
+            known = error if isinstance(error, TokenmillError) else TokenmillError(str(error))
+            print_json_error(type(error).__name__, known)
+        if output.debug:
             traceback.print_exc()  # ends with the message
             raise typer.Exit(1) from None
         if isinstance(error, TokenmillError):
@@ -147,7 +244,9 @@ def _exit_on_error(debug: bool) -> Iterator[None]:
 RecipeArgument = Annotated[
     str, typer.Argument(help="A recipe file, or a name that `tokenmill recipes` lists.")
 ]
-RunArgument = Annotated[str, typer.Argument(help="Folder of the run.")]
+RunArgument = Annotated[
+    str, typer.Argument(metavar="RUN", help="The folder of the run, or its name in runs/.")
+]
 RunOption = Annotated[
     str | None,
     typer.Option("--run-dir", help="Folder of the run; new, or to continue. Default: runs/RECIPE."),

@@ -27,6 +27,7 @@ from tokenmill.api.evaluation_results import (
 )
 from tokenmill.cli.command import Output, SetOption, app, command
 from tokenmill.cli.evaluate_models import evaluate_models
+from tokenmill.cli.parsing.path_values import find_run
 from tokenmill.config import Values, build, override
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.analysis import leaderboard as boards
@@ -64,7 +65,8 @@ class _EvaluateGroup(TyperGroup):
 
     def is_subcommand(self, word: str) -> bool:
         """Whether a first word is meant as a subcommand, even if it is mistyped."""
-        is_typo = word.isalpha() and not os.path.lexists(word) and bool(nearest(word, self.commands))
+        is_path = os.path.lexists(find_run(word))
+        is_typo = word.isalpha() and not is_path and bool(nearest(word, self.commands))
         return word in self.commands or is_typo
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
@@ -89,7 +91,9 @@ app.add_typer(group, name="evaluate")
 subcommand = functools.partial(command, group=group)
 subcommand(evaluate_models)
 
-PageOption = Annotated[str, typer.Option("--page", metavar="FILE", help="Write an HTML page as well.")]
+PageOption = Annotated[
+    str, typer.Option("--output", "--page", metavar="FILE", help="Write an HTML page as well.")
+]
 _LINE = "─" * 60
 _END_CHARACTERS = 12
 
@@ -232,10 +236,18 @@ class TaskPromptOptions:
     """Options for the prompts of benchmarks."""
 
     suite: Annotated[str, typer.Option("--suite", metavar="NAME", help="Use this suite's prompts.")] = ""
-    shots: Annotated[str, typer.Option("--shots", metavar="FILE", help="Rows for few-shot examples.")] = ""
+    shots: Annotated[
+        str,
+        typer.Option(
+            "--shots", metavar="N|FILE", help="Use N few-shot examples. A file is read as by --shots-file."
+        ),
+    ] = ""
+    shots_file: Annotated[
+        str, typer.Option("--shots-file", metavar="FILE", help="Take the few-shot examples from this file.")
+    ] = ""
     definitions: Annotated[
         list[str] | None,
-        typer.Option("--task", metavar="FILE", help="A custom task definition; repeatable."),
+        typer.Option("--task-file", "--task", metavar="FILE", help="A custom task definition; repeatable."),
     ] = None
     changes: SetOption = None
 
@@ -245,9 +257,13 @@ class TaskPromptOptions:
         Raises:
             ConfigError: there is no such benchmark or suite, or a definition is wrong.
         """
-        asks = {name or OTHERS: _config(PromptingConfig, self.changes)} if self.changes else {}
+        is_count = self.shots.isdecimal() and not os.path.lexists(self.shots)
+        changes = [f"num_shots={self.shots}"] if is_count else []
+        changes += self.changes or ()
+        files = [self.shots_file] if is_count else [self.shots_file, self.shots]
+        asks = {name or OTHERS: _config(PromptingConfig, changes)} if changes else {}
         definitions = [piece_of(path) for path in self.definitions or ()]
-        shots = [piece_of(self.shots)] if self.shots else []
+        shots = [piece_of(file) for file in files if file]
         return TaskManager(self.suite, {"*": name} if name else {}, asks, definitions, shots)
 
 
@@ -257,7 +273,9 @@ def tasks(
     row: Annotated[
         str, typer.Option("--row", metavar="FILE", help="Print the prompt of a row of this file.")
     ] = "",
-    number: Annotated[int, typer.Option("--number", min=0, help="Which row, from 0.")] = 0,
+    number: Annotated[
+        int, typer.Option("--offset", "--number", metavar="N", min=0, help="Skip the first N rows of --row.")
+    ] = 0,
     *,
     asking: TaskPromptOptions,
     output: Output,
@@ -270,7 +288,7 @@ def tasks(
     if row:
         item = next(itertools.islice(asker.read(piece_of(row)), number, None), None)
         if item is None:
-            raise InputError("the file has no such row", where=row, got=f"--number {number}")
+            raise InputError("the file has no such row", where=row, got=f"--offset {number}")
         value = asdict(item) | {"prompt": item.prefix + item.query}
         output.show(value, lambda: _print_item(item), quiet=item.prefix + item.query)
         return

@@ -1,5 +1,6 @@
 """``tokenmill evaluate MODEL…``."""
 
+from dataclasses import replace
 from typing import Annotated
 
 import typer
@@ -14,7 +15,9 @@ from tokenmill.api.evaluation_run import (
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.cli.command import Output
+from tokenmill.cli.resources import NO_RESOURCES, ResourceOptions, with_resources
 from tokenmill.cli.run import serve_torchrun_rank
+from tokenmill.errors import ConfigError
 
 __all__ = ["evaluate_models"]
 
@@ -31,6 +34,7 @@ def evaluate_models(
     *,
     benchmarks: BenchmarkOptions,
     options: EvaluationRunOptions,
+    resources: ResourceOptions = NO_RESOURCES,
     placement: PlacementOptions,
     telling: NotifyOptions,
     output: Output,
@@ -42,6 +46,20 @@ def evaluate_models(
     For their training curves and options side by side: tokenmill ui RUN_A RUN_B
     """
     places = name_models(models)
+    options = _apply_resources(options, resources)
     if not options.dry_run:
         serve_torchrun_rank(placement, options.run_dir or default_run_dir(places, benchmarks.section()))
     score_models(places, benchmarks, options, placement, telling, output)
+
+
+def _apply_resources(options: EvaluationRunOptions, resources: ResourceOptions) -> EvaluationRunOptions:
+    """Return the options with the resources of the jobs that run a model; each task has one GPU."""
+    if options.endpoint and resources != NO_RESOURCES:
+        raise ConfigError(
+            "with --endpoint, no job of this run loads a model",
+            where="--gpus, --time, --mem",
+            fix="leave these out; --set jobs.JOB.resources.time_seconds=2h changes a single job",
+        )
+    values = resources.limits() | ({"tasks": resources.gpus} if resources.gpus else {})
+    overrides = with_resources("benchmarks", values, options.overrides)
+    return replace(options, device=resources.choose_device(options.device), overrides=overrides)

@@ -38,6 +38,13 @@ __all__ = ["export"]
 _EXPORTED = r".+\.(safetensors|gguf|json|jinja|model)|README\.md|Modelfile"
 """Pattern of the files of an export; a user may have put others into the folder meanwhile."""
 _FORMATS = ("folder", "adapter", "gguf", "ollama")
+_OTHER_FORMAT_NAMES = {
+    "hf": "folder",
+    "huggingface": "folder",
+    "safetensors": "folder",
+    "peft": "adapter",
+    "lora": "adapter",
+}
 _PUBLISHED_PROMPT = (
     "warning: The Modelfile has the training's system prompt or texts among its template options, so anyone "
     "who can read the repository can read them. To upload the model without them: --format gguf"
@@ -73,6 +80,7 @@ def export(
         str,
         typer.Option(
             "--dtype",
+            "--quantization",
             help="auto (no rounding), float32, bfloat16, nf4; for GGUF also q8_0, q5_0, q4_1, q4_0, "
             "and by llama-quantize q6_k, q5_k_m, q4_k_m, q3_k_m.",
         ),
@@ -87,7 +95,8 @@ def export(
     """Write a model as a Hugging Face folder, a LoRA adapter or a GGUF file, for Ollama or to the Hub."""
     allow_imports(permissions.allow_modules or ())
     url, is_file = storage.absolute(folder).rstrip("/"), folder.endswith(".gguf")
-    kind = kind or ("gguf" if is_file else "folder")
+    dtype = dtype.lower()  # llama.cpp and Ollama write Q4_K_M
+    kind = _OTHER_FORMAT_NAMES.get(kind, kind) or ("gguf" if is_file else "folder")
     _check_target(url, kind, is_file=is_file, public=permissions.public)
     port = "adapter" if kind == "adapter" else "checkpoint"
     source = _source(model, port)

@@ -4,11 +4,13 @@ import json
 import re
 import sys
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from tokenmill import storage
 from tokenmill.api.model_options import ModelLoadOptions, TextOptions
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.conversation.screen import print_note
@@ -42,6 +44,21 @@ _HEAD_BYTES = 4096
 _MAX_NAMED = 8
 
 
+@dataclass(frozen=True, kw_only=True)
+class GenerateOptions(TextOptions):
+    """Options of ``generate`` for its answers."""
+
+    output_file: Annotated[
+        str,
+        typer.Option(
+            "--output",
+            "-o",
+            metavar="FILE",
+            help="Also write prompts and answers to a new file, as JSON lines.",
+        ),
+    ] = ""
+
+
 @command
 def generate(
     model: ModelArgument,
@@ -57,17 +74,27 @@ def generate(
     ] = False,
     *,
     model_options: ModelLoadOptions,
-    text_options: TextOptions,
+    text_options: GenerateOptions,
     output: Output,
 ) -> None:
     """Continue or answer prompts with a model."""
     from tokenmill.api.model import Model
 
+    target = getattr(text_options, "output_file", "")  # released callers pass TextOptions
+    if target and storage.exists(target):
+        raise InputError(
+            "the output file exists already", where=target, fix="name a new file, or remove this one"
+        )
+    if prompts and file:
+        print_note("warning: --file is not read, because prompts are given as arguments")
     inputs: list[str | Conversation] = list(prompts or _read_prompts(file))
     if chat:
         inputs = [_message(prompt) if isinstance(prompt, str) else prompt for prompt in inputs]
     with model_options.open(model, output, max_rows=len(inputs)) as (loaded, batcher):
-        sequences = _print_answers(inputs, Model(loaded, batcher), text_options, output)
+        sequences, results = _print_answers(inputs, Model(loaded, batcher), text_options, output)
+        if target:
+            lines = [json.dumps(result, ensure_ascii=False) + "\n" for result in results]
+            storage.write_atomic(storage.absolute(target), "".join(lines).encode())
         sys.stdout.flush()  # the notes come after the answers, also in one file
         _print_truncated(sequences, batcher.max_tokens)
         if not (output.quiet or output.json):
@@ -77,23 +104,27 @@ def generate(
 
 def _print_answers(
     inputs: Sequence[str | Conversation], model: "Model", text_options: TextOptions, output: Output
-) -> "list[SequenceState]":
-    """Generate and print, and return the finished sequences; a single answer is streamed."""
+) -> "tuple[list[SequenceState], list[dict[str, Any]]]":
+    """Generate and print, and return the sequences and their results; a single answer is streamed."""
     sequences = [model.submit(prompt, text_options, str(index)) for index, prompt in enumerate(inputs)]
-    if len(inputs) == 1 and not (output.json or output.quiet):
+    is_streamed = len(inputs) == 1 and not (output.json or output.quiet)
+    if is_streamed:
+        texts = [""]
         if sys.stdout.isatty() and isinstance(inputs[0], str):
             print(inputs[0], end="", flush=True)
         for piece in model.follow(sequences[0], text_options):
             print(piece, file=data_stream(), end="", flush=True)
+            texts[0] += piece
         print()
-        return sequences
-    texts = ["".join(model.follow(sequence, text_options)) for sequence in sequences]
+    else:
+        texts = ["".join(model.follow(sequence, text_options)) for sequence in sequences]
     results = [
         {"prompt": prompt, "text": text, "finish_reason": sequence.finish_reason}
         for prompt, text, sequence in zip(inputs, texts, sequences, strict=True)
     ]
-    output.show(results, lambda: _print_all(results), quiet="\n".join(texts))
-    return sequences
+    if not is_streamed:
+        output.show(results, lambda: _print_all(results), quiet="\n".join(texts))
+    return sequences, results
 
 
 def _print_truncated(sequences: "Sequence[SequenceState]", context_tokens: int) -> None:

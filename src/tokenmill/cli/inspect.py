@@ -33,7 +33,10 @@ class InspectOptions:
     limit: Annotated[int, typer.Option("--limit", min=1, help="Maximum number of hits.")] = 10
     domains: Annotated[int, typer.Option("--domains", min=1, help="Domains to show, the largest.")] = 20
     per_domain: Annotated[
-        int, typer.Option("--documents", min=1, help="Documents to show of each, kept and dropped.")
+        int,
+        typer.Option(
+            "--per-domain", "--documents", min=1, help="Documents to show of each, kept and dropped."
+        ),
     ] = 10
 
 

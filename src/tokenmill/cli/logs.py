@@ -1,6 +1,8 @@
 """``tokenmill logs``."""
 
+import contextlib
 import itertools
+import shlex
 import sys
 from typing import Annotated, Any, NamedTuple
 
@@ -8,6 +10,7 @@ import typer
 
 from tokenmill.backends.queues import queue_access
 from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.errors import ConfigError
 from tokenmill.executors.activity import activity_of
 from tokenmill.executors.waiting.submissions import QueueAnswer, submissions_of
 from tokenmill.operations import report as reports
@@ -25,6 +28,8 @@ from tokenmill.run_folder.reading import (
 
 __all__: list[str] = []
 
+_NUM_LAST_LINES = 40
+
 
 @command
 def logs(
@@ -32,13 +37,45 @@ def logs(
     target: Annotated[str, typer.Argument(metavar="[JOB[/SHARD]]", help="Only this job or shard.")] = "",
     failed: Annotated[bool, typer.Option("--failed", help="Only attempts that failed.")] = False,
     tail: Annotated[
-        int, typer.Option("--tail", min=0, help="Only the last N lines of each log; 0: all.")
+        int,
+        typer.Option("--tail", "-n", metavar="N", min=0, help="Only the last N lines of each log; 0: all."),
     ] = 0,
     *,
+    follow: Annotated[
+        bool,
+        typer.Option(
+            "--follow", "-f", help="Print new lines as they are written, until the run or job ends."
+        ),
+    ] = False,
     output: Output,
 ) -> None:
     """Print the logs of attempts; without JOB and ``--failed`` list the attempts."""
-    attempts = _attempts(run_dir, target, failed=failed)
+    if follow:
+        _follow(run_dir, target, tail, output, failed=failed)
+    else:
+        attempts = _attempts(run_dir, target, failed=failed)
+        _show(attempts, run_dir, target, tail, output, failed=failed)
+
+
+def _follow(run_dir: str, target: str, tail: int, output: Output, *, failed: bool) -> None:
+    from tokenmill.cli.attach import follow_logs  # deferred: it imports every executor
+
+    if failed or output.json or output.quiet:
+        raise ConfigError(
+            "--follow prints running logs as text, so it cannot be combined with --failed, --json or --quiet",
+            fix=shlex.join(["tokenmill", "logs", run_dir, *filter(None, [target]), "--follow"]),
+        )
+    with contextlib.suppress(KeyboardInterrupt):
+        if not follow_logs(run_dir, target, tail):
+            print("Nothing is running, so this is the end of the newest log.", file=sys.stderr)
+            attempts = [each for each in _attempts(run_dir, target, failed=False) if not each.record.rank]
+            attempts.sort(key=lambda attempt: attempt.record.started)
+            _show(attempts[-1:], run_dir, target, tail or _NUM_LAST_LINES, output, failed=False)
+
+
+def _show(
+    attempts: "list[_LoggedAttempt]", run_dir: str, target: str, tail: int, output: Output, *, failed: bool
+) -> None:
     rows = [
         {"job": each.job, **each.record.stored, "is_replaced": each.is_replaced, "log": each.log}
         for each in attempts
@@ -51,7 +88,7 @@ def logs(
                 words = "" if folder.attempts() else folder.output_tail(*folder.launch_order()[-1:])
                 if words:
                     print(f"{name}: its tasks ended before an attempt; their last output: {words}")
-        elif target or failed:
+        elif target or failed or tail:
             gangs = {attempt.job for attempt in attempts if attempt.record.rank}
             for attempt in attempts:
                 shard = f"{attempt.job}/{attempt.record.shard}"

@@ -46,6 +46,10 @@ class PlanOptions(EstimateOptions):
             "--details", help="Show tables and scripts after the summary; the default into a pipe or file."
         ),
     ] = False
+    check: Annotated[
+        bool,
+        typer.Option("--check", help="Exit with code 1 if the plan finds something that would stop the run."),
+    ] = False
 
 
 @command
@@ -66,6 +70,9 @@ def plan(
     has_pilot = rehearsal.pilot or rehearsal.pilot_share > 0
     if has_pilot and foresight.only_layouts:
         raise ConfigError("--only-layouts has no pilot", where="--pilot", fix="leave one of the two out")
+    if foresight.check and (has_pilot or rehearsal.simulate or foresight.only_layouts):
+        fix = "leave out --pilot, --simulate and --only-layouts"
+        raise ConfigError("only an ordinary plan looks for stops", where="--check", fix=fix)
     if rehearsal.simulate and not has_pilot:
         show_simulation(output, recipe, overrides, run_dir, rehearsal)
         return
@@ -84,9 +91,11 @@ def plan(
         if is_default_folder:
             _warn_of_other_inputs(loaded, run_dir, view)
         if not has_pilot:
-            show_plan(
+            shown = show_plan(
                 output, loaded, run_dir, make_executor(placement, only_look=True), foresight.hardware, view
             )
+            if foresight.check and shown.summary["stops"]:
+                raise typer.Exit(1)
             return
     download_models(loaded, run_dir)
     from tokenmill.cli.pilot import run_pilot, show_prediction  # deferred: it imports the whole driver

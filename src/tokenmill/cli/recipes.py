@@ -102,10 +102,9 @@ def recipes(
     if copy is None:
         output.show(about, lambda: _print_recipe(about), about["command"])
         return
-    target = os.path.expanduser(copy)  # shells leave the tilde of --copy=~/FILE
-    _write_copy(about["file"], about["name"], target)
-    copied = _describe(target)
-    output.show(copied, lambda: _print_copy(copied, target), target)
+    _write_copy(about["file"], about["name"], copy)
+    copied = _describe(copy)
+    output.show(copied, lambda: _print_copy(copied, copy), copy)
 
 
 def _read_header(text: str) -> _Header:

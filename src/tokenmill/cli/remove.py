@@ -39,7 +39,10 @@ class RemoveOptions(RemovalEntries):
         typer.Option("--continue-training", help="Let trainings resume although their shards have changed."),
     ] = False
     processes: Annotated[
-        int, typer.Option("--processes", min=0, help="As --workers; with --executor or --site, as --tasks.")
+        int,
+        typer.Option(
+            "--processes", min=0, hidden=True, help="As --workers; with --executor or --site, as --tasks."
+        ),
     ] = 0
 
 

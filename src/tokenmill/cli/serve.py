@@ -7,7 +7,7 @@ import secrets
 import socket
 import sys
 import threading
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -18,6 +18,7 @@ from tokenmill.api.model_options import ModelLoadOptions
 from tokenmill.api.used_weights import print_origin
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.generate import ModelArgument, TemplateOption
+from tokenmill.cli.resources import NO_RESOURCES, ResourceOptions, with_resources
 from tokenmill.cli.serve_job import JobOptions, arguments_of, submit
 from tokenmill.cli.trained_prompt import choose_template_options
 from tokenmill.errors import ConfigError, EndpointError, GangError, InputError
@@ -85,6 +86,7 @@ def serve(
     server_options: ServerOptions,
     model_options: ModelLoadOptions,
     job_options: JobOptions,
+    resources: ResourceOptions = NO_RESOURCES,
     output: Output,
 ) -> None:
     """Serve a model: OpenAI's API, that of Text Generation Inference, and a chat page."""
@@ -93,6 +95,8 @@ def serve(
 
     template_options(server_options.chat_template_kwargs)  # refuses a mistake before the model is loaded
     hosts, origins = _items(server_options.allowed_hosts), _origins(server_options.allowed_origins)
+    model_options = _apply_gpus(model_options, resources)
+    job_options = _apply_limits(job_options, resources)
     if job_options.check():
         _print_run_origin(model, output)
         if not job_options.dry_run:
@@ -129,6 +133,26 @@ def serve(
             sampling_defaults=defaults,
         )
         _run(service, app, listening, "warning" if output.quiet else "info")
+
+
+def _apply_gpus(options: ModelLoadOptions, resources: ResourceOptions) -> ModelLoadOptions:
+    """Return the options that split the model over the GPUs of ``--gpus``, so that none is booked in vain."""
+    if resources.gpus and options.tp not in (1, resources.gpus):
+        raise ConfigError(
+            "a server uses one GPU for each tensor parallel rank",
+            got=f"--gpus {resources.gpus} --tp {options.tp}",
+            fix="leave out one of the two",
+        )
+    return replace(options, tp=resources.gpus or options.tp, device=resources.choose_device(options.device))
+
+
+def _apply_limits(options: JobOptions, resources: ResourceOptions) -> JobOptions:
+    limits = resources.limits()
+    if limits and not options.check():
+        raise ConfigError(
+            "only a server that runs as a SLURM job has limits", where="--time, --mem", fix="add --site NAME"
+        )
+    return replace(options, overrides=with_resources("jobs.serve", limits, options.overrides))
 
 
 def _print_run_origin(model: str, output: Output) -> None:

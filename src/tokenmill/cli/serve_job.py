@@ -79,7 +79,9 @@ def arguments_of(options: Any) -> list[str]:
     words = []
     for field in fields(options):
         value, name = getattr(options, field.name), "--" + field.name.replace("_", "-")
-        if value != field.default:
+        if field.name == "allow_modules":
+            words += [word for module in value or () for word in ("--allow-module", module)]
+        elif value != field.default:
             words += [name] if value is True else [name, str(value)]
     return words
 

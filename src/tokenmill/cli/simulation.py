@@ -41,7 +41,10 @@ class SimulationOptions:
         str, typer.Option("--from-run", metavar="RUN", help="Take the durations of shards from this run.")
     ] = ""
     page: Annotated[
-        str, typer.Option("--page", metavar="FILE", help="Write the simulation as an HTML page with plots.")
+        str,
+        typer.Option(
+            "--output", "--page", metavar="FILE", help="Write the simulation as an HTML page with plots."
+        ),
     ] = ""
     pilot: Annotated[
         bool,

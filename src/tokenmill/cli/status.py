@@ -13,6 +13,7 @@ import typer
 from tokenmill import storage
 from tokenmill.api.prometheus import PrometheusOption, write_metrics
 from tokenmill.cli.command import Output, command
+from tokenmill.cli.parsing.path_values import find_default_runs
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.object_store.names import RUN_JSON
 from tokenmill.operations.billing.bill import make_bill
@@ -42,7 +43,13 @@ _NUM_EVENTS = 5
 
 @command
 def status(
-    run_dir: Annotated[str, typer.Argument(help="Folder of a run, or a folder with runs below it.")],
+    run_dir: Annotated[
+        str,
+        typer.Argument(
+            metavar="[RUN]",
+            help="A run, or a folder of runs. The default is runs/, or the run that you are in.",
+        ),
+    ] = "",
     watch: Annotated[
         bool,
         typer.Option("--watch", help="Refresh until nothing runs any more; Ctrl-C ends only the display."),
@@ -53,6 +60,7 @@ def status(
     output: Output,
 ) -> None:
     """Show a run's progress, usage, goodput and events, or list runs; ``--quiet`` prints their states."""
+    run_dir = run_dir or find_default_runs()
     if not folders and is_run(storage.absolute(run_dir)):
         _show_run(run_dir, prometheus, output, watch=watch)
         return

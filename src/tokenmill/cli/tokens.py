@@ -34,8 +34,12 @@ def tokens(
     end_token: Annotated[
         str, typer.Option("--end-token", metavar="TOKEN", help="Its token that ends a document.")
     ] = END_TOKEN,
-    first: Annotated[int, typer.Option("--first", min=0, help="First document to show.")] = 0,
-    count: Annotated[int, typer.Option("--documents", min=0, help="Documents to show.")] = 3,
+    first: Annotated[
+        int, typer.Option("--offset", "--first", metavar="N", min=0, help="Skip the first N documents.")
+    ] = 0,
+    count: Annotated[
+        int, typer.Option("--limit", "--documents", metavar="N", min=0, help="Show N documents.")
+    ] = 3,
     verify: Annotated[bool, typer.Option("--verify", help="Compare the file with its checksum.")] = False,
     *,
     output: Output,

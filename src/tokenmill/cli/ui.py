@@ -11,6 +11,7 @@ import typer
 
 from tokenmill import storage
 from tokenmill.cli.command import Output, command
+from tokenmill.cli.parsing.path_values import find_default_runs
 from tokenmill.errors import InputError
 from tokenmill.object_store.sharing import user_name
 from tokenmill.values import missing_package
@@ -21,8 +22,11 @@ __all__: list[str] = []
 @command
 def ui(
     folders: Annotated[
-        list[str], typer.Argument(metavar="FOLDER...", help="Runs, or folders of runs; on disk or S3.")
-    ],
+        list[str] | None,
+        typer.Argument(
+            metavar="[FOLDER]...", help="Runs or folders of runs, on disk or S3. The default is runs/."
+        ),
+    ] = None,
     port: Annotated[
         int | None,
         typer.Option("--port", min=0, max=65535, help="Port on the loopback; by default 8750 if it is free."),
@@ -37,7 +41,7 @@ def ui(
     output: Output,
 ) -> None:
     """Show runs in a browser: live curves, jobs, logs, scores and comparisons. It changes nothing."""
-    urls = [_check_folder(folder) for folder in folders]
+    urls = [_check_folder(folder) for folder in folders or [find_default_runs()]]
     try:
         from tokenmill.ui.server import serve_runs  # so that --help works without the extra
     except ModuleNotFoundError as error:

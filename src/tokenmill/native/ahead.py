@@ -19,7 +19,6 @@ import os
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import ModuleType
@@ -36,12 +35,10 @@ __all__ = ["compile_ahead", "needs_compiling"]
 SIGNATURES = Path(__file__).with_name("signatures.txt")
 _MAX_CHILDREN = 8
 """A child takes about 250 MB."""
-_PROGRESS_SECONDS = 5.0
-"""Interval between progress lines."""
 
 
 def compile_ahead(recipe: object, *, is_here: bool = True, wait: bool = False) -> None:
-    """Start compiling a recipe's uncached kernels in the background, with progress on stderr.
+    """Start compiling a recipe's uncached kernels in the background, with a notice on stderr.
 
     Args:
         recipe: entries and configs of its jobs, in mappings and sequences.
@@ -120,21 +117,20 @@ def main(names: Sequence[str]) -> None:
 def _compile(calls: Sequence[Callable[[], object]]) -> None:
     """Run each callable in a child process, one for each core at a time; without fork, run it here."""
     at_once = min(system.count_cores(), _MAX_CHILDREN)
-    due = 0.0
+    if calls:
+        print(
+            f"compiling kernels, once for this machine: {len(calls)} to compile; later runs start faster",
+            flush=True,
+        )
     started = 0
     for done, call in enumerate(calls):
         while system.CAN_FORK and started < min(done + at_once, len(calls)):
             start_child(calls[started])
             started += 1
-        if time.monotonic() >= due:
-            print(f"compiling kernels, once for this machine: {done} of {len(calls)}", flush=True)
-            due = time.monotonic() + _PROGRESS_SECONDS
         if system.CAN_FORK:
             os.wait()
         else:
             call()
-    if calls:
-        print(f"compiling kernels, once for this machine: done, {len(calls)}", flush=True)
 
 
 def kernel_and_types(signature: str) -> tuple[Any, tuple[Any, ...]]:

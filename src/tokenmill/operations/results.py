@@ -56,6 +56,11 @@ _ALWAYS = (
     "Held-out loss before",
     CHANGES_TITLE,
 )
+_FINAL_LOSSES = ("Held-out loss", "Held-out text")
+_TWO_LOSSES = (
+    "This held-out (validation) loss is measured during the training, on a small fixed sample. "
+    "The final measurements below may cover more text, so their values can differ."
+)
 _ROW_NOTES = ("Not used in the rows", "Notes on the rows")
 _MAX_CELL = 36
 """Characters shown of a cell."""
@@ -127,6 +132,9 @@ def print_results(report: Mapping[str, Any]) -> None:
     results = results_of(report)
     if losses := [figure for figure in results if figure["kind"] == "series"]:
         _print_losses(losses)
+        has_curve = any(figure["lines"].get("held out") for figure in losses)
+        if has_curve and any(figure["title"].startswith(_FINAL_LOSSES) for figure in results):
+            print(_wrap(_TWO_LOSSES))
     for figure in results:
         if figure["title"] == _SCORECARD:  # no model may be cut off
             print_heading(_SCORECARD)

@@ -12,6 +12,9 @@ from typer.main import get_command
 from tokenmill.api.placement import _EXECUTORS
 from tokenmill.backends.controllers import KINDS
 from tokenmill.cli import COMMANDS, app
+from tokenmill.cli.parsing.other_commands import SAME_COMMANDS
+from tokenmill.cli.parsing.vocabulary import EXAMPLES
+from tokenmill.cli.parsing.words import find_other_names
 from tokenmill.data.pipeline import BlockConfig
 from tokenmill.editing.lookup import SECTIONS
 from tokenmill.evaluation.tasks.suites import SUITES
@@ -47,6 +50,10 @@ def build_command_table() -> dict[str, Any]:
     for name, command in _walk_commands(get_command(app), ""):
         arguments, options = _split_parameters(command)
         sources = {word: _find_source(name, each) for each in options for word in _spellings(each)}
+        if name:
+            sources |= {
+                word: _find_source(name, each) for word, each in command.list_argument_options().items()
+            }
         table[name] = {
             "arguments": [_find_source(name, each) for each in arguments],
             "repeats": any(each.nargs == -1 for each in arguments),
@@ -64,6 +71,14 @@ def format_commands_page() -> str:
         "# Commands",
         "`tokenmill COMMAND --help` prints the same in a terminal.",
         format_table(["command", "purpose"], rows),
+        "Some commands have further names:",
+        format_table(
+            ["command", "also accepted"],
+            [
+                (format_code(own), ", ".join(map(format_code, others)))
+                for own, others in SAME_COMMANDS.items()
+            ],
+        ),
         "Every command takes these options:",
         _format_parameters(common),
         *(_format_command(name, command) for name, command in commands.items() if name),
@@ -115,8 +130,20 @@ def _format_command(name: str, command: Any) -> str:
         f"## tokenmill {name}",
         f"```text\n{usage}\n```",
         *map(format_text, paragraphs),
+        f"```text\ntokenmill {EXAMPLES[name]}\n```",
         _format_parameters([*arguments, *own]),
+        _format_other_names(name, command),
     )
+
+
+def _format_other_names(name: str, command: Any) -> str:
+    """Return the table of the names that a command accepts although its help does not list them."""
+    names: dict[str, list[str]] = {}
+    for word, each in find_other_names(name, command.params).items():
+        if each.opts[0] not in _COMMON_OPTIONS:
+            names.setdefault(format_code(_format_usage(each)), []).append(format_code(word))
+    rows = [(own, ", ".join(others)) for own, others in names.items()]
+    return format_table(["option", "also accepted"], rows) if rows else ""
 
 
 def _format_usage(parameter: Any) -> str:

@@ -86,7 +86,8 @@ class PassOptions:
     """Options of every pass."""
 
     tasks: Annotated[
-        int, typer.Option("--tasks", min=0, help="Tasks of each job; 0: they follow from its size.")
+        int,
+        typer.Option("--ntasks", "--tasks", min=0, help="Tasks of each job; 0: they follow from its size."),
     ] = 0
     plan: Annotated[
         bool, typer.Option("--plan", help="Show the jobs, their time and their cost, and stop.")

@@ -6,6 +6,7 @@ import tempfile
 from dataclasses import replace
 
 from tokenmill import config, storage
+from tokenmill.api.options import print_warning
 from tokenmill.errors import FixScope, MissingExtraError, TokenmillError
 from tokenmill.listing.input_files import InputFile
 from tokenmill.listing.locations import needs_pin
@@ -20,6 +21,7 @@ __all__: list[str] = []
 _MAX_BYTES = 2_000_000
 """Rows of up to so many bytes are all checked. Of more, the beginning is."""
 _MAX_FILES = 8
+_ADVISED_SHARE = 0.2
 _SAMPLE_TOKENS = 200_000
 _SAMPLE_BROKEN_SHARE = 0.5
 """The beginning of an input says little about the rest, so it is refused only if most of it is malformed."""
@@ -59,7 +61,8 @@ def _check_job(node: Node, importer: Node, run_url: str) -> None:
     job = node.job
     options = config.build(PrepareConfig, job.config, f"jobs.{job.name}.config")
     files = input_files(node.sources["rows"], "rows")
-    if sum(file.num_bytes for file in files) > _MAX_BYTES:
+    is_sample = sum(file.num_bytes for file in files) > _MAX_BYTES
+    if is_sample:
         files = files[:_MAX_FILES]
         share = max(_SAMPLE_BROKEN_SHARE, job.tolerance.broken_share)
         job = replace(job, tolerance=replace(job.tolerance, broken_share=share))
@@ -69,10 +72,16 @@ def _check_job(node: Node, importer: Node, run_url: str) -> None:
     with tempfile.TemporaryDirectory(prefix="tokenmill-rows-") as folder:
         task = Task(job=job, shard=shard, num_shards=1, attempt="check", job_url=folder, log=silent)
         try:
-            try_rows(options, task, tokenizer)
+            num_heldout = try_rows(options, task, tokenizer)
         except TokenmillError as error:
             error.scope_fix(FixScope(job=job.name))
             raise
+    if options.heldout_share and not num_heldout and not is_sample:
+        share = max(_ADVISED_SHARE, min(2 * options.heldout_share, (1 + options.heldout_share) / 2))
+        print_warning(
+            "warning: No row is held out for validation, so nothing will show whether the training helps. "
+            f"Add rows, or hold out more of them: --set jobs.{job.name}.config.heldout_share={share:g}"
+        )
 
 
 def _first_piece(file: InputFile, index: int) -> Piece:

@@ -1,7 +1,6 @@
 """The slash commands of the chat, and the rules that distinguish them from messages."""
 
 import json
-import os
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, fields, replace
@@ -10,6 +9,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.api.arguments import build_options
 from tokenmill.api.model_options import TextOptions
+from tokenmill.api.typed_paths import expand_path
 from tokenmill.cli.conversation.saved import dump_conversation, read_conversation
 from tokenmill.cli.conversation.screen import print_note
 from tokenmill.cli.conversation.session import ChatSession
@@ -139,7 +139,7 @@ def _parse_path(text: str, command: str) -> str:
     is_quoted = text.startswith(("'", '"')) and text.endswith(text[0])
     if not (path := text[1:-1] if is_quoted else text) or "\n" in path:
         raise InputError(f"{command} needs the name of one file", fix=f"{command} chat.jsonl")
-    return storage.absolute(os.path.expanduser(path))
+    return storage.absolute(expand_path(path, "FILE"))
 
 
 def _save(session: ChatSession, arguments: str) -> None:

@@ -81,7 +81,7 @@ def _model_tiles(jobs: Sequence[_Job]) -> list[tuple[str, str]]:
         (each["lines"] for each in training_curves(job) if each["title"] == "Loss"), {}
     )
     if heldout := losses.get("held out"):
-        found.append((f"{heldout[-1][1]:.4g}", f"end of the held-out curve{which}"))
+        found.append((f"{heldout[-1][1]:.4g}", f"final validation loss{which}"))
     return found
 
 

@@ -1,0 +1,126 @@
+"""The commands of SLURM, TRL, lm-eval, vLLM, Ollama and the Hub's client, and what does their work here."""
+
+import itertools
+import os
+import re
+from collections.abc import Sequence
+
+from tokenmill.cli.parsing.vocabulary import Advice
+from tokenmill.cli.parsing.words import suggest
+
+__all__: list[str] = []
+
+SAME_COMMANDS = {
+    "evaluate": ("eval", "benchmark"),
+    "evaluate tasks": ("tasks", "benchmarks"),
+    "status": ("ls", "list", "ps", "runs", "jobs", "queue", "squeue", "sacct"),
+    "status --watch": ("watch", "monitor"),
+    "logs": ("log",),
+    "cancel": ("scancel", "stop", "kill"),
+    "run --detach": ("submit", "sbatch"),
+    "run sft": ("sft",),
+    "run dpo": ("dpo",),
+    "run verifiable-rewards": ("grpo",),
+    "generate": ("complete", "infer", "predict"),
+    "export": ("convert",),
+    "ui": ("dashboard",),
+    "repeat": ("reproduce",),
+    "training-summary": ("training_summary",),
+}
+"""A command -> the words that mean the same, and are accepted in its place."""
+_ADVICE = {
+    "train pretrain": Advice(
+        "`own-model` trains a model from scratch, and `sft` fine-tunes one.",
+        "run own-model --data <my-texts> ...",
+    ),
+    "finetune fine-tune tune": Advice("", "run sft --model <MODEL> --data <chats.jsonl> ..."),
+    "tokenize": Advice("", "run tokens --data <my-texts> ..."),
+    "dedup deduplicate filter": Advice(
+        "This is a step of the data recipes. Copy one, delete the jobs that you do not need, and run the copy.",
+        "recipes own-model --copy mine.yaml",
+    ),
+    "quantize": Advice(
+        "`export` writes a quantized model, and the recipe `quantize` compares methods.",
+        "export <MODEL> <model.gguf> --quantization q8_0",
+    ),
+    "merge": Advice(
+        "`export` writes a run's merged model. For a separate adapter, see `tokenmill recipes merge-adapter`.",
+        "export <RUN> <merged>",
+    ),
+    "download pull": Advice(
+        "A model is downloaded when it is first used, and `fetch` copies a data set.",
+        "generate <OWNER/NAME> Hello",
+    ),
+    "clean cleanup prune rm delete": Advice(
+        "`gc` deletes the files that a run no longer needs; --dry-run only lists them.", "gc <runs> --dry-run"
+    ),
+    "cache du": Advice("`gc` shows the sizes of runs and caches.", "gc runs --dry-run"),
+    "tail": Advice("", "logs <RUN> --follow"),
+    "compare diff plot tensorboard": Advice("", "ui <runs> ..."),
+    "continue restart retry requeue": Advice("", "resume <RUN> ..."),
+    "show info results": Advice("", "report <RUN>"),
+    "init new": Advice("Begin with a copy of a recipe.", "recipes own-model --copy mine.yaml"),
+    "estimate validate": Advice("", "plan <RECIPE> ..."),
+    "srun launch start": Advice("", "run <RECIPE> ..."),
+    "sinfo": Advice("A site file describes your cluster.", "site mine --probe"),
+    "env check": Advice("", "doctor"),
+    "version": Advice("", "--version"),
+}
+"""``<DEFAULT>`` takes the next argument that was typed, and ``...`` all remaining words."""
+
+
+def translate_command(words: Sequence[str]) -> list[str]:
+    """Return a command line with our name of its command.
+
+    >>> translate_command(["submit", "web", "--site", "mine"])
+    ['run', 'web', '--site', 'mine', '--detach']
+    """
+    for command, names in SAME_COMMANDS.items():
+        if words[0] in names:
+            start, dashes, flag = command.partition("--")
+            return [*start.split(), *words[1:], *(dashes + flag).split()]
+    return list(words)
+
+
+def advise_command(words: Sequence[str]) -> str:
+    """Return what to type in place of a command that does not exist; empty if nothing is known."""
+    from tokenmill.recipes import list_recipes  # deferred: only a mistake needs it
+
+    name, *rest = words
+    arguments = list(itertools.takewhile(lambda word: not word.startswith("-"), rest))
+    options = rest[len(arguments) :]
+    if name in ("push", "upload"):
+        return suggest(_build_upload(name, arguments))
+    if name == "download" and arguments and re.search(r"://|--repo.type[ =]dataset", " ".join(rest)):
+        source = arguments[0] if "://" in arguments[0] else f"hf://datasets/{arguments[0]}"
+        return suggest(["fetch", source, "data"])
+    if name == "train" and "--model" in options:
+        name = "finetune"
+    if name == "train" and arguments and arguments[0] in list_recipes():
+        return suggest(["run", *rest])
+    for names, advice in _ADVICE.items():
+        if name in names.split():
+            return f"{advice.reason} {suggest(_fill(advice.words, arguments, options))}".lstrip()
+    return suggest(["run", *words]) if name in list_recipes() or name.endswith((".yaml", ".yml")) else ""
+
+
+def _build_upload(name: str, arguments: list[str]) -> list[str]:
+    if name == "upload" and arguments[1:] and not os.path.exists(arguments[0]):
+        arguments = [arguments[1], arguments[0]]  # `hf upload` names the repository first
+    model, repository = _fill("<MODEL> <OWNER/NAME>", arguments, [])
+    return ["export", model, "hf://" + repository.removeprefix("hf://")]
+
+
+def _fill(template: str, arguments: Sequence[str], options: Sequence[str]) -> list[str]:
+    unused = iter(arguments)
+    words: list[str] = []
+    for word in template.split():
+        if word == "...":
+            words += [*unused, *options]
+        elif not word.startswith("<"):
+            words.append(word)
+        elif words and words[-1] in options:  # the user has given this option
+            words.pop()
+        else:
+            words.append(next(unused, word.strip("<>")))
+    return words

@@ -1,0 +1,53 @@
+"""The arguments and options that take paths. Prompts, patterns and other texts are never expanded."""
+
+import os
+import re
+from typing import Any
+
+from tokenmill.api.typed_paths import expand_path
+from tokenmill.run_folder.files.paths import is_run
+
+__all__: list[str] = []
+
+_RUNS_FOLDER = "runs"
+_PATH_METAVAR = re.compile(r"\b(FILE|FOLDER|DIR|PATH|MODEL|RUN|SCENARIO)\b")
+_PATHS = {"run_dir", "recipe", "site", "hardware", "folder", "folders", "source", "shard", "name"}
+"""Parameters that take a path although their placeholder does not say so."""
+_RUNS = {"run_dir", "folders", "model", "models", "shard", "paths", "first", "second"}
+"""Arguments that take a run which exists."""
+
+
+def resolve_value(parameter: Any, text: str, *, finds_runs: bool = True) -> str:
+    """Return the value of a parameter of typer with its paths expanded, and a run's name as its folder.
+
+    Raises:
+        ConfigError: a path has an unknown user or variable.
+    """
+    metavar = parameter.metavar or ""
+    is_argument = parameter.param_type_name == "argument"
+    where = (metavar or parameter.name.upper()) if is_argument else parameter.opts[0]
+    if parameter.name == "tasks":
+        return ",".join(expand_path(part, where) for part in text.split(","))
+    if parameter.name == "overrides" or not (parameter.name in _PATHS or _PATH_METAVAR.search(metavar)):
+        return text  # only the recipe knows which values of --set are paths
+    label = ""
+    if "=]" in metavar and not text.startswith(("~", "$", "/")) and not os.path.lexists(text):
+        label = text[: text.find("=") + 1]  # as in NAME=MODEL
+    if "://" in label:
+        return text
+    path = expand_path(text.removeprefix(label), where)
+    takes_run = parameter.name in _RUNS if is_argument else metavar == "RUN"
+    return label + (find_run(path) if takes_run and finds_runs else path)
+
+
+def find_default_runs() -> str:
+    """Return the folder for a command that names no run."""
+    return "." if is_run(".") else _RUNS_FOLDER
+
+
+def find_run(name: str) -> str:
+    """Return the folder of the run with this name, unless the name is a path itself."""
+    if not name or "/" in name or os.path.lexists(name):
+        return name
+    folder = f"{_RUNS_FOLDER}/{name}"
+    return folder if os.path.isdir(folder) and is_run(folder) else name

@@ -1,0 +1,166 @@
+"""The names that other programs have for our options, and an example of each command."""
+
+from typing import NamedTuple
+
+__all__: list[str] = []
+
+EXAMPLES = {
+    "recipes": "recipes sft",
+    "plan": "plan own-model --data my-texts",
+    "run": "run sft --model Qwen/Qwen3-0.6B --data chats.jsonl",
+    "status": "status runs/sft --watch",
+    "logs": "logs runs/sft --follow",
+    "resume": "resume runs/sft --time 12:00:00",
+    "repeat": "repeat runs/sft",
+    "cancel": "cancel runs/sft",
+    "evaluate": "evaluate runs/sft --tasks hellaswag,piqa --limit 100",
+    "evaluate signal": "evaluate signal web/0=runs/a web/1=runs/b",
+    "evaluate compare": "evaluate compare runs/a runs/b",
+    "evaluate leaderboard": "evaluate leaderboard runs/a runs/b --output scores.html",
+    "evaluate tasks": "evaluate tasks hellaswag",
+    "generate": 'generate runs/own-model "Once upon a time" --temperature 0.8',
+    "chat": "chat HuggingFaceTB/SmolLM2-135M-Instruct",
+    "serve": "serve runs/sft --port 8000",
+    "export": "export runs/sft my-model.gguf --quantization q8_0",
+    "ui": "ui runs",
+    "report": "report runs/sft",
+    "record": "record runs/sft",
+    "explain": "explain runs/own-model --job train",
+    "alerts": "alerts runs/sft",
+    "attach": "attach runs/own-model --job train --shell",
+    "inspect": "inspect runs/web --search domain:example.org",
+    "tokens": "tokens runs/sft --limit 5",
+    "samples": "samples runs/own-model 50 --loss",
+    "training-summary": "training-summary runs/own-model",
+    "fields": "fields own-model train",
+    "sync": "sync runs/sft",
+    "site": "site mine --probe",
+    "doctor": "doctor --site mine --nodes 2",
+    "completion": "completion bash",
+    "schema": "schema recipe",
+    "fetch": "fetch hf://datasets/trl-lib/Capybara capybara",
+    "nodes": "nodes runs/sft --exclude gpu03",
+    "checkpoint": "checkpoint runs/own-model --wait",
+    "drive": "drive runs/sft",
+    "verify": "verify runs/web",
+    "remove": "remove runs/web --domain example.org",
+    "gc": "gc runs --dry-run",
+}
+
+_OUTPUT = ("--output", "-o", "--out", "--output-dir", "--output-path")
+_MODEL = ("--model", "-m", "--model-name-or-path", "--model-path", "--checkpoint")
+ARGUMENT_NAMES = {
+    "model": _MODEL,
+    "models": (*_MODEL, "--models"),
+    "prompts": ("--prompt", "-p"),
+    "run_dir": ("--run-dir", "--run"),
+    "folders": ("--run-dir", "--run", "--logdir"),
+    "job": ("--job", "-j"),
+    "target": ("--job", "-j"),
+    "steps": ("--step", "--steps"),
+    "folder": (*_OUTPUT, "--outfile", "--local-dir"),
+    "site name": ("--site",),
+    "tokens shard": ("--run-dir", "--run"),
+}
+"""The options that can stand for an argument, by its name, or by that of its command and its own.
+
+Help shows the first of each.
+"""
+OPTION_NAMES = {
+    "--quiet": ("-q",),
+    "--yes": ("-y",),
+    "--job": ("-j",),
+    "--limit": ("-n", "--max-samples"),
+    "--tail": ("--lines",),
+    "--watch": ("-w", "--follow", "-f"),
+    "--follow": ("--watch",),
+    "--plan": ("--dry-run",),
+    "--output": (*_OUTPUT, "--output-file"),
+    "--max-new-tokens": ("--max-tokens", "--max-gen-toks", "--num-predict", "--n-predict"),
+    "--context": ("--max-model-len", "--max-length", "--ctx-size", "--num-ctx"),
+    "--tp": ("--tensor-parallel-size", "-tp"),
+    "--temperature": ("--temp",),
+    "--repetition-penalty": ("--repeat-penalty",),
+    "--system": ("--system-prompt",),
+    "--chat": ("--apply-chat-template", "--use-chat-template"),
+    "--quantization": ("--quantize", "--quant"),
+    "--no-cuda-graphs": ("--enforce-eager",),
+    "--cache-dtype": ("--kv-cache-dtype",),
+    "--draft": ("--speculative-model",),
+    "--draft-tokens": ("--num-speculative-tokens",),
+    "--endpoint": ("--base-url",),
+    "--include": ("--include-path",),
+    "--allow-code": ("--confirm-run-unsafe-code",),
+    "--time": ("-t",),
+    "--gpus": ("-G", "--num-gpus"),
+    "--mem": ("--memory",),
+    "--nodes": ("-N",),
+    "doctor --ranks-per-node": ("--ntasks-per-node",),
+    "doctor --run-dir": _OUTPUT,
+    "evaluate --run-dir": _OUTPUT,
+    "--shots": ("--num-fewshot", "--num-shots", "--few-shot"),
+    "evaluate --tasks": ("--task", "--benchmark", "--benchmarks", "--data"),
+    "export --dtype": ("--outtype",),
+    "generate --file": ("--prompts", "--prompt-file", "--input", "--data"),
+    "recipes --copy": _OUTPUT,
+    "repeat --run-dir": _OUTPUT,
+}
+"""Other names of an option, in every command that has it or in one command. A command's own names win."""
+
+
+class Advice(NamedTuple):
+    """The answer to a word that has no equivalent."""
+
+    reason: str
+    words: str = ""
+    """What to type in its place. For an option, ``{}`` stands for the value."""
+    is_flag: bool = False
+
+
+_MODEL_COMMANDS = "generate chat serve evaluate"
+OPTION_ADVICE = {
+    (_MODEL_COMMANDS, "--batch-size --max-batch-size"): Advice("Batches are formed automatically."),
+    (_MODEL_COMMANDS, "--trust-remote-code"): Advice(
+        "Supported model families need no remote code; --allow-module MODULE allows a custom layer.",
+        is_flag=True,
+    ),
+    ("generate chat serve", "--gpu-memory-utilization"): Advice(
+        "The KV cache takes the free GPU memory, unless you limit it in tokens.", "--cache-tokens 65536"
+    ),
+    ("generate chat serve", "--load-in-4bit"): Advice("Name the format.", "--quantization nf4", True),
+    ("generate chat serve", "--load-in-8bit"): Advice("Name the format.", "--quantization int8", True),
+    ("generate chat", "--gpus"): Advice("Tensor parallelism splits a model over GPUs.", "--tp {}"),
+    ("generate chat", "--do-sample"): Advice("A temperature turns sampling on.", "--temperature 0.8", True),
+    ("generate chat", "--stream"): Advice("A single answer is always streamed.", is_flag=True),
+    ("serve", "--served-model-name"): Advice("The name comes from the model; GET /v1/models shows it."),
+    ("serve", "--max-num-seqs"): Advice("You can limit the open requests.", "--max-requests {}"),
+    ("serve", "--max-tokens --max-new-tokens --temperature --top-p --top-k --seed --system"): Advice(
+        "Clients choose this in each request."
+    ),
+    ("serve", "--detach"): Advice("With --site, the command returns once the server answers.", is_flag=True),
+    ("serve evaluate", "--api-key"): Advice(
+        "Other users can read a command line, so the key goes into a file.", "--api-key-file api_key"
+    ),
+    ("serve evaluate", "--gpus-per-node --data-parallel-size"): Advice("Give the total.", "--gpus {}"),
+    ("serve evaluate", "--nodes --gres"): Advice("Ask for GPUs with --gpus N."),
+    ("evaluate", "--log-samples --save-details"): Advice("Every answer is always saved.", is_flag=True),
+    ("evaluate", "--dtype"): Advice("This is an engine option.", "--set benchmarks.engine.dtype={}"),
+    ("evaluate", "--quantization --weights"): Advice(
+        "This is an engine option.", "--set benchmarks.engine.weights={}"
+    ),
+    ("export", "--private"): Advice("A new repository is private unless you add --public.", is_flag=True),
+    ("export", "--merge --merge-lora"): Advice("An export has the merged weights.", is_flag=True),
+    ("export", "--repo-id --hub-model-id --push-to-hub"): Advice("The Hub is a destination.", "hf://{}"),
+    ("status", "--me --all -a -l"): Advice("All runs in the folder are listed.", is_flag=True),
+    ("status", "--user -u"): Advice("Runs are listed by folder, not by user."),
+    ("ui", "--host"): Advice("The page is served on this machine only; the command prints an ssh tunnel."),
+    ("report", "--output -o"): Advice("The report is written into the run folder."),
+    ("gc cancel", "--yes -y --force -f"): Advice("This command asks for no confirmation.", is_flag=True),
+}
+"""The answer to options that some commands lack, by those commands and options."""
+OTHER_COMMAND = {
+    "status --job": Advice("`explain` shows the state of one job.", "explain"),
+    "chat --prompt": Advice("`generate` answers a single prompt.", "generate --chat"),
+    "generate --interactive": Advice("`chat` holds a conversation.", "chat", True),
+}
+"""Options that ask for the work of another command. A flag is dropped there, and another option is kept."""

@@ -1,0 +1,82 @@
+"""The options of ``sbatch`` for the commands that make their own recipe, ``evaluate`` and ``serve``."""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Annotated
+
+import typer
+
+from tokenmill.api.options import print_warning
+from tokenmill.config import Override, parse_overrides
+from tokenmill.errors import ConfigError
+from tokenmill.quantities import parse_duration, parse_size
+
+__all__: list[str] = []
+
+_OPTIONS = {"gpus": "--gpus", "tasks": "--gpus", "time_seconds": "--time", "memory_bytes": "--mem"}
+
+
+@dataclass(frozen=True, kw_only=True)
+class ResourceOptions:
+    """What a job asks for, in the units of ``sbatch``."""
+
+    gpus: Annotated[
+        int | None,
+        typer.Option("--gpus", min=0, metavar="N", help="Use N GPUs for each model. 0 uses the CPU."),
+    ] = None
+    time: Annotated[
+        str,
+        typer.Option(
+            "--time", metavar="TIME", help="Set a job's time limit, such as 2:00:00, or 90 for minutes."
+        ),
+    ] = ""
+    mem: Annotated[
+        str,
+        typer.Option(
+            "--mem", metavar="SIZE", help="Set a task's host memory, such as 64G, or 500 for megabytes."
+        ),
+    ] = ""
+
+    def limits(self) -> dict[str, int]:
+        """Return time and memory as keys of ``Resources``; raises ConfigError for a wrong value."""
+        limits = {}
+        if self.time:
+            limits["time_seconds"] = math.ceil(parse_duration(self.time, "--time", unit_seconds=60))
+        if self.mem:
+            limits["memory_bytes"] = parse_size(self.mem, "--mem", unit_bytes=2**20)
+        for name, value in limits.items():
+            if not value:  # for sbatch, 0 means all that there is
+                raise ConfigError(
+                    "the limit must be above 0", where=_OPTIONS[name], fix="--time 2:00:00 --mem 64G"
+                )
+        return limits
+
+    def choose_device(self, device: str) -> str:
+        """Return the device that ``--gpus`` implies; raises ConfigError if ``--device`` names another."""
+        if self.gpus is None:
+            return device
+        implied = "cuda" if self.gpus else "cpu"
+        if device in ("", "auto"):
+            return implied
+        if not device.startswith(implied):
+            got = f"--gpus {self.gpus} --device {device}"
+            raise ConfigError("two options contradict each other", got=got, fix="leave out --device")
+        return device
+
+
+NO_RESOURCES = ResourceOptions()
+
+
+def with_resources(section: str, values: Mapping[str, int], overrides: Sequence[str] | None) -> list[str]:
+    """Return overrides that set the resources of a section, followed by those of ``--set``."""
+    given = parse_overrides(overrides)
+    for text in given:
+        key = text.partition("=")[0]
+        name = key.rpartition(".")[2]
+        if name in values and key != "benchmarks.tasks":
+            print_warning(f"warning: --set {key} takes precedence over {_OPTIONS[name]}")
+    return [
+        *(Override.from_value(f"{section}.resources.{name}", one) for name, one in values.items()),
+        *given,
+    ]
