@@ -44,4 +44,5 @@ ahead._compile([Path({str(tmp_path)!r}, str(number)).touch for number in range(5
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert sorted(path.name for path in tmp_path.iterdir()) == list("01234")
-    assert done.stdout.splitlines()[-1].endswith(": done, 5")
+    [line] = done.stdout.splitlines()
+    assert ": 5 to compile" in line

@@ -390,7 +390,10 @@ class AdapterMergeConfig:
 @role("conversion", model_from="checkpoint", tokenizer_from="tokenizer")
 @ports(lambda _: Ports(needs=("checkpoint", "tokenizer", "adapter"), gives=("checkpoint", "tokenizer")))
 def run_merge(config: AdapterMergeConfig, task: Task) -> None:
-    """Entry: add an adapter to a model's weights; raises what ``read_adapter`` raises."""
+    """Add an adapter to a model's weights.
+
+    It raises what ``read_adapter`` raises.
+    """
     source = checkpoint.open_pieces(task.inputs("checkpoint"))
     tokenizer = load_tokenizer(task.inputs("tokenizer"))
     grown_folder = storage.join(task.progress_url, "grown")

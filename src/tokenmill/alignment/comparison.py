@@ -87,7 +87,7 @@ class ComparisonConfig(ScoredSampling):
 @role("comparison")
 @ports(lambda config: config.ports("comparison", *config.inputs))
 def run(config: ComparisonConfig, task: Task) -> None:
-    """Entry: compare, or resume; sharding whole.
+    """Compare the rewards of models. The job runs as one shard (``mode: whole``).
 
     Raises:
         InputError: fewer than two held-out prompts have rewards.

@@ -116,7 +116,7 @@ class PrepareConfig:
 @ports(lambda _: Ports(needs=("rows", "tokenizer"), gives=("examples", "tokenizer"), packages=("jinja2",)))
 @workload(lambda _: Workload(over="rows", max_shard_bytes=16_000_000, outputs={"tokenizer": 0}))
 def run(config: PrepareConfig, task: Task) -> None:
-    """Entry: tokenize the shard's rows.
+    """Tokenize the shard's rows.
 
     Raises:
         ConfigError: the model has no chat template.

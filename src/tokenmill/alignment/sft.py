@@ -31,6 +31,9 @@ def objective(_: ExampleModel, batch: Sequence[Example]) -> tuple[Sequence[Examp
 @estimator(estimate_alignment, before_queue=True)
 @ports(OfflineConfig.ports)
 def run(config: OfflineConfig, task: Task) -> None:
-    """Entry: fine-tune on conversations, or resume; raises what ``loop.train`` raises."""
+    """Fine-tune a model on conversations.
+
+    It raises what ``loop.train`` raises.
+    """
     with open_session(config, task) as session:
         train(config, session, Offline(config, session, "conversations", Role(), objective, "SFT"))

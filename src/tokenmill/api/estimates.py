@@ -55,8 +55,9 @@ HardwareOption = Annotated[
     typer.Option(
         "--hardware",
         metavar="NAME",
-        help="Hardware for training jobs: a file, or a name in configs/hardware; `this` measures this "
-        "machine. Default: for jobs with GPUs the run's, the budget's or h100; else cpu.",
+        help="Plan trainings for this hardware: a file, a name in configs/hardware, or `this` to "
+        "measure this machine. By default, jobs with GPUs assume the hardware of the run or its "
+        "budget, or else h100. Other jobs assume cpu.",
     ),
 ]
 
@@ -72,7 +73,8 @@ class EstimateOptions:
         bool,
         typer.Option(
             "--only-layouts",
-            help="Show only training estimates and layouts that fit; inputs need not exist.",
+            help="Show only the training estimates and the parallel layouts that fit. The inputs need not "
+            "exist.",
         ),
     ] = False
 

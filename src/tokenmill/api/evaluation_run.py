@@ -58,65 +58,104 @@ def _option(name: str, text: str, metavar: str = "N") -> Any:
 class BenchmarkOptions:
     """Options that are keys of ``BenchmarksConfig``."""
 
-    suite: Annotated[str, _option("--suite", f"{', '.join(SUITES)}. Default: {DEFAULT}.", "NAME")] = ""
+    suite: Annotated[
+        str,
+        _option("--suite", f"Run one of the suites {', '.join(SUITES)}. The default is {DEFAULT}.", "NAME"),
+    ] = ""
     tasks: Annotated[
         list[str] | None,
-        _option("--tasks", "Benchmarks of ours or lm-eval's, rows as for sft, or a task's YAML.", "A,B"),
+        _option(
+            "--tasks",
+            "Run these tasks: built-in or lm-eval benchmarks, files of rows as for sft, or YAML files"
+            " that define a task.",
+            "A,B",
+        ),
     ] = None
     judge: Annotated[
-        str, _option("--judge", "Checker of your rows, such as number; or a reward, MODULE.FUNCTION.", "NAME")
+        str,
+        _option(
+            "--judge",
+            "Judge the answers to your rows with a checker, such as number, or with a reward "
+            "MODULE.FUNCTION.",
+            "NAME",
+        ),
     ] = ""
     columns: Annotated[
         str,
         _option(
-            "--columns", "Column names in your rows, such as {prompt: task, completion: result}.", "JSON"
+            "--columns", "Name the columns of your rows, as in {prompt: task, completion: result}.", "JSON"
         ),
     ] = ""
-    encoding: Annotated[str, _option("--encoding", "Encoding of your rows, such as cp1252.", "NAME")] = ""
-    sheet: Annotated[str, _option("--sheet", "Sheet of the workbook that has your rows.", "NAME")] = ""
-    skip: Annotated[list[str] | None, _option("--skip", "Benchmarks of the suite to leave out.", "A,B")] = (
-        None
-    )
-    limit: Annotated[int, _option("--limit", "Only the first N items of each benchmark.")] = 0
-    shots: Annotated[int | None, _option("--shots", "Few-shot examples of all benchmarks.")] = None
+    encoding: Annotated[
+        str, _option("--encoding", "Read your rows in this encoding, such as cp1252.", "NAME")
+    ] = ""
+    sheet: Annotated[str, _option("--sheet", "Read your rows from this sheet of a workbook.", "NAME")] = ""
+    skip: Annotated[
+        list[str] | None, _option("--skip", "Leave out these benchmarks of the suite.", "A,B")
+    ] = None
+    limit: Annotated[int, _option("--limit", "Score only the first N items of each benchmark.")] = 0
+    shots: Annotated[int | None, _option("--shots", "Put N few-shot examples into every prompt.")] = None
     chat: Annotated[
         bool | None,
-        typer.Option("--chat/--no-chat", help="Apply the chat template; by default as the suite does."),
+        typer.Option("--chat/--no-chat", help="Apply the chat template. By default the suite decides."),
     ] = None
     chat_template_kwargs: Annotated[
         str,
         _option(
             "--chat-template-kwargs",
-            'Options of the chat template, such as {"enable_thinking": false}.',
+            'Pass options to the chat template, such as {"enable_thinking": false}.',
             "JSON",
         ),
     ] = ""
-    max_new_tokens: Annotated[int, _option("--max-new-tokens", "Limit of an answer with its reasoning.")] = 0
-    samples: Annotated[int, _option("--samples", "Samples per problem: their mean, and pass@N.")] = 0
-    temperature: Annotated[float | None, _option("--temperature", "Default for samples: 0.6.", "T")] = None
+    max_new_tokens: Annotated[
+        int, _option("--max-new-tokens", "Generate at most N tokens per answer, including its reasoning.")
+    ] = 0
+    samples: Annotated[
+        int, _option("--samples", "Sample N answers per problem, and report their mean score and pass@N.")
+    ] = 0
+    temperature: Annotated[
+        float | None,
+        _option("--temperature", "Sample at this temperature. With --samples, the default is 0.6.", "T"),
+    ] = None
     allow_code: Annotated[
         bool, typer.Option("--allow-code", help="Run generated programs, in the sandbox.")
     ] = False
     isolation: Annotated[
         str,
         _option(
-            "--isolation", "Isolation of the sandbox; confined refuses nodes that cannot confine.", "NAME"
+            "--isolation",
+            "Choose how the sandbox isolates programs. With `confined`, a node that cannot confine "
+            "them is refused.",
+            "NAME",
         ),
     ] = "best"
-    lengths: Annotated[list[str] | None, _option("--lengths", "Context lengths of RULER.", "N,N")] = None
-    context: Annotated[int, _option("--context", "Context length; by default that of the training.")] = 0
+    lengths: Annotated[
+        list[str] | None, _option("--lengths", "Run RULER at these context lengths.", "N,N")
+    ] = None
+    context: Annotated[
+        int,
+        _option(
+            "--context", "Use this context length. The default is the length that the model was trained with."
+        ),
+    ] = 0
     truncate: Annotated[
         bool, typer.Option("--truncate", help="Accept a context that is too short for most prompts.")
     ] = False
     include: Annotated[
-        list[str] | None, _option("--include", "A folder of further tasks for lm-evaluation-harness.", "DIR")
+        list[str] | None, _option("--include", "Add the lm-evaluation-harness tasks in this folder.", "DIR")
     ] = None
-    shards: Annotated[int, _option("--shards", "Shards per model; by default up to 8.")] = 0
+    shards: Annotated[
+        int,
+        _option(
+            "--shards",
+            "Split each model's work into N shards that can run in parallel. The default is at most 8.",
+        ),
+    ] = 0
     max_refused_share: Annotated[
         float,
         _option(
             "--max-refused-share",
-            f"Share of the prompts that an endpoint may refuse. Default: {MAX_REFUSED_SHARE}.",
+            f"Let an endpoint refuse this share of the prompts. The default is {MAX_REFUSED_SHARE}.",
             "SHARE",
         ),
     ] = MAX_REFUSED_SHARE
@@ -143,17 +182,29 @@ class EvaluationRunOptions:
     """Options of the run that evaluates."""
 
     endpoint: Annotated[
-        str, _option("--endpoint", "OpenAI-compatible API that serves the models, as http://HOST/v1.", "URL")
+        str,
+        _option(
+            "--endpoint", "Score models through this OpenAI-compatible API, such as http://HOST/v1.", "URL"
+        ),
     ] = ""
-    api_key_file: Annotated[str, _option("--api-key-file", "File with the endpoint's key.", "FILE")] = ""
-    tokenizer: Annotated[str, _option("--tokenizer", "Tokenizer of the checkpoints.", "PATH")] = ""
+    api_key_file: Annotated[
+        str, _option("--api-key-file", "Read the endpoint's API key from this file.", "FILE")
+    ] = ""
+    tokenizer: Annotated[str, _option("--tokenizer", "Use this tokenizer for the checkpoints.", "PATH")] = ""
     device: Annotated[
-        str, _option("--device", "cpu or cuda; by default cuda if this machine or the site has GPUs.", "NAME")
+        str,
+        _option(
+            "--device",
+            "Run on cpu or cuda. The default is cuda if this machine or the site has GPUs.",
+            "NAME",
+        ),
     ] = ""
     plain: Annotated[
-        bool, typer.Option("--plain", help="Plain mode: only stock operators of torch, and no CUDA graphs.")
+        bool, typer.Option("--plain", help="Use only the standard operators of torch, and no CUDA graphs.")
     ] = False
-    run_dir: Annotated[str, _option("--run-dir", "Folder of the run. Default: runs/MODEL-SUITE.", "DIR")] = ""
+    run_dir: Annotated[
+        str, _option("--run-dir", "Write the results to this folder. The default is runs/MODEL-SUITE.", "DIR")
+    ] = ""
     allow_modules: Annotated[
         list[str] | None,
         _option("--allow-module", "Import this module if a checkpoint names a custom layer in it.", "MODULE"),

@@ -36,27 +36,54 @@ SMALL_MODEL = 20_000_000
 class ModelLoadOptions:
     """Options for loading a model."""
 
-    tokenizer: Annotated[str, typer.Option("--tokenizer", metavar="FILE", help="Another tokenizer.")] = ""
-    device: Annotated[str, typer.Option("--device", help="cpu or cuda; by default cuda if available.")] = ""
-    dtype: Annotated[str, typer.Option("--dtype", help="By default bfloat16 on a GPU, else float32.")] = ""
+    tokenizer: Annotated[
+        str,
+        typer.Option("--tokenizer", metavar="FILE", help="Use this tokenizer instead of the model's own."),
+    ] = ""
+    device: Annotated[
+        str, typer.Option("--device", help="Run on cpu or cuda. The default is cuda if there is a GPU.")
+    ] = ""
+    dtype: Annotated[
+        str,
+        typer.Option(
+            "--dtype",
+            help="Compute in this data type. The default is bfloat16 on a GPU, and float32 on a CPU.",
+        ),
+    ] = ""
     weights: Annotated[
-        str, typer.Option("--quantization", "--weights", help="Quantize weights: int8, int4 or nf4.")
+        str,
+        typer.Option(
+            "--quantization",
+            "--weights",
+            help="Quantize the weights to int8, int4 or nf4 while loading them.",
+        ),
     ] = ""
     tp: Annotated[
-        int, typer.Option("--tp", min=1, help="Tensor parallel ranks on this machine, one GPU each.")
+        int,
+        typer.Option(
+            "--tp",
+            min=1,
+            help="Split the model over this many GPUs or CPU processes of one machine (tensor parallelism).",
+        ),
     ] = 1
-    compile: Annotated[bool, typer.Option("--compile", help="Decode by torch.compile on a CPU.")] = False
+    compile: Annotated[bool, typer.Option("--compile", help="Use torch.compile for decoding on a CPU.")] = (
+        False
+    )
     no_cuda_graphs: Annotated[
-        bool, typer.Option("--no-cuda-graphs", help="Launch the kernels of a decode step one by one.")
+        bool, typer.Option("--no-cuda-graphs", help="Do not use CUDA graphs for decoding.")
     ] = False
     no_triton: Annotated[
         bool, typer.Option("--no-triton", help="Use torch's operations in place of Triton's kernels.")
     ] = False
     no_check_first_step: Annotated[
-        bool, typer.Option("--no-check-first-step", help="On a GPU, do not compare logits with plain mode.")
+        bool,
+        typer.Option(
+            "--no-check-first-step",
+            help="Skip the check that compares the first logits on a GPU with the logits of --plain.",
+        ),
     ] = False
     plain: Annotated[
-        bool, typer.Option("--plain", help="Plain mode: only stock operators of torch, and no CUDA graphs.")
+        bool, typer.Option("--plain", help="Use only the standard operators of torch, and no CUDA graphs.")
     ] = False
     context: Annotated[
         int,
@@ -70,30 +97,41 @@ class ModelLoadOptions:
     cache_tokens: Annotated[
         int,
         typer.Option(
-            "--cache-tokens", min=0, help="KV cache size in tokens; by default a GPU's free memory."
+            "--cache-tokens",
+            min=0,
+            help="Limit the KV cache to this many tokens. By default it takes the free memory of the GPU.",
         ),
     ] = 0
     cache_dtype: Annotated[
-        str, typer.Option("--cache-dtype", help="bfloat16 halves the KV cache on a CPU.")
+        str,
+        typer.Option(
+            "--cache-dtype", help="Store the KV cache in this data type. On a CPU, bfloat16 halves its size."
+        ),
     ] = "auto"
     threads: Annotated[
-        int, typer.Option("--threads", help="CPU threads of a rank; by default all, or 1 for a small model.")
+        int,
+        typer.Option(
+            "--threads",
+            help="Use this many CPU threads per process. The default is all cores, or one for a small model.",
+        ),
     ] = 0
     draft: Annotated[
         str,
         typer.Option(
             "--draft",
             metavar="MODEL",
-            help="Speculative decoding: ngram (prompt lookup), a smaller model with the same tokenizer, "
-            "or Medusa heads.",
+            help="Use speculative decoding with ngram (prompt lookup), a smaller model with the same "
+            "tokenizer, or Medusa heads.",
         ),
     ] = ""
-    draft_tokens: Annotated[int, typer.Option("--draft-tokens", min=1, help="Maximum draft length.")] = 4
+    draft_tokens: Annotated[
+        int, typer.Option("--draft-tokens", min=1, help="Draft at most this many tokens per step.")
+    ] = 4
     typical_acceptance: Annotated[
         bool,
         typer.Option(
             "--typical-acceptance",
-            help="Accept every Medusa draft token that is likely enough. Not lossless: outputs change.",
+            help="Accept every Medusa draft token that is likely enough. This changes the outputs.",
         ),
     ] = False
     allow_modules: AllowModulesOption = None
@@ -191,24 +229,43 @@ class TextOptions:
     """Sampling and stopping options; None stands for an option that the user did not give."""
 
     max_new_tokens: Annotated[
-        int, typer.Option("--max-new-tokens", "--max-tokens", min=1, help="Output token limit.")
+        int,
+        typer.Option(
+            "--max-new-tokens", "--max-tokens", min=1, help="Generate at most this many tokens per answer."
+        ),
     ] = 512
     temperature: Annotated[
         float | None,
-        typer.Option("--temperature", help="0 is greedy decoding. Default: 0; in chat the model's own."),
+        typer.Option(
+            "--temperature",
+            help="Sample at this temperature. The default is 0 (greedy decoding), but `chat` takes the "
+            "model's own default.",
+        ),
     ] = None
-    top_k: Annotated[int | None, typer.Option("--top-k", help="Keep the k most probable tokens; 0: all.")] = (
-        None
-    )
-    top_p: Annotated[float | None, typer.Option("--top-p", help="Probability mass of the kept tokens.")] = (
-        None
-    )
+    top_k: Annotated[
+        int | None,
+        typer.Option("--top-k", help="Sample from the k most probable tokens. 0 keeps all tokens."),
+    ] = None
+    top_p: Annotated[
+        float | None,
+        typer.Option(
+            "--top-p", help="Sample from the most probable tokens that together have this probability."
+        ),
+    ] = None
     repetition_penalty: Annotated[
         float | None,
-        typer.Option("--repetition-penalty", min=0.01, max=100, help="Penalty of repeated tokens; 1: none."),
+        typer.Option(
+            "--repetition-penalty",
+            min=0.01,
+            max=100,
+            help="Penalize repeated tokens by this factor. 1 means no penalty.",
+        ),
     ] = None
-    seed: Annotated[int, typer.Option("--seed", help="Sampling seed.")] = 0
-    stop: Annotated[list[str] | None, typer.Option("--stop", help="Stop sequence; repeatable.")] = None
+    seed: Annotated[int, typer.Option("--seed", help="Use this random seed for sampling.")] = 0
+    stop: Annotated[
+        list[str] | None,
+        typer.Option("--stop", help="End an answer at this text. You can repeat this option."),
+    ] = None
 
     def with_defaults(self, defaults: SamplingDefaults) -> "TextOptions":
         """Return the options with a model's default for each that was not given."""

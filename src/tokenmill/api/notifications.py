@@ -53,8 +53,8 @@ class NotifyOptions:
         typer.Option(
             "--notify",
             metavar="TARGET",
-            help="Send alerts and the end of the run to TARGET: mailto:ADDRESS, a webhook's URL, or "
-            "file:PATH or env:NAME that holds one; repeatable.",
+            help="Send alerts and the end of the run to mailto:ADDRESS or a webhook's URL. file:PATH and "
+            "env:NAME read the URL from a file or a variable. You can repeat this option.",
         ),
     ] = None
 

@@ -17,14 +17,14 @@ __all__: list[str] = []
 
 DetachOption = Annotated[
     bool,
-    typer.Option(
-        "--detach", help="Submit to SLURM and return; a small job behind the queued ones continues the run."
-    ),
+    typer.Option("--detach", help="Submit the run to SLURM and return. The run continues after you log out."),
 ]
 DetailsOption = Annotated[
     bool,
     typer.Option(
-        "--details", help="Show all jobs, outputs and batch scripts; the default into a pipe or file."
+        "--details",
+        help="Show all jobs, outputs and batch scripts. This is the default when the output goes to a "
+        "pipe or a file.",
     ),
 ]
 AllowModulesOption = Annotated[
@@ -32,7 +32,7 @@ AllowModulesOption = Annotated[
     typer.Option(
         "--allow-module",
         metavar="MODULE",
-        help="Import this module if the checkpoint names a custom layer in it. Repeatable.",
+        help="Import this module if the checkpoint names a custom layer in it. You can repeat this option.",
     ),
 ]
 ControllerOption = Annotated[
@@ -40,8 +40,9 @@ ControllerOption = Annotated[
     typer.Option(
         "--controller",
         metavar="KIND",
-        help="Driver on SLURM: this process (process), a job that submits its successor (job), "
-        "or a short job that runs after everything queued has ended (gate).",
+        help="Choose what submits the run's jobs on SLURM: this command (process), a job that "
+        "resubmits itself (job), or a short job that starts when all queued jobs have ended "
+        "(gate).",
     ),
 ]
 SetOption = Annotated[
@@ -49,7 +50,7 @@ SetOption = Annotated[
     typer.Option(
         "--set",
         metavar="KEY=VALUE",
-        help="Change a value, by its dotted key or the end of it; KEY+={...} merges. Repeatable.",
+        help="Change a value, as in train.seed=1. KEY+={...} adds to a mapping. You can repeat this option.",
     ),
 ]
 
@@ -58,7 +59,7 @@ SetOption = Annotated[
 class Output:
     """Output options of every command."""
 
-    json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False
+    json: Annotated[bool, typer.Option("--json", help="Print the result, or the error, as JSON.")] = False
     quiet: Annotated[bool, typer.Option("--quiet", help="Print as little as possible.")] = False
     debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")] = False
 

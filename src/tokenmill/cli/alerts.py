@@ -26,12 +26,16 @@ def alerts(
     run_dir: RunArgument,
     send: Annotated[
         bool,
-        typer.Option("--send", help="Check disk, steps and queue; send unsent events to the run's targets."),
+        typer.Option(
+            "--send",
+            help="Check the disk, the training's progress and the queue, and send new events to the run's "
+            "--notify targets.",
+        ),
     ] = False,
     *,
     output: Output,
 ) -> None:
-    """List the events of a run: restarts, stalls, loss spikes, excluded nodes, little disk."""
+    """List the events of a run, such as restarts, stalls, loss spikes, excluded nodes and low disk space."""
     read_run(run_dir)
     if send:
         confirm_run(run_dir)

@@ -36,15 +36,22 @@ _LINE_BYTES = 500
 @command
 def attach(
     run_dir: RunArgument,
-    target: Annotated[str, typer.Argument(metavar="JOB[/SHARD]", help="A job or a shard of it.")],
+    target: Annotated[str, typer.Argument(metavar="JOB[/SHARD]", help="The job or shard to follow.")],
     shell: Annotated[
         bool,
-        typer.Option("--shell", help="Open a shell in its SLURM allocation; without a terminal print how."),
+        typer.Option(
+            "--shell",
+            help="Open a shell in the job's SLURM allocation. Without a terminal, print the command that "
+            "opens one.",
+        ),
     ] = False,
     *,
     output: Output,
 ) -> None:
-    """Follow the log of a running attempt until it ends; Ctrl-C ends only the display."""
+    """Follow the log of a running job, or open a shell on its node.
+
+    The command ends with the current attempt. Ctrl-C ends only the display.
+    """
     job, shard = find_shard(run_dir, target)
     folder = folders_of(run_dir, job)[job]
     attempt = running_attempt(folder, shard)

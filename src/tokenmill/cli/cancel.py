@@ -22,13 +22,16 @@ __all__: list[str] = []
 def cancel(
     run_dir: RunArgument,
     job: Annotated[
-        str, typer.Argument(metavar="[JOB[/SHARD]]", help="Only this job, or one of its shards.")
+        str, typer.Argument(metavar="[JOB[/SHARD]]", help="Cancel only this job, or one of its shards.")
     ] = "",
     *,
     placement: PlacementOptions,
     output: Output,
 ) -> None:
-    """Stop running and queued tasks; ``run`` and ``resume`` continue where they stopped."""
+    """Stop the running and queued tasks of a run.
+
+    Finished work is kept, and `tokenmill resume` continues the run.
+    """
     read_run(run_dir)
     if "/" in job:
         sentence = cancel_shard(run_dir, job)

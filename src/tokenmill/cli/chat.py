@@ -28,18 +28,25 @@ def chat(
     model: ModelArgument,
     system: Annotated[
         str | None,
-        typer.Option("--system", help='System prompt; by default that of the training, "" for none.'),
+        typer.Option(
+            "--system",
+            help='Use this system prompt, or "" for none. The default is the prompt that the model was '
+            "trained with.",
+        ),
     ] = None,
     *,
     chat_template_kwargs: TemplateOption = "",
     no_history: Annotated[
-        bool, typer.Option("--no-history", help="Neither read nor write the file of earlier input.")
+        bool, typer.Option("--no-history", help="Do not read or save the history of what you type.")
     ] = False,
     model_options: ModelLoadOptions,
     text_options: TextOptions,
     output: Output,
 ) -> None:
-    """Talk to a model in the terminal; /help lists the commands. From a pipe, each line is a message."""
+    """Talk to a model in the terminal.
+
+    Type /help to list the commands. If the input is a pipe, each line is one message.
+    """
     from tokenmill.api.model import Model
     from tokenmill.cli.conversation.session import ChatSession
 

@@ -33,11 +33,13 @@ _POLL_SECONDS = 0.5
 @command
 def checkpoint(
     run_dir: RunArgument,
-    job: Annotated[str, typer.Argument(metavar="[JOB]", help="Only this training.")] = "",
+    job: Annotated[
+        str, typer.Argument(metavar="[JOB]", help="Save a checkpoint of only this training job.")
+    ] = "",
     *,
     wait: Annotated[bool, typer.Option("--wait", help="Return when the checkpoint is complete.")] = False,
     timeout: Annotated[
-        float, typer.Option("--timeout", metavar="SECONDS", min=0, help="Longest time to --wait.")
+        float, typer.Option("--timeout", metavar="SECONDS", min=0, help="Wait at most this long with --wait.")
     ] = 1800.0,
     skip_from: Annotated[
         int | None,
@@ -45,13 +47,13 @@ def checkpoint(
             "--skip-from",
             metavar="STEP",
             min=0,
-            help="Save nothing; let the next start of JOB pass over those checkpoints from STEP on that it "
-            "cannot load, and start anew if none is left. They are kept.",
+            help="Do not save. Instead, let JOB's next start skip unreadable checkpoints from STEP on, and"
+            " train from the beginning if none is left. No checkpoint is deleted.",
         ),
     ] = None,
     output: Output,
 ) -> None:
-    """Save a checkpoint of a running training, which continues."""
+    """Save a checkpoint of a running training without stopping it."""
     folders = folders_of(run_dir, job)
     if skip_from is not None:
         if not job or wait:

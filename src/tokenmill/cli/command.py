@@ -143,7 +143,7 @@ def command(
     function: Callable[..., None],
     group: typer.Typer = app,
     name: str = "",
-    cls: type[TyperCommand] = TokenmillCommand,
+    command_class: type[TyperCommand] = TokenmillCommand,
 ) -> Callable[..., None]:
     """Register a function as a command of ``group``; its docstring is the help.
 
@@ -188,7 +188,7 @@ def command(
     wrapper.__name__, wrapper.__doc__ = name or function.__name__, function.__doc__
     wrapper.__annotations__ = {item.name: item.annotation for item in flat}
     wrapper.__dict__["__signature__"] = inspect.Signature(flat)  # typer reads options from it
-    group.command(cls=cls)(wrapper)
+    group.command(cls=command_class)(wrapper)
     return function
 
 
@@ -249,14 +249,18 @@ RunArgument = Annotated[
 ]
 RunOption = Annotated[
     str | None,
-    typer.Option("--run-dir", help="Folder of the run; new, or to continue. Default: runs/RECIPE."),
+    typer.Option(
+        "--run-dir",
+        help="Put the run in this folder, or continue the run that is there. The default is runs/RECIPE.",
+    ),
 ]
 SweepOption = Annotated[
     list[str] | None,
     typer.Option(
         "--sweep",
         metavar="KEY=A,B,C",
-        help="Run with each of these values, and compare. Repeatable: every combination is a member.",
+        help="Run once with each of these values, and compare the results. Repeat it to try every "
+        "combination.",
     ),
 ]
 

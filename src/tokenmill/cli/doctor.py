@@ -63,39 +63,58 @@ class DoctorOptions:
     site: Annotated[
         str, typer.Option("--site", help="A file, or a name in slurm/; without it, this machine.")
     ] = ""
-    nodes: Annotated[int, typer.Option("--nodes", min=1, help="Nodes to check.")] = 1
+    nodes: Annotated[int, typer.Option("--nodes", min=1, help="Check this many nodes.")] = 1
     gpus_per_node: Annotated[
         int | None,
-        typer.Option("--gpus-per-node", min=0, help="GPUs of a node; 0 checks CPUs. Default: all."),
+        typer.Option(
+            "--gpus-per-node",
+            min=0,
+            help="Check this many GPUs per node. The default is all GPUs, and 0 checks the CPUs.",
+        ),
     ] = None
     ranks_per_node: Annotated[
-        int | None, typer.Option("--ranks-per-node", min=1, help="Check CPUs, with so many ranks on a node.")
+        int | None,
+        typer.Option("--ranks-per-node", min=1, help="Check the CPUs, with this many processes per node."),
     ] = None
     recipe: Annotated[
         str,
         typer.Option(
             "--recipe",
-            help="Also run the first-step check of this recipe's jobs, at their own sizes and without their "
-            "data; --set then changes it.",
+            help="Also check the first step of this recipe's jobs, at full size and without their data. "
+            "--set then applies to this recipe.",
         ),
     ] = ""
     job: Annotated[
         list[str] | None,
-        typer.Option("--job", help="A job of --recipe to check; repeatable. Default: all with GPUs."),
+        typer.Option(
+            "--job",
+            help="Check this job of --recipe. The default is every job with GPUs. You can repeat this "
+            "option.",
+        ),
     ] = None
     hardware: Annotated[
         str,
-        typer.Option("--hardware", help="Hardware file with the speeds to expect. Default: by the GPU."),
+        typer.Option(
+            "--hardware",
+            help="Expect the speeds in this hardware file. By default the file is chosen by the GPU.",
+        ),
     ] = ""
     run_dir: Annotated[
-        str, typer.Option("--run-dir", help="Folder of the results, on the file system of your runs.")
+        str,
+        typer.Option(
+            "--run-dir",
+            help="Write the results to this folder, which should be on the same file system as your runs.",
+        ),
     ] = "runs/doctor"
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the plan and stop.")] = False
 
 
 @command
 def doctor(overrides: SetOption = None, *, options: DoctorOptions, output: Output) -> None:
-    """Check nodes, kernels, links and training of a cluster or of this machine; exits with 1 on a fault."""
+    """Test the nodes, kernels, network and training of a cluster, or of this machine.
+
+    The exit code is 1 if a fault is found.
+    """
     run_dir, started = storage.absolute(options.run_dir), time.time()
     placement = PlacementOptions(executor="slurm" if options.site else "processes", site=options.site)
     executor = make_executor(placement, run_dir, only_look=options.dry_run)

@@ -32,13 +32,19 @@ def drive(
     controller: ControllerOption = "process",
     *,
     detach: Annotated[
-        bool, typer.Option("--detach", help="Submit the controller as a job and return; retry nothing.")
+        bool,
+        typer.Option(
+            "--detach", help="Submit the controller as a job and return. Failed shards are not retried."
+        ),
     ] = False,
     placement: PlacementOptions,
     telling: NotifyOptions,
     output: Output,
 ) -> None:
-    """Continue a run whose driver has ended; controller jobs run this command."""
+    """Continue a run whose driver, the process that submits its jobs, has ended.
+
+    Controller jobs run this command. You usually want `tokenmill resume`.
+    """
     confirm_run(run_dir)
     with use_repeated_modules(run_dir):
         _drive(run_dir, controller, detach=detach, placement=placement, telling=telling, output=output)

@@ -104,7 +104,8 @@ def signal(
         list[str],
         typer.Argument(
             metavar="[DATA/SEED=]PATH...",
-            help="Results of a training's checkpoints, such as web/0=run-a, web/1=run-b, 'books/0=c/*.json'.",
+            help="The scores of each training's checkpoints, such as web/0=run-a, web/1=run-b or "
+            "'books/0=c/*.json'.",
         ),
     ],
     page: PageOption = "",
@@ -148,8 +149,15 @@ def _training(model: NamedResults) -> tuple[str, str]:
 
 @subcommand
 def compare(
-    first: Annotated[str, typer.Argument(metavar="PATH", help="Details of a model, or a run with one.")],
-    second: Annotated[str, typer.Argument(metavar="PATH", help="Those of another on the same items.")],
+    first: Annotated[
+        str,
+        typer.Argument(
+            metavar="PATH", help="The evaluation run of the first model, or its files of details."
+        ),
+    ],
+    second: Annotated[
+        str, typer.Argument(metavar="PATH", help="The same for the second model, scored on the same items.")
+    ],
     changes: SetOption = None,
     *,
     output: Output,
@@ -175,13 +183,18 @@ def compare(
 
 @subcommand
 def leaderboard(
-    paths: Annotated[list[str], typer.Argument(metavar="[NAME=]PATH...", help="Results of models.")],
+    paths: Annotated[
+        list[str], typer.Argument(metavar="[NAME=]PATH...", help="Evaluation runs, or files of results.")
+    ],
     page: PageOption = "",
     changes: SetOption = None,
     *,
     output: Output,
 ) -> None:
-    """Rank models by their results; models without a significant difference share a rank."""
+    """Rank models by their scores.
+
+    Models without a significant difference share a rank.
+    """
     config = _config(boards.LeaderboardConfig, changes)
     models = _models(paths)
     board = boards.board_of(models, config)
@@ -247,7 +260,12 @@ class TaskPromptOptions:
     ] = ""
     definitions: Annotated[
         list[str] | None,
-        typer.Option("--task-file", "--task", metavar="FILE", help="A custom task definition; repeatable."),
+        typer.Option(
+            "--task-file",
+            "--task",
+            metavar="FILE",
+            help="Read a custom task from this file. You can repeat this option.",
+        ),
     ] = None
     changes: SetOption = None
 
@@ -269,7 +287,7 @@ class TaskPromptOptions:
 
 @subcommand
 def tasks(
-    name: Annotated[str, typer.Argument(metavar="[NAME]", help="Only this benchmark.")] = "",
+    name: Annotated[str, typer.Argument(metavar="[NAME]", help="Show only this benchmark.")] = "",
     row: Annotated[
         str, typer.Option("--row", metavar="FILE", help="Print the prompt of a row of this file.")
     ] = "",
@@ -280,9 +298,9 @@ def tasks(
     asking: TaskPromptOptions,
     output: Output,
 ) -> None:
-    """Show the benchmarks that are known; with ``--row`` print a prompt exactly as a model sees it.
+    """List the benchmarks and suites, or print a prompt exactly as a model sees it.
 
-    ``--set formulation=letters`` and ``--set num_shots=5`` change the prompt.
+    To print a prompt, give --row FILE. `--shots 5` and `--set formulation=letters` change the prompt.
     """
     asker = asking.asker(name)
     if row:

@@ -13,11 +13,13 @@ from tokenmill.api.evaluation_run import (
     score_models,
 )
 from tokenmill.api.notifications import NotifyOptions
+from tokenmill.api.options import print_warning
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.cli.command import Output
 from tokenmill.cli.resources import NO_RESOURCES, ResourceOptions, with_resources
 from tokenmill.cli.run import serve_torchrun_rank
 from tokenmill.errors import ConfigError
+from tokenmill.recipes.benchmarks import MAX_SHARDS
 
 __all__ = ["evaluate_models"]
 
@@ -27,8 +29,8 @@ def evaluate_models(
         list[str],
         typer.Argument(
             metavar="[NAME=]MODEL...",
-            help="A run, a checkpoint, a folder of Hugging Face, a GGUF file, or OWNER/NAME on the Hub; "
-            "with --endpoint, a name on that server.",
+            help="A run, a checkpoint, a Hugging Face folder, a GGUF file, or OWNER/NAME on the Hub. With "
+            "--endpoint, give the model's name on that server.",
         ),
     ],
     *,
@@ -39,7 +41,9 @@ def evaluate_models(
     telling: NotifyOptions,
     output: Output,
 ) -> None:
-    """Score models on a suite or on benchmarks, which are fetched once; the same command continues.
+    """Score models on benchmarks, or on your own test rows.
+
+    Benchmarks are downloaded once. If an evaluation is interrupted, the same command continues it.
 
     To compare two runs that are scored: tokenmill evaluate compare RUN_A RUN_B
 
@@ -47,6 +51,12 @@ def evaluate_models(
     """
     places = name_models(models)
     options = _apply_resources(options, resources)
+    num_shards = benchmarks.shards or MAX_SHARDS
+    if resources.gpus and resources.gpus > num_shards:
+        print_warning(
+            f"warning: a model's work has at most {num_shards} shards, and each uses one GPU. "
+            f"To use all GPUs, give --shards {resources.gpus}"
+        )
     if not options.dry_run:
         serve_torchrun_rank(placement, options.run_dir or default_run_dir(places, benchmarks.section()))
     score_models(places, benchmarks, options, placement, telling, output)

@@ -19,13 +19,20 @@ __all__: list[str] = []
 def explain(
     run_dir: RunArgument,
     target: Annotated[
-        str, typer.Argument(metavar="[JOB[/SHARD]]", help="Default: the jobs that the others wait for.")
+        str,
+        typer.Argument(
+            metavar="[JOB[/SHARD]]",
+            help="The job or shard to explain. The default is the jobs that hold up the run.",
+        ),
     ] = "",
     *,
     placement: PlacementOptions,
     output: Output,
 ) -> None:
-    """Explain the state of a job or a shard; ``--quiet`` prints one word."""
+    """Explain why a job is waiting, or why a shard has failed.
+
+    With --quiet, only the state is printed.
+    """
     read_run(run_dir)
     executor = observing_executor(run_dir, placement)
     result = explain_target(run_dir, target, executor) if target else explain_run(run_dir, executor)

@@ -73,7 +73,9 @@ def export(
     kind: Annotated[
         str,
         typer.Option(
-            "--format", help="folder (Hugging Face), adapter (PEFT), gguf or ollama; by default by name."
+            "--format",
+            help="Choose folder (Hugging Face), adapter (PEFT), gguf or ollama. The default is gguf for a "
+            "name that ends in .gguf, and otherwise folder.",
         ),
     ] = "",
     dtype: Annotated[
@@ -81,18 +83,25 @@ def export(
         typer.Option(
             "--dtype",
             "--quantization",
-            help="auto (no rounding), float32, bfloat16, nf4; for GGUF also q8_0, q5_0, q4_1, q4_0, "
-            "and by llama-quantize q6_k, q5_k_m, q4_k_m, q3_k_m.",
+            help="Store the weights as auto (no rounding), float32, bfloat16 or nf4. GGUF also has q8_0, "
+            "q5_0, q4_1 and q4_0. With llama-quantize installed, it has q6_k, q5_k_m, q4_k_m and "
+            "q3_k_m too.",
         ),
     ] = "auto",
     tokenizer: Annotated[
-        str, typer.Option("--tokenizer", metavar="FILE", help="Its tokenizer, if it has none beside it.")
+        str,
+        typer.Option(
+            "--tokenizer", metavar="FILE", help="Use this tokenizer if none is stored with the model."
+        ),
     ] = "",
     *,
     permissions: _Permissions = _NO_PERMISSIONS,
     output: Output,
 ) -> None:
-    """Write a model as a Hugging Face folder, a LoRA adapter or a GGUF file, for Ollama or to the Hub."""
+    """Export a model as a Hugging Face folder, a LoRA adapter, a GGUF file or an Ollama model.
+
+    To upload the model to the Hub, give hf://OWNER/NAME as the destination.
+    """
     allow_imports(permissions.allow_modules or ())
     url, is_file = storage.absolute(folder).rstrip("/"), folder.endswith(".gguf")
     dtype = dtype.lower()  # llama.cpp and Ollama write Q4_K_M

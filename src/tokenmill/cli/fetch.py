@@ -28,15 +28,21 @@ _NUM_TASKS = 8
 @command
 def fetch(
     source: Annotated[
-        str, typer.Argument(help="An input: commoncrawl://DUMP, hf://datasets/OWNER/NAME, a URL.")
+        str,
+        typer.Argument(help="The data to download: commoncrawl://DUMP, hf://datasets/OWNER/NAME or a URL."),
     ],
-    folder: Annotated[str, typer.Argument(help="Folder for its files; new, or to continue.")],
+    folder: Annotated[
+        str, typer.Argument(help="A new folder for the files, or the folder of an interrupted download.")
+    ],
     *,
     placement: PlacementOptions,
     telling: NotifyOptions,
     output: Output,
 ) -> None:
-    """Copy an input into a folder, for nodes without internet; the same command continues."""
+    """Download data into a folder, for nodes without internet access.
+
+    If the download is interrupted, the same command continues it.
+    """
     folder = str(storage.local_path(storage.absolute(folder)))
     run_dir = storage.join(folder, FETCH_RUN)
     serve_torchrun_rank(placement, run_dir)

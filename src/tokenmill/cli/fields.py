@@ -61,7 +61,10 @@ def fields(
     *,
     output: Output,
 ) -> None:
-    """Show the options of a recipe's job, a block or a class, with defaults; without NAME list the blocks."""
+    """List the options of a recipe's job, a block or a class, with their defaults.
+
+    Without NAME, the command lists the blocks.
+    """
     kinds = list_block_kinds()
     if not name:
         blocks = {kind: _summary(block) for kind, (_, block) in sorted(_load_blocks().items())}

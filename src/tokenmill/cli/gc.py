@@ -63,24 +63,32 @@ class _Request:
 
 @command
 def gc(
-    run_dir: Annotated[str, typer.Argument(help="Folder of a run, or of many.")],
+    run_dir: Annotated[str, typer.Argument(help="A run, or a folder of runs.")],
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only list what would be removed.")] = False,
     *,
     release: Annotated[
         bool,
         typer.Option(
             "--release",
-            help="Also remove intermediate results and imported models whose readers are complete.",
+            help="Also delete the intermediate results and imported models that no job still has to read.",
         ),
     ] = False,
     superseded: Annotated[
         bool,
-        typer.Option("--superseded", help="Also delete the results of earlier options and inputs, for good."),
+        typer.Option(
+            "--superseded",
+            help="Also delete the results of earlier options and inputs, including trained models. The "
+            "command does not ask and cannot be undone, so try --dry-run first.",
+        ),
     ] = False,
     placement: PlacementOptions,
     output: Output,
 ) -> None:
-    """Remove files left by dead attempts, fold the records and logs of finished shards, and show sizes."""
+    """Free disk space, and show the sizes of runs and caches.
+
+    The command deletes the files that dead attempts have left. It also packs the records and logs of finished
+    shards into fewer files.
+    """
     problems: list[str] = []
     urls = [] if is_run(storage.absolute(run_dir)) else find_runs([run_dir], problems.append)
     for problem in problems:

@@ -37,7 +37,7 @@ TemplateOption = Annotated[
     typer.Option(
         "--chat-template-kwargs",
         metavar="JSON",
-        help='Options of the chat template, such as {"enable_thinking": false}.',
+        help='Pass options to the chat template, such as {"enable_thinking": false}.',
     ),
 ]
 _HEAD_BYTES = 4096
@@ -63,14 +63,26 @@ class GenerateOptions(TextOptions):
 def generate(
     model: ModelArgument,
     prompts: Annotated[
-        list[str] | None, typer.Argument(metavar="[PROMPT]...", help="Texts to continue; else stdin.")
+        list[str] | None,
+        typer.Argument(
+            metavar="[PROMPT]...",
+            help="The texts to continue. Without any, the prompt is read from standard input.",
+        ),
     ] = None,
     file: Annotated[
         str,
-        typer.Option("--file", metavar="FILE", help='Prompts: a line each, or JSON lines with "prompt".'),
+        typer.Option(
+            "--file",
+            metavar="FILE",
+            help="Read prompts from a file, which has one prompt per line, or JSON lines with the key "
+            '"prompt".',
+        ),
     ] = "",
     chat: Annotated[
-        bool, typer.Option("--chat", help="Answer prompts by the model's chat template.")
+        bool,
+        typer.Option(
+            "--chat", help="Treat each prompt as a user's message, and apply the model's chat template."
+        ),
     ] = False,
     *,
     model_options: ModelLoadOptions,

@@ -27,15 +27,21 @@ class InspectOptions:
         typer.Option(
             "--search",
             metavar="QUERY",
-            help='Search what was kept and dropped: words, a "phrase", domain:x.org, reason:"regex: found".',
+            help='Search the kept and the dropped documents for words, a "phrase", domain:x.org or '
+            'reason:"regex: found".',
         ),
     ] = ""
-    limit: Annotated[int, typer.Option("--limit", min=1, help="Maximum number of hits.")] = 10
-    domains: Annotated[int, typer.Option("--domains", min=1, help="Domains to show, the largest.")] = 20
+    limit: Annotated[int, typer.Option("--limit", min=1, help="Show at most this many hits.")] = 10
+    domains: Annotated[
+        int, typer.Option("--domains", min=1, help="Show this many of the largest domains.")
+    ] = 20
     per_domain: Annotated[
         int,
         typer.Option(
-            "--per-domain", "--documents", min=1, help="Documents to show of each, kept and dropped."
+            "--per-domain",
+            "--documents",
+            min=1,
+            help="Show this many kept and dropped documents of each domain.",
         ),
     ] = 10
 
@@ -50,7 +56,10 @@ def inspect(
     *,
     output: Output,
 ) -> None:
-    """Run the command with the parameters that released programs pass."""
+    """Show which documents were kept and dropped, or search them.
+
+    Without --search, the command writes inspect.html, which groups the documents by domain.
+    """
     options = InspectOptions(query=query, limit=limit, domains=domains, per_domain=per_domain)
     _inspect(run_dir, job, options=options, placement=PlacementOptions(), jobs=PassOptions(), output=output)
 
@@ -58,7 +67,7 @@ def inspect(
 @functools.partial(command, name="inspect")
 def _inspect(
     run_dir: RunArgument,
-    job: Annotated[str, typer.Argument(metavar="[JOB]", help="Only this job.")] = "",
+    job: Annotated[str, typer.Argument(metavar="[JOB]", help="Read only the files of this job.")] = "",
     *,
     options: InspectOptions,
     placement: PlacementOptions,

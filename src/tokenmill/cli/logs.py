@@ -34,11 +34,17 @@ _NUM_LAST_LINES = 40
 @command
 def logs(
     run_dir: RunArgument,
-    target: Annotated[str, typer.Argument(metavar="[JOB[/SHARD]]", help="Only this job or shard.")] = "",
-    failed: Annotated[bool, typer.Option("--failed", help="Only attempts that failed.")] = False,
+    target: Annotated[str, typer.Argument(metavar="[JOB[/SHARD]]", help="Show only this job or shard.")] = "",
+    failed: Annotated[bool, typer.Option("--failed", help="Show only the attempts that failed.")] = False,
     tail: Annotated[
         int,
-        typer.Option("--tail", "-n", metavar="N", min=0, help="Only the last N lines of each log; 0: all."),
+        typer.Option(
+            "--tail",
+            "-n",
+            metavar="N",
+            min=0,
+            help="Print only the last N lines of each log. 0 prints all lines.",
+        ),
     ] = 0,
     *,
     follow: Annotated[
@@ -49,7 +55,10 @@ def logs(
     ] = False,
     output: Output,
 ) -> None:
-    """Print the logs of attempts; without JOB and ``--failed`` list the attempts."""
+    """Print or follow the logs of a run.
+
+    Each attempt at a shard has its own log. If you give only the run, the attempts are listed.
+    """
     if follow:
         _follow(run_dir, target, tail, output, failed=failed)
     else:

@@ -40,18 +40,19 @@ def nodes(
         typer.Option(
             "--exclude",
             metavar="NODES",
-            help="Avoid these nodes too, such as gpu[03,07]. A running gang leaves them if it has spares.",
+            help="Avoid these nodes too, such as gpu[03,07]. A running multi-node job leaves them if it "
+            "has spare nodes.",
         ),
     ] = None,
     clear: Annotated[
         list[str] | None,
-        typer.Option("--clear", metavar="NODES", help="Use these nodes again; `all` clears the list."),
+        typer.Option("--clear", metavar="NODES", help="Use these nodes again. `all` clears the list."),
     ] = None,
     *,
     placement: PlacementOptions,
     output: Output,
 ) -> None:
-    """List the nodes that a run avoids, with the reasons; add nodes, or clear those that are repaired."""
+    """List the nodes that a run avoids and the reasons, or change that list."""
     read_run(run_dir)
     run_url = storage.absolute(run_dir)
     if exclude or clear:

@@ -28,7 +28,10 @@ _UNKNOWN = "unknown"
 
 @command
 def record(run_dir: RunArgument, *, output: Output) -> None:
-    """Show the release, commit, edition, packages and modules of a run; --quiet lists all packages."""
+    """Show the version of tokenmill, the packages and the modules that a run has used.
+
+    With --quiet, all packages are listed.
+    """
     run = read_run(run_dir)
     run_url = storage.absolute(run_dir)
     found = read_record(run_url)

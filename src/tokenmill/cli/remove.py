@@ -31,7 +31,10 @@ class RemoveOptions(RemovalEntries):
     """Options of the command."""
 
     yes: Annotated[
-        bool, typer.Option("--yes", help="Remove, for good; or finish a removal that was killed.")
+        bool,
+        typer.Option(
+            "--yes", help="Remove the documents permanently, or finish a removal that was interrupted."
+        ),
     ] = False
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only list the hits, as without --yes.")] = False
     continue_training: Annotated[
@@ -55,7 +58,11 @@ def remove(
     jobs: PassOptions,
     output: Output,
 ) -> None:
-    """List the documents that match, and with --yes remove them from all files of a run; see RUN/removals."""
+    """Find documents by domain, URL, text or id, and remove them from all files of a run.
+
+    Without --yes, the matches are only listed. You can repeat each option that matches documents. Removals
+    are recorded in RUN/removals.
+    """
     # Here and below: the readers of documents need the extra data, which --help must not.
     from tokenmill.api.removal.listing import print_findings
     from tokenmill.api.removal.running import RemovalTask, build_request

@@ -44,7 +44,9 @@ class RepeatOptions(RunMode):
 
     overrides: Annotated[
         list[str] | None,
-        typer.Option("--set", metavar="inputs.NAME=PATH", help="The new place of an input that has moved."),
+        typer.Option(
+            "--set", metavar="inputs.NAME=PATH", help="Give the new path of an input that has moved."
+        ),
     ] = None
     reuse: Annotated[
         list[str] | None,
@@ -52,7 +54,11 @@ class RepeatOptions(RunMode):
     ] = None
     write_outside: Annotated[
         list[str] | None,
-        typer.Option("--write-outside", metavar="JOB", help="Repeat this job, which writes outside the run."),
+        typer.Option(
+            "--write-outside",
+            metavar="JOB",
+            help="Repeat this job although it writes outside the run folder.",
+        ),
     ] = None
 
 
@@ -60,7 +66,10 @@ class RepeatOptions(RunMode):
 def repeat(
     run_dir: RunArgument,
     new_dir: Annotated[
-        str, typer.Option("--run-dir", metavar="FOLDER", help="Folder of the new run. Default: RUN-repeat.")
+        str,
+        typer.Option(
+            "--run-dir", metavar="FOLDER", help="Put the new run in this folder. The default is RUN-repeat."
+        ),
     ] = "",
     *,
     manner: RepeatOptions,

@@ -11,7 +11,7 @@ __all__: list[str] = []
 
 @command
 def report(run_dir: RunArgument, *, output: Output) -> None:
-    """Write report.json and report.html into the run folder; print the results of the run."""
+    """Print the results of a run, and write report.html and report.json into its folder."""
     page = reports.write_report(run_dir, redactor_of(run_dir))
     value = storage.read_json(storage.join(run_dir, "report.json"))
 

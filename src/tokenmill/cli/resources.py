@@ -23,7 +23,7 @@ class ResourceOptions:
 
     gpus: Annotated[
         int | None,
-        typer.Option("--gpus", min=0, metavar="N", help="Use N GPUs for each model. 0 uses the CPU."),
+        typer.Option("--gpus", min=0, metavar="N", help="Use up to N GPUs for each model. 0 uses the CPU."),
     ] = None
     time: Annotated[
         str,

@@ -29,13 +29,15 @@ _SHOWN_CHARACTERS = 300
 class SamplesOptions:
     """Options of the command."""
 
-    job: Annotated[str, typer.Option("--job", metavar="NAME", help="The training, if there are several.")] = (
-        ""
-    )
+    job: Annotated[
+        str, typer.Option("--job", metavar="NAME", help="Choose the training job if the run has several.")
+    ] = ""
     loss: Annotated[
         bool,
         typer.Option(
-            "--loss", help="Score with the latest checkpoint before the step; the worst come first."
+            "--loss",
+            help="Compute each sample's loss with the last checkpoint before the step, and show the worst "
+            "samples first.",
         ),
     ] = False
     first_sample: Annotated[
@@ -47,21 +49,30 @@ class SamplesOptions:
             help="Show the batch that begins with this sample, such as one that caused a rollback.",
         ),
     ] = None
-    limit: Annotated[int, typer.Option("--limit", min=0, help="Samples to show of a step; 0: all.")] = 0
-    offset: Annotated[int, typer.Option("--offset", min=0, help="Samples to leave out before those.")] = 0
+    limit: Annotated[
+        int, typer.Option("--limit", min=0, help="Show this many samples of each step. 0 shows all samples.")
+    ] = 0
+    offset: Annotated[int, typer.Option("--offset", min=0, help="Skip this many samples of each step.")] = 0
     full: Annotated[bool, typer.Option("--full", help="Print the whole text, as --json does.")] = False
-    device: Annotated[str, typer.Option("--device", help="For --loss: auto, cpu, cuda or cuda:N.")] = "auto"
+    device: Annotated[
+        str, typer.Option("--device", help="Compute --loss on this device: auto, cpu, cuda or cuda:N.")
+    ] = "auto"
     tokenizer: Annotated[
-        str, typer.Option("--tokenizer", metavar="FILE", help="The tokenizer.json, if it is not found.")
+        str,
+        typer.Option(
+            "--tokenizer", metavar="FILE", help="Use this tokenizer.json if the run's tokenizer is not found."
+        ),
     ] = ""
     end_token: Annotated[
-        str, typer.Option("--end-token", metavar="TOKEN", help="Its token that ends a document.")
+        str, typer.Option("--end-token", metavar="TOKEN", help="Name the token that ends a document.")
     ] = END_TOKEN
     allow_modules: AllowModulesOption = None
     within: Annotated[
         list[str] | None,
         typer.Option(
-            "--within", metavar="FOLDER", help="Read only below these, as tokenmill ui does. Repeatable."
+            "--within",
+            metavar="FOLDER",
+            help="Read only files inside this folder. You can repeat this option.",
         ),
     ] = None
 
@@ -74,7 +85,7 @@ def samples(
     options: SamplesOptions,
     output: Output,
 ) -> None:
-    """Show the samples of a training's step, with their documents and losses."""
+    """Show the samples that a training read in a step, with their documents and losses."""
     ranges = parse_ranges(steps, where="STEPS", at_least=1)
     if not ranges:
         raise ConfigError("no step is named", where="STEPS", expected="such as 50 or 60-62", got=repr(steps))

@@ -46,25 +46,38 @@ _FAILURE_SECONDS = 20
 class ServerOptions:
     """Options of the server."""
 
-    host: Annotated[str, typer.Option("--host", help="Address to listen on.")] = "127.0.0.1"
-    port: Annotated[int, typer.Option("--port", min=0, max=65535, help="Port; 0: any free one.")] = 8000
+    host: Annotated[str, typer.Option("--host", help="Listen on this address.")] = "127.0.0.1"
+    port: Annotated[
+        int, typer.Option("--port", min=0, max=65535, help="Listen on this port. 0 takes any free port.")
+    ] = 8000
     api_key_file: Annotated[
         str,
-        typer.Option("--api-key-file", metavar="FILE", help="File with the API key; created if missing."),
+        typer.Option(
+            "--api-key-file",
+            metavar="FILE",
+            help="Require the API key that is in this file. A missing file is created with a new key.",
+        ),
     ] = ""
     max_requests: Annotated[
-        int, typer.Option("--max-requests", min=1, help="Concurrent requests; more are refused.")
+        int,
+        typer.Option(
+            "--max-requests", min=1, help="Accept this many requests at once, and refuse further ones."
+        ),
     ] = 128
     allowed_hosts: Annotated[
         str,
         typer.Option(
-            "--allowed-hosts", metavar="NAMES", help="Names beside localhost to answer to without a key."
+            "--allowed-hosts",
+            metavar="NAMES",
+            help="Answer to these host names as well as localhost when there is no API key.",
         ),
     ] = ""
     allowed_origins: Annotated[
         str,
         typer.Option(
-            "--allowed-origins", metavar="URLS", help="Web pages that may call the API (CORS); *: all."
+            "--allowed-origins",
+            metavar="URLS",
+            help="Let these web pages call the API (CORS). * allows all pages.",
         ),
     ] = ""
     chat_template_kwargs: TemplateOption = ""
@@ -89,7 +102,10 @@ def serve(
     resources: ResourceOptions = NO_RESOURCES,
     output: Output,
 ) -> None:
-    """Serve a model: OpenAI's API, that of Text Generation Inference, and a chat page."""
+    """Serve a model with an OpenAI-compatible API and a chat page.
+
+    The server also has the API of Text Generation Inference. With --site, it runs as a SLURM job.
+    """
     from tokenmill.serving.app import check_address, make_app
     from tokenmill.serving.service import Service
 

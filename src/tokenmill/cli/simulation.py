@@ -30,7 +30,7 @@ class SimulationOptions:
         typer.Option(
             "--simulate",
             metavar="SCENARIO",
-            help="Run on a simulated cluster: a file, or a name in configs/simulation.",
+            help="Run on a simulated cluster. SCENARIO is a file, or a name in configs/simulation.",
         ),
     ] = ""
     assume: Annotated[
@@ -50,7 +50,7 @@ class SimulationOptions:
         bool,
         typer.Option(
             "--pilot",
-            help="Run a sample of the input in RUN_DIR-pilot, by the chosen executor; predict the whole run.",
+            help="Run a sample of the input in RUN_DIR-pilot, and predict the whole run from it.",
         ),
     ] = False
     pilot_share: Annotated[
@@ -60,7 +60,8 @@ class SimulationOptions:
             metavar="SHARE",
             min=0.0,
             max=1.0,
-            help="A pilot of this share of the input. Default: 0.05, or what takes 15 core-minutes if less.",
+            help="Run the pilot on this share of the input. The default is 0.05, or less if that would "
+            "take over 15 core-minutes.",
         ),
     ] = 0.0
 

@@ -21,12 +21,15 @@ __all__: list[str] = []
 def site(
     name: Annotated[str, typer.Argument(metavar="NAME", help="A name in slurm/, or a file.")],
     probe: Annotated[
-        bool, typer.Option("--probe", help="Write a first file from scontrol, sinfo and sacctmgr.")
+        bool,
+        typer.Option(
+            "--probe", help="Write a first site file from what scontrol, sinfo and sacctmgr report."
+        ),
     ] = False,
     *,
     output: Output,
 ) -> None:
-    """Show all values of a site, or write its file."""
+    """Show the settings of a SLURM cluster (a site), or write a first site file."""
     if not probe:
         loaded = recipes.load_site(name)
         text = yaml.safe_dump(site_file_values(loaded), sort_keys=False)

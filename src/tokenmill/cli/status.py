@@ -31,7 +31,7 @@ from tokenmill.operations.tables import print_events, print_trainings, print_vie
 from tokenmill.operations.training_labels import collect_events
 from tokenmill.operations.watch import JobView, Watcher, plain
 from tokenmill.run_folder.files.paths import is_run
-from tokenmill.run_folder.reading import driver_of
+from tokenmill.run_folder.reading import driver_of, folders_of
 
 __all__: list[str] = []
 
@@ -52,20 +52,31 @@ def status(
     ] = "",
     watch: Annotated[
         bool,
-        typer.Option("--watch", help="Refresh until nothing runs any more; Ctrl-C ends only the display."),
+        typer.Option(
+            "--watch", help="Refresh the display until nothing is running. Ctrl-C ends only the display."
+        ),
     ] = False,
     prometheus: PrometheusOption = "",
     *,
     folders: Annotated[list[str] | None, typer.Argument(help="More runs, or folders with runs.")] = None,
+    job: Annotated[
+        str, typer.Option("--job", metavar="NAME", help="Show the progress of only this job.")
+    ] = "",
     output: Output,
 ) -> None:
-    """Show a run's progress, usage, goodput and events, or list runs; ``--quiet`` prints their states."""
+    """Show the progress, resource usage and events of a run, or list the runs in a folder.
+
+    With --quiet, only the states are printed.
+    """
     run_dir = run_dir or find_default_runs()
     if not folders and is_run(storage.absolute(run_dir)):
-        _show_run(run_dir, prometheus, output, watch=watch)
+        _show_run(run_dir, prometheus, output, job, watch=watch)
         return
     given = [run_dir, *(folders or ())]
     watches = {url: RunWatch(url) for url in _find_or_refuse(given)}
+    if job:
+        fix = shlex.join(["tokenmill", "status", next(iter(watches)), "--job", job])
+        raise ConfigError("a job belongs to one run", where="--job", got="a list of runs", fix=fix)
     if prometheus:
         raise ConfigError(
             "metrics are written for one run at a time",
@@ -113,12 +124,14 @@ def _poll_runs(watches: dict[str, RunWatch]) -> list[RunSummary]:
     return sorted(poll_all(list(watches.values())), key=lambda summary: summary.created)
 
 
-def _show_run(run_dir: str, prometheus: str, output: Output, *, watch: bool) -> None:
+def _show_run(run_dir: str, prometheus: str, output: Output, job: str, *, watch: bool) -> None:
+    if job:
+        folders_of(run_dir, job)  # refuses an unknown job
     watcher = Watcher(run_dir)
     views = watcher.poll()
     if watch:
         with contextlib.suppress(KeyboardInterrupt):
-            views = _watch(run_dir, watcher, prometheus)
+            views = _watch(run_dir, watcher, prometheus, job)
     if prometheus:
         write_metrics(prometheus, run_dir, views)
     driven = driver_of(run_dir) is not None
@@ -127,6 +140,7 @@ def _show_run(run_dir: str, prometheus: str, output: Output, *, watch: bool) -> 
     controller = None if state == "complete" else find_controller(watcher.queue)
     usage = asdict(total([view.usage for view in views]))
     eta = estimate_run(views) if state == "running" else RunEta()
+    views = _select(views, job)
     value: dict[str, Any] = {
         "run": run_dir,
         "state": state,
@@ -158,10 +172,14 @@ def _show_run(run_dir: str, prometheus: str, output: Output, *, watch: bool) -> 
         if sweep:
             print_sweep(sweep)
 
-    output.show(value | {"bill": bill, "events": events}, text, quiet=state)
+    output.show(value | {"bill": bill, "events": events}, text, quiet=states[job] if job else state)
 
 
-def _watch(run_dir: str, watcher: Watcher, prometheus: str) -> list[JobView]:
+def _select(views: list[JobView], job: str) -> list[JobView]:
+    return [view for view in views if job in ("", view.status.name)]
+
+
+def _watch(run_dir: str, watcher: Watcher, prometheus: str, job: str) -> list[JobView]:
     """Show a run until nothing runs any more; returns the last views."""
     from tokenmill.cli.queue import Queue  # it imports every executor
 
@@ -170,7 +188,7 @@ def _watch(run_dir: str, watcher: Watcher, prometheus: str) -> list[JobView]:
         while True:
             is_active = queue.is_active()  # before the poll, so that the final state is shown
             views = watcher.poll()
-            display.show(views, queue.pending())
+            display.show(_select(views, job), queue.pending())
             if prometheus:
                 write_metrics(prometheus, run_dir, views)
             if not is_active:

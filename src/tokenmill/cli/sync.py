@@ -36,13 +36,18 @@ def sync(
     overrides: Annotated[
         list[str] | None,
         typer.Option(
-            "--set", metavar="tracking.KEY=VALUE", help="Another value for this command. Repeatable."
+            "--set",
+            metavar="tracking.KEY=VALUE",
+            help="Change a tracking option for this command only. You can repeat this option.",
         ),
     ] = None,
     *,
     output: Output,
 ) -> None:
-    """Send W&B, TensorBoard, MLflow or trackio the steps and scores of a run that they lack."""
+    """Send a run's curves and scores to W&B, TensorBoard, MLflow or trackio.
+
+    Only the values that the tracker does not have yet are sent.
+    """
     run = Run(run_dir)
     confirm_run(run_dir)  # it names the servers that get this user's keys
     changes = dict(map(_read_change, config.parse_overrides(overrides)))

@@ -29,10 +29,15 @@ class _File(NamedTuple):
 def tokens(
     shard: Annotated[str, typer.Argument(help="A file of tokens or of examples, or a run with examples.")],
     tokenizer: Annotated[
-        str, typer.Option("--tokenizer", metavar="FILE", help="The tokenizer.json; without it ids are shown.")
+        str,
+        typer.Option(
+            "--tokenizer",
+            metavar="FILE",
+            help="Decode with this tokenizer.json. Without a tokenizer, token ids are shown.",
+        ),
     ] = "",
     end_token: Annotated[
-        str, typer.Option("--end-token", metavar="TOKEN", help="Its token that ends a document.")
+        str, typer.Option("--end-token", metavar="TOKEN", help="Name the token that ends a document.")
     ] = END_TOKEN,
     first: Annotated[
         int, typer.Option("--offset", "--first", metavar="N", min=0, help="Skip the first N documents.")
@@ -44,7 +49,10 @@ def tokens(
     *,
     output: Output,
 ) -> None:
-    """Show a token shard as text, or examples for alignment with their learned tokens marked."""
+    """Show tokenized data as text.
+
+    In fine-tuning examples, the tokens that count in the loss are marked.
+    """
     if urls := _example_files(shard):
         if verify:
             raise ConfigError(

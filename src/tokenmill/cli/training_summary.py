@@ -18,16 +18,27 @@ class TrainingSummaryOptions:
     """Options of the command."""
 
     job: Annotated[
-        str, typer.Option("--job", metavar="NAME", help="The job with the model; default: the last training.")
+        str,
+        typer.Option(
+            "--job", metavar="NAME", help="Describe the model of this job. The default is the last training."
+        ),
     ] = ""
     step: Annotated[
         int | None,
         typer.Option(
-            "--step", metavar="N", min=1, help="Count up to this step; default: the newest checkpoint's."
+            "--step",
+            metavar="N",
+            min=1,
+            help="Count the data up to this step. The default is the step of the newest checkpoint.",
         ),
     ] = None
     sme: Annotated[
-        bool, typer.Option("--sme", help="List 5 % or 1,000 of the domains, as an SME may, instead of 10 %.")
+        bool,
+        typer.Option(
+            "--sme",
+            help="List 5 % or 1,000 of the domains instead of 10 %, as a small or medium-sized enterprise "
+            "may.",
+        ),
     ] = False
     all_domains: Annotated[bool, typer.Option("--all-domains", help="List every domain.")] = False
 
@@ -41,7 +52,10 @@ def training_summary(
     jobs: PassOptions,
     output: Output,
 ) -> None:
-    """Draft the EU's public summary of training content from what a model has read; --quiet: its domains."""
+    """Draft the EU's public summary of training content from the data that a model was trained on.
+
+    With --quiet, only the domains are printed.
+    """
     # The readers of documents need the extra data, which --help must not.
     from tokenmill.training_summary.markdown import write_summary
 

@@ -29,12 +29,19 @@ def ui(
     ] = None,
     port: Annotated[
         int | None,
-        typer.Option("--port", min=0, max=65535, help="Port on the loopback; by default 8750 if it is free."),
+        typer.Option(
+            "--port",
+            min=0,
+            max=65535,
+            help="Listen on this port of localhost. The default is 8750 if that port is free.",
+        ),
     ] = None,
     allow_module: Annotated[
         list[str] | None,
         typer.Option(
-            "--allow-module", help="A module of custom layers, for the loss of samples. Repeatable."
+            "--allow-module",
+            help="Import this module of custom layers to compute the loss of samples. You can repeat this "
+            "option.",
         ),
     ] = None,
     *,

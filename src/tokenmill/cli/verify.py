@@ -19,16 +19,22 @@ _USUAL_JOBS = PassOptions()
 @command
 def verify(
     run_dir: RunArgument,
-    job: Annotated[str, typer.Argument(metavar="[JOB]", help="Only this job.")] = "",
+    job: Annotated[str, typer.Argument(metavar="[JOB]", help="Read only the files of this job.")] = "",
     repair: Annotated[
-        bool, typer.Option("--repair", help="Withdraw damaged shards, so that `resume` redoes them.")
+        bool,
+        typer.Option(
+            "--repair", help="Mark damaged shards as not done, so that `resume` computes them again."
+        ),
     ] = False,
     *,
     placement: PlacementOptions,
     jobs: PassOptions = _USUAL_JOBS,
     output: Output,
 ) -> None:
-    """Read every committed file and compare it with its record; exit code 1 if one is not intact."""
+    """Check the output files of a run against their checksums.
+
+    The exit code is 1 if a file is missing or damaged.
+    """
     value = verify_run(PassPlace(run_dir, placement, jobs, output), job, repair=repair)
     if jobs.plan:
         return

@@ -87,7 +87,7 @@ class FolderConfig:
 # Without a schema it declares none, so that the jobs of earlier releases keep their shards.
 @workload(lambda config: _TYPED_WORKLOAD if config.schema_input else None)
 def run(config: DatasetExportConfig, task: Task) -> None:
-    """Entry: write the shard's documents as one Parquet file, named like a split's parts in ``datasets``.
+    """Write the shard's documents as one Parquet file, named like a split's parts in ``datasets``.
 
     Raises:
         InputError: an input file is missing.
@@ -128,7 +128,9 @@ def _write_typed(documents: Iterator[Document], name: str, config: DatasetExport
 @checker(check_upload)
 @ports(lambda config: Ports(needs=(config.input,), gives=("folder",)))
 def run_folder(config: FolderConfig, task: Task) -> None:
-    """Entry: copy the files of a dataset to a folder and describe them there (sharding mode whole).
+    """Copy the files of a dataset to a folder and describe them there.
+
+    The job runs as one shard (``mode: whole``).
 
     A folder is complete once its README.md exists. Files already copied are skipped.
 

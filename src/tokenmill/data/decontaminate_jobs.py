@@ -108,7 +108,7 @@ class DecontaminateJobConfig:
 @role("benchmark_index")
 @ports(lambda config: Ports(needs=(config.items, *filter(None, [config.allowed])), gives=("index",)))
 def run_index(config: NgramIndexConfig, task: Task) -> None:
-    """Entry: n-grams of all items (sharding mode whole).
+    """Build an index of the n-grams of all benchmark items. The job runs as one shard (``mode: whole``).
 
     Raises:
         ConfigError: an n-gram without words; a file fits no evaluation set; an item lacks a field.
@@ -284,7 +284,7 @@ def _field(item: Mapping[str, Any], name: str, where: str) -> list[str]:
 )
 @workload(lambda config: Workload(seconds_per_gb=200, outputs={config.writer.rejected_port: 0.001}))
 def run_filter(config: DecontaminateJobConfig, task: Task) -> None:
-    """Entry: drop or mask documents that match the index, and report examples.
+    """Drop or mask documents that match the index, and report examples.
 
     Raises:
         InputError: there is no index.

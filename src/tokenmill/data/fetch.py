@@ -30,7 +30,7 @@ class FetchConfig:
 @role("fetch")
 @ports(lambda config: Ports(needs=("source",), gives=("fetched",), writes_outside=True))
 def run(config: FetchConfig, task: Task) -> None:
-    """Entry: copy the whole files of a shard (``split_files: false``); each appears when it is complete.
+    """Copy the whole files of a shard (``split_files: false``). Each file appears when it is complete.
 
     Raises:
         ConfigError: the job's sharding cuts files.

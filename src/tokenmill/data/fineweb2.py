@@ -242,7 +242,7 @@ def _ports(config: FineWeb2LanguageConfig | FineWeb2FilterConfig) -> Ports:
 @ports(_ports)
 @workload(lambda config: pipeline_workload([LanguageConfig()], config.reader.input, config.writer))
 def run_language(config: FineWeb2LanguageConfig, task: Task) -> None:
-    """Entry: keep the documents whose top language is the wanted one, with a high enough score.
+    """Keep the documents whose top language is the wanted one, with a high enough score.
 
     Raises:
         ConfigError: the language is unknown, or the model lacks it.
@@ -261,7 +261,7 @@ def run_language(config: FineWeb2LanguageConfig, task: Task) -> None:
 @ports(_ports)
 @workload(lambda config: pipeline_workload(_FILTERS, config.reader.input, config.writer))
 def run_filter(config: FineWeb2FilterConfig, task: Task) -> None:
-    """Entry: drop documents by the rules of Gopher and FineWeb, with the thresholds of their language.
+    """Drop documents by the rules of Gopher and FineWeb, with the thresholds of their language.
 
     Raises:
         ConfigError: the language is unknown, or we have no fitting word splitter.

@@ -197,7 +197,7 @@ class PipelineConfig:
 )
 @Preloads(list_modules=preloading.list_modules, load_tables=preloading.load_tables)
 def run(config: PipelineConfig, task: Task) -> None:
-    """Entry: read the shard's documents, pass them through the blocks, write what is kept and dropped.
+    """Read the shard's documents, pass them through the blocks, write what is kept and dropped.
 
     Raises:
         InputError: an input file is missing.

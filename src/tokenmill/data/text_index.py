@@ -85,7 +85,7 @@ class _Index:
 )
 @workload(lambda _: Workload(seconds_per_gb=400, max_shard_bytes=256_000_000))
 def run_index(config: TokenizeConfig, task: Task) -> None:
-    """Entry: count the ids of the shard's documents; settings and sharding as for token shards.
+    """Count the ids of the shard's documents. Options and sharding are the same as for token shards.
 
     Raises:
         InputError: there is no tokenizer.

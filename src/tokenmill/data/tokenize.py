@@ -176,7 +176,7 @@ def _training_workload(config: TrainTokenizerConfig) -> Workload:
 @workload(_training_workload)
 @Preloads(("tokenizers", "gigatoken"))
 def run_train(config: TrainTokenizerConfig, task: Task) -> None:
-    """Entry: train a tokenizer on a sample of the documents (sharding mode whole).
+    """Train a tokenizer on a sample of the documents. The job runs as one shard (``mode: whole``).
 
     Raises:
         ConfigError: the vocabulary is too small.
@@ -252,7 +252,9 @@ def _check_tokenizer(config: TokenizeConfig | TokenizerImportConfig, request: Es
 @ports(lambda _: Ports(needs=("tokenizer",), gives=("tokenizer",)))
 @workload(lambda _: Workload(seconds_per_gb=300, max_read_bytes=50_000_000, outputs={"tokenizer": 0}))
 def run_import(config: TokenizerImportConfig, task: Task) -> None:
-    """Entry: copy a tokenizer into the run, with the names of its special tokens (sharding mode whole).
+    """Copy a tokenizer into the run, with the names of its special tokens.
+
+    The job runs as one shard (``mode: whole``).
 
     Raises:
         InputError: there is no tokenizer.
@@ -287,7 +289,7 @@ def _tokenizing_workload(config: TokenizeConfig) -> Workload:
 @workload(_tokenizing_workload)
 @Preloads(("tokenizers", "gigatoken", "pyarrow.parquet"))
 def run(config: TokenizeConfig, task: Task) -> None:
-    """Entry: tokenize the documents of a shard.
+    """Tokenize the documents of a shard.
 
     Raises:
         InputError: there is no tokenizer.

@@ -37,7 +37,7 @@ class CompileUrlsConfig:
 @role("tables")
 @ports(lambda config: Ports(needs=(config.input,), gives=("lists",)))
 def run_compile(config: CompileUrlsConfig, task: Task) -> None:
-    """Entry: compile all input files into one list (sharding mode whole).
+    """Compile all input files into one blocklist. The job runs as one shard (``mode: whole``).
 
     Raises:
         InputError: no file has a recognised name, or a category is missing.

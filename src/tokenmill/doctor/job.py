@@ -13,7 +13,7 @@ __all__ = ["run"]
 @role("check")
 @ports(lambda config: Ports(gives=("checks",), packages=("torch",)))
 def run(config: DoctorConfig, task: Task) -> None:
-    """Entry: run all checks on one rank. A check that fails on a rank alone is recorded, not raised.
+    """Run all checks on one rank. A check that fails on a rank alone is recorded, not raised.
 
     Raises:
         ConfigError: the job asks for GPUs, and this rank has none.

@@ -80,7 +80,7 @@ class FollowConfig:
     )
 )
 def run(config: FollowConfig, task: Task) -> None:
-    """Entry: evaluate checkpoints until the last is done; sharding whole.
+    """Evaluate the checkpoints of a training as they appear. The job runs as one shard (``mode: whole``).
 
     Raises:
         ConfigError: the job has several ranks or shards, or the run has no such training.

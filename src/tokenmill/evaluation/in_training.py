@@ -107,7 +107,10 @@ def ports_of_evaluated_training(config: InTrainingConfig) -> Ports:
 @estimator(lambda config, request: estimate_training(config.trainer, request, key="config.trainer"))
 @ports(ports_of_evaluated_training)
 def run(config: InTrainingConfig, task: Task) -> None:
-    """Entry: train and evaluate; raises the errors of the trainer and of ``EvaluationHook``."""
+    """Train a model, and score it on benchmarks during the training.
+
+    It raises the errors of the trainer and of ``EvaluationHook``.
+    """
     config = replace(config, trainer=sized_unless_begun(config.trainer, task))
     hook = EvaluationHook(config, task)
     try:

@@ -66,7 +66,7 @@ def _workload(config: NgramConfig) -> Workload:
 @role("analysis")
 @ports(lambda _: Ports(needs=("tokens", "heldout"), takes=("metrics",), gives=("baseline",)))
 def run(config: NgramConfig, task: Task) -> None:
-    """Entry: measure the held-out loss of n-gram models (sharding mode whole).
+    """Measure the held-out loss of n-gram models. The job runs as one shard (``mode: whole``).
 
     Raises:
         InputError: there are no tokens to count.

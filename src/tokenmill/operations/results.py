@@ -131,10 +131,7 @@ def print_results(report: Mapping[str, Any]) -> None:
             _print_table(table)
     results = results_of(report)
     if losses := [figure for figure in results if figure["kind"] == "series"]:
-        _print_losses(losses)
-        has_curve = any(figure["lines"].get("held out") for figure in losses)
-        if has_curve and any(figure["title"].startswith(_FINAL_LOSSES) for figure in results):
-            print(_wrap(_TWO_LOSSES))
+        _print_losses(losses, has_final=any(each["title"].startswith(_FINAL_LOSSES) for each in results))
     for figure in results:
         if figure["title"] == _SCORECARD:  # no model may be cut off
             print_heading(_SCORECARD)
@@ -217,7 +214,7 @@ def _allowed_modules(run_dir: str) -> list[str]:
     return sorted({module for job in jobs for module in job.get("allow_modules", ())})
 
 
-def _print_losses(figures: Sequence[Mapping[str, Any]]) -> None:
+def _print_losses(figures: Sequence[Mapping[str, Any]], *, has_final: bool) -> None:
     print_heading("Loss in nats per token, first -> last")
     width = max(len(figure["job"]) for figure in figures)
     for figure in figures:
@@ -227,6 +224,8 @@ def _print_losses(figures: Sequence[Mapping[str, Any]]) -> None:
             if line
         ]
         print(f"  {figure['job']:<{width}}  {', '.join(ends)}")
+    if has_final and any(figure["lines"].get("held out") for figure in figures):
+        print(_wrap(_TWO_LOSSES))
 
 
 def _print_table(figure: Mapping[str, Any]) -> None:

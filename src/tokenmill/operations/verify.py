@@ -93,7 +93,7 @@ class _Output(NamedTuple):
 # Hashing takes less than half of this, and the rest is for a file system that many tasks share.
 @pass_step("checksums", seconds_per_gb=2)
 def run_checksums(part: StepPart) -> Iterator[tuple[int, str] | None]:
-    """Entry: yield the size and the checksum of each file; None for one that cannot be read here."""
+    """Yield the size and the checksum of each file, or None for a file that cannot be read here."""
     for url in part.items:
         try:
             yield _hash_file(url, lambda _: None)

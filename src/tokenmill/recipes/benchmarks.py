@@ -55,7 +55,7 @@ _SHOTS = "benchmark-shots"
 _REQUESTS = "benchmark-requests"
 _PROGRAMMING = ("humaneval", "mbpp")
 """Beginnings of the names of benchmarks that run generated programs."""
-_MAX_SHARDS = 8
+MAX_SHARDS = 8
 _SHARD_ITEMS = 256
 """Fewer items are not worth loading a model for."""
 _TEMPERATURE = 0.6
@@ -352,8 +352,8 @@ class Benchmarking:
         return {"seq_len": self._options.context, **self._options.engine}
 
     def _num_shards(self, num_tasks: int) -> int:
-        worthwhile = math.ceil(self._options.limit * num_tasks / _SHARD_ITEMS) or _MAX_SHARDS
-        return self._options.shards or min(worthwhile, _MAX_SHARDS)
+        worthwhile = math.ceil(self._options.limit * num_tasks / _SHARD_ITEMS) or MAX_SHARDS
+        return self._options.shards or min(worthwhile, MAX_SHARDS)
 
     def _resources(self, name: str) -> dict[str, Any]:
         """Return the resources for a model. A CPU holds it in float32, twice the size of the usual files."""

@@ -62,7 +62,7 @@ class MegatronImportConfig:
 @ports(lambda config: Ports(needs=(config.input,), gives=(config.port,)))
 @workload(lambda config: Workload(over=config.input, seconds_per_gb=4, memory_per_byte=0.1))
 def run_export(config: MegatronExportConfig, task: Task) -> None:
-    """Entry: write all shards that the task got as one pair.
+    """Write the task's token shards as one pair of Megatron's .bin and .idx files.
 
     Raises:
         FormatError: a shard is damaged.
@@ -103,7 +103,7 @@ def write_index(file: Any, lengths: NDArray[np.int64], *, code: int, item_bytes:
 @ports(lambda config: Ports(needs=(config.input,), gives=(config.port,)))
 @workload(lambda config: Workload(over=config.input, seconds_per_gb=25, memory_per_byte=0.2))
 def run_import(config: MegatronImportConfig, task: Task) -> None:
-    """Entry: every n-th pair becomes a token shard of its own.
+    """Convert this task's share of Megatron's .bin and .idx pairs, each into one token shard.
 
     Raises:
         FormatError: a pair is damaged, or an id is outside the vocabulary.

@@ -116,7 +116,7 @@ class _Header:
     )
 )
 def run_chunks(config: ShardMergeConfig, task: Task) -> None:
-    """Entry: the chunks of this shard's token shards, from their documents' lengths alone.
+    """Divide token shards into chunks, reading only the lengths of their documents.
 
     Raises:
         FormatError: a shard is damaged.
@@ -138,7 +138,7 @@ def run_chunks(config: ShardMergeConfig, task: Task) -> None:
 @ports(lambda config: Ports(needs=(_CHUNKS,), gives=("order",)))
 @workload(lambda config: Workload(over=_CHUNKS, seconds_per_gb=200, max_shards=1, outputs={"order": 2.5}))
 def run_order(config: ShardMergeConfig, task: Task) -> None:
-    """Entry: shuffle all chunks and assign them to outputs (sharding mode whole).
+    """Shuffle all chunks and assign them to outputs. The job runs as one shard (``mode: whole``).
 
     Raises:
         ConfigError: the shards are of different tokenizers, or the chunks of other settings.
@@ -175,7 +175,7 @@ def _workload(config: ShardMergeConfig) -> Workload:
 @ports(lambda config: Ports(needs=(config.input, *filter(None, [config.order])), gives=(config.port,)))
 @workload(_workload)
 def run(config: ShardMergeConfig, task: Task) -> None:
-    """Entry: write this task's share of the merged shards.
+    """Write this task's share of the merged shards.
 
     Raises:
         ConfigError: the shards are of different tokenizers, or the order is of other shards or settings.

@@ -197,7 +197,9 @@ def _continued_step(job: Job, url: str, sources: Mapping[str, Source]) -> int:
 @estimator(_estimate)
 @ports(_ports)
 def run(config: ContinuedConfig, task: Task) -> None:
-    """Entry: continue the pretraining of a checkpoint; raises what the trainer raises.
+    """Continue the pretraining of a checkpoint.
+
+    It raises what the trainer raises.
 
     Raises:
         InputError: a share of general text is asked for, but there is none.

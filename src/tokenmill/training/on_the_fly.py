@@ -68,7 +68,9 @@ def _check(config: OnTheFlyConfig, request: EstimateRequest) -> Findings:
 @estimator(lambda config, request: estimate_training(config.trainer, request, key="config.trainer"))
 @ports(_ports)
 def run(config: OnTheFlyConfig, task: Task) -> None:
-    """Entry: train on documents; raises what the trainer raises.
+    """Train a model on documents, which are tokenized during the training.
+
+    It raises what the trainer raises.
 
     Raises:
         InputError: documents or the tokenizer are missing.

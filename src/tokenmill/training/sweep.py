@@ -34,7 +34,7 @@ def ports_of_sweep(config: SweepConfig) -> Ports:
 @role("experiment")
 @ports(ports_of_sweep)
 def run(config: SweepConfig, task: Task) -> None:
-    """Entry: plot the final held-out loss against the peak learning rate.
+    """Plot the final held-out loss against the peak learning rate.
 
     A training whose loss is not finite has a row in the table, no point in the plot, and null in the file.
 

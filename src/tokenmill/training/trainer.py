@@ -47,7 +47,7 @@ def _ports(config: TrainerConfig) -> Ports:
 @ports(_ports)
 @Preloads(("tokenmill.training.training_loop",))
 def run(config: TrainerConfig, task: Task) -> None:
-    """Entry: train, or resume a stopped training. Runs on every rank of the gang.
+    """Pretrain a model, or resume a stopped training. Every rank runs this function.
 
     Raises:
         ConfigError: sizes do not fit each other, the ranks or the tokenizer of the shards.

@@ -53,7 +53,7 @@ _DOMAIN = re.compile(r"\w[\w-]*(\.[\w-]+)+")
 # The workload is that of a shard that is not merged, for which this step does the work of ``trace`` too.
 @pass_step("count", seconds_per_gb=400, memory_per_byte=10, stored_share=2)
 def run_count(part: StepPart) -> Iterator[Any]:
-    """Entry: count what was read of each token shard, and trace its documents by its own table."""
+    """Count what was read of each token shard, and trace its documents by its own table."""
     find_opener = functools.cache(_find_opener)
     for item in part.items:
         url = item["url"]
@@ -111,7 +111,7 @@ def _parse_rows(data: bytes) -> Array:
 
 @pass_step("trace", seconds_per_gb=300, memory_per_byte=10, stored_share=2)
 def run_trace(part: StepPart) -> Iterator[Any]:
-    """Entry: trace the rows of each table that a merge has copied."""
+    """Trace the rows of each table that a merge has copied."""
     for url, digest, references in part.items:
         tables = {table.digest: table for table in TokenShard(url).origin_tables}
         rows = _parse_rows(b"".join(map(part.load, references)))
@@ -200,7 +200,7 @@ def count_domain_parts(document_bytes: float) -> int:
 
 @pass_step("metadata", seconds_per_gb=13, memory_per_byte=0.2, stored_share=DOMAINS_SHARE)
 def run_metadata(part: StepPart) -> Iterator[Any]:
-    """Entry: sum the rows of each file by the traits of its documents, and those of all files by domain."""
+    """Sum the rows of each file by the traits of its documents, and those of all files by domain."""
     domains: dict[bool, Counter[str]] = defaultdict(Counter)
     sums = []
     for files, is_public, references in part.items:
@@ -222,7 +222,7 @@ def run_metadata(part: StepPart) -> Iterator[Any]:
 
 @pass_step("domains", seconds_per_gb=30)
 def run_domains(part: StepPart) -> Iterator[Any]:
-    """Entry: add up each part of the domains."""
+    """Add up each part of the domains."""
     for is_public, references in part.items:
         domains: Counter[str] = Counter()
         for reference in references:

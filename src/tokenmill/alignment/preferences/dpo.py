@@ -168,7 +168,10 @@ def _side(logprobs: Tensor, answer: Answer) -> Side:
 @estimator(estimate_alignment, before_queue=True)
 @ports(DpoConfig.ports)
 def run(config: DpoConfig, task: Task) -> None:
-    """Entry: learn from preferences, or resume; raises what ``loop.train`` raises."""
+    """Train a model on preferences, with DPO or a related loss.
+
+    It raises what ``loop.train`` raises.
+    """
     kind: Kind = "labelled" if config.loss == "kto" else "preferences"
     with open_session(config, task) as session:
         own = functools.partial(objective, config)

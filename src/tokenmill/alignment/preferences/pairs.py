@@ -68,7 +68,7 @@ class ScoredSampling(SamplingOptions):
 @role("pairs")
 @ports(lambda config: config.ports("examples"))
 def run(config: ScoredSampling, task: Task) -> None:
-    """Entry: pair the best and the worst answer of each prompt; prompts with equal rewards give no pair.
+    """Pair the best and the worst answer of each prompt. Prompts with equal rewards give no pair.
 
     Raises what ``reference.rewrite`` and the rewards raise.
     """

@@ -33,7 +33,7 @@ __all__ = ["run"]
 @estimator(estimate_alignment, before_queue=True)
 @ports(lambda _: Ports(needs=INPUTS, gives=("examples",), packages=("torch",)))
 def run(config: ModelOptions, task: Task) -> None:
-    """Entry: score the answers of the shard's examples, or resume.
+    """Score the answers of the shard's examples with the reference model.
 
     Raises:
         IdentityError: the model has another tokenizer than the examples.

@@ -76,7 +76,10 @@ def objective(
 @role("reward_model")
 @ports(lambda config: replace(config.ports(), gives=("reward_model", "metrics")))
 def run(config: RewardModelConfig, task: Task) -> None:
-    """Entry: train a reward model on preferences, or resume; raises what ``loop.train`` raises."""
+    """Train a reward model on preferences.
+
+    It raises what ``loop.train`` raises.
+    """
     with open_session(config, task) as session:
         own = functools.partial(objective, config, session.tokenizer.special)
         method = Offline(config, session, "preferences", Role(head="reward"), own, "reward modeling")

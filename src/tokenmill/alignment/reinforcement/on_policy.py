@@ -74,7 +74,7 @@ _MIN_MISMATCH = 0.01
 @estimator(estimate_alignment, before_queue=True)
 @ports(OnPolicyConfig.ports)
 def run(config: OnPolicyConfig, task: Task) -> None:
-    """Entry: learn from rewards, or resume.
+    """Train a model on the rewards of its own answers.
 
     Raises:
         TrainingError: a reward fails, no rewards differ, or the KL runs away.

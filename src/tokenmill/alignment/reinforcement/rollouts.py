@@ -282,7 +282,9 @@ def _estimate(config: RolloutsConfig, request: EstimateRequest) -> JobEstimate:
     )
 )
 def run(config: RolloutsConfig, task: Task) -> None:
-    """Entry: sample for a trainer until it is done; it has the trainer's inputs, and sharding by count.
+    """Generate answers for a trainer until the training ends. The job takes the trainer's inputs.
+
+    The job has a fixed number of shards (``mode: count``).
 
     Answers are stored in the trainer's folder. The output ``parts`` lists those of this shard.
 

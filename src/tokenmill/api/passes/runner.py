@@ -87,14 +87,23 @@ class PassOptions:
 
     tasks: Annotated[
         int,
-        typer.Option("--ntasks", "--tasks", min=0, help="Tasks of each job; 0: they follow from its size."),
+        typer.Option(
+            "--ntasks",
+            "--tasks",
+            min=0,
+            help="Run this many tasks per job. 0 chooses the number by the size of the job.",
+        ),
     ] = 0
     plan: Annotated[
         bool, typer.Option("--plan", help="Show the jobs, their time and their cost, and stop.")
     ] = False
     work_dir: Annotated[
         str,
-        typer.Option("--work-dir", metavar="FOLDER", help="For the files of the jobs; default: the run's."),
+        typer.Option(
+            "--work-dir",
+            metavar="FOLDER",
+            help="Keep the working files in this folder instead of the run folder.",
+        ),
     ] = ""
 
 

@@ -23,19 +23,19 @@ __all__: list[str] = []
 
 @pass_step("decode", seconds_per_gb=200)
 def run_decode(part: StepPart) -> Iterator[Any]:
-    """Entry: match texts and patterns with tokens whose documents the run lacks."""
+    """Match texts and patterns with tokens whose documents the run lacks."""
     return search_tokens(part, TokenizerFinder(given=part.shared["tokenizer"]), by_text=True)
 
 
 @pass_step("tokens", seconds_per_gb=8)
 def run_tokens(part: StepPart) -> Iterator[Any]:
-    """Entry: find the hits in tokens, by their provenance where they have one."""
+    """Find the hits in tokens, by their provenance where they have one."""
     return search_tokens(part, TokenizerFinder(given=part.shared["tokenizer"]), by_text=False)
 
 
 @pass_step("examples", seconds_per_gb=150, memory_per_byte=3)
 def run_examples(part: StepPart) -> Iterator[Any]:
-    """Entry: match the rules with the examples of fine-tunings."""
+    """Match the rules with the examples of fine-tunings."""
     return search_examples(part, _decode_examples, TokenizerFinder(given=part.shared["tokenizer"]))
 
 

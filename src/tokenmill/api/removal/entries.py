@@ -15,34 +15,54 @@ class RemovalEntries:
     """The entries of a removal, as they are typed."""
 
     domain: Annotated[
-        _Many, typer.Option("--domain", metavar="DOMAIN", help="A domain, with its subdomains. Repeatable.")
+        _Many, typer.Option("--domain", metavar="DOMAIN", help="Match this domain and its subdomains.")
     ] = None
     url: Annotated[
-        _Many, typer.Option("--url", metavar="URL", help="A page, with its subpages and queries. Repeatable.")
+        _Many, typer.Option("--url", metavar="URL", help="Match this page, with its subpages and queries.")
     ] = None
     text: Annotated[
         _Many,
-        typer.Option("--text", metavar="TEXT", help="Documents with this text, in any case. Repeatable."),
+        typer.Option(
+            "--text", metavar="TEXT", help="Match documents that contain this text, in upper or lower case."
+        ),
     ] = None
     pattern: Annotated[
         _Many,
-        typer.Option("--pattern", metavar="REGEX", help="Documents with a match of this. Repeatable."),
+        typer.Option("--pattern", metavar="REGEX", help="Match documents by this regular expression."),
     ] = None
     id: Annotated[
         _Many,
-        typer.Option("--id", metavar="ID", help="A document, or all below it, as in REPO/PATH. Repeatable."),
+        typer.Option(
+            "--id",
+            metavar="ID",
+            help="Match the document with this id, or all documents below it, as in REPO/PATH.",
+        ),
     ] = None
     urls_from: Annotated[
-        _Many, typer.Option("--urls-from", metavar="FILE", help="Domains and URLs, one a line.")
+        _Many,
+        typer.Option(
+            "--urls-from", metavar="FILE", help="Read domains and URLs from this file, one per line."
+        ),
     ] = None
-    texts_from: Annotated[_Many, typer.Option("--texts-from", metavar="FILE", help="Texts, one a line.")] = (
-        None
-    )
+    texts_from: Annotated[
+        _Many, typer.Option("--texts-from", metavar="FILE", help="Read texts from this file, one per line.")
+    ] = None
     patterns_from: Annotated[
-        _Many, typer.Option("--patterns-from", metavar="FILE", help="Patterns, one a line.")
+        _Many,
+        typer.Option(
+            "--patterns-from", metavar="FILE", help="Read regular expressions from this file, one per line."
+        ),
     ] = None
-    ids_from: Annotated[_Many, typer.Option("--ids-from", metavar="FILE", help="Ids, one a line.")] = None
-    reason: Annotated[str, typer.Option("--reason", help="For the record, such as a request's number.")] = ""
+    ids_from: Annotated[
+        _Many,
+        typer.Option("--ids-from", metavar="FILE", help="Read document ids from this file, one per line."),
+    ] = None
+    reason: Annotated[
+        str, typer.Option("--reason", help="Record this reason, such as the number of a request.")
+    ] = ""
     tokenizer: Annotated[
-        str, typer.Option("--tokenizer", metavar="FILE", help="The tokenizer.json, if it is not found.")
+        str,
+        typer.Option(
+            "--tokenizer", metavar="FILE", help="Use this tokenizer.json if the run's tokenizer is not found."
+        ),
     ] = ""

@@ -16,6 +16,7 @@ SAME_COMMANDS = {
     "status": ("ls", "list", "ps", "runs", "jobs", "queue", "squeue", "sacct"),
     "status --watch": ("watch", "monitor"),
     "logs": ("log",),
+    "gc": ("clean", "cleanup"),
     "cancel": ("scancel", "stop", "kill"),
     "run --detach": ("submit", "sbatch"),
     "run sft": ("sft",),
@@ -34,9 +35,8 @@ _ADVICE = {
         "run own-model --data <my-texts> ...",
     ),
     "finetune fine-tune tune": Advice("", "run sft --model <MODEL> --data <chats.jsonl> ..."),
-    "tokenize": Advice("", "run tokens --data <my-texts> ..."),
     "dedup deduplicate filter": Advice(
-        "This is a step of the data recipes. Copy one, delete the jobs that you do not need, and run the copy.",
+        "This is a step of the data recipes. Copy one, delete the jobs that you do not need, and run it.",
         "recipes own-model --copy mine.yaml",
     ),
     "quantize": Advice(
@@ -44,18 +44,17 @@ _ADVICE = {
         "export <MODEL> <model.gguf> --quantization q8_0",
     ),
     "merge": Advice(
-        "`export` writes a run's merged model. For a separate adapter, see `tokenmill recipes merge-adapter`.",
+        "`export` writes a run's merged model. The recipe `merge-adapter` takes a separate adapter.",
         "export <RUN> <merged>",
     ),
     "download pull": Advice(
         "A model is downloaded when it is first used, and `fetch` copies a data set.",
         "generate <OWNER/NAME> Hello",
     ),
-    "clean cleanup prune rm delete": Advice(
+    "prune rm delete": Advice(
         "`gc` deletes the files that a run no longer needs; --dry-run only lists them.", "gc <runs> --dry-run"
     ),
     "cache du": Advice("`gc` shows the sizes of runs and caches.", "gc runs --dry-run"),
-    "tail": Advice("", "logs <RUN> --follow"),
     "compare diff plot tensorboard": Advice("", "ui <runs> ..."),
     "continue restart retry requeue": Advice("", "resume <RUN> ..."),
     "show info results": Advice("", "report <RUN>"),
@@ -75,10 +74,19 @@ def translate_command(words: Sequence[str]) -> list[str]:
     >>> translate_command(["submit", "web", "--site", "mine"])
     ['run', 'web', '--site', 'mine', '--detach']
     """
+    name, *rest = words
+    arguments, options = _split_arguments(rest)
+    if name == "tail":
+        has_count = any(re.match(r"-f?n|--lines|--tail", word) for word in options)
+        return ["logs", *rest] if has_count else ["logs", *rest, "--tail", "10"]
+    if name == "tokenize":
+        return ["run", "tokens", "--data", *rest] if arguments else ["run", "tokens", *rest]
+    if name == "push" and len(arguments) == 2:  # `upload` is only advised, since its order is ambiguous
+        return [*_build_upload(name, arguments), *options]
     for command, names in SAME_COMMANDS.items():
-        if words[0] in names:
+        if name in names:
             start, dashes, flag = command.partition("--")
-            return [*start.split(), *words[1:], *(dashes + flag).split()]
+            return [*start.split(), *rest, *(dashes + flag).split()]
     return list(words)
 
 
@@ -87,13 +95,14 @@ def advise_command(words: Sequence[str]) -> str:
     from tokenmill.recipes import list_recipes  # deferred: only a mistake needs it
 
     name, *rest = words
-    arguments = list(itertools.takewhile(lambda word: not word.startswith("-"), rest))
-    options = rest[len(arguments) :]
+    arguments, options = _split_arguments(rest)
     if name in ("push", "upload"):
         return suggest(_build_upload(name, arguments))
     if name == "download" and arguments and re.search(r"://|--repo.type[ =]dataset", " ".join(rest)):
         source = arguments[0] if "://" in arguments[0] else f"hf://datasets/{arguments[0]}"
         return suggest(["fetch", source, "data"])
+    if name in ("quantize", "merge", "download", "pull") and options[:1] == ["--model"]:
+        arguments = [*options[1:2], *arguments]
     if name == "train" and "--model" in options:
         name = "finetune"
     if name == "train" and arguments and arguments[0] in list_recipes():
@@ -102,6 +111,12 @@ def advise_command(words: Sequence[str]) -> str:
         if name in names.split():
             return f"{advice.reason} {suggest(_fill(advice.words, arguments, options))}".lstrip()
     return suggest(["run", *words]) if name in list_recipes() or name.endswith((".yaml", ".yml")) else ""
+
+
+def _split_arguments(words: list[str]) -> tuple[list[str], list[str]]:
+    """Return the words before the first option, and the others."""
+    arguments = list(itertools.takewhile(lambda word: not word.startswith("-"), words))
+    return arguments, words[len(arguments) :]
 
 
 def _build_upload(name: str, arguments: list[str]) -> list[str]:

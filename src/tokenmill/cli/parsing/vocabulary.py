@@ -154,12 +154,12 @@ OPTION_ADVICE = {
     ("status", "--me --all -a -l"): Advice("All runs in the folder are listed.", is_flag=True),
     ("status", "--user -u"): Advice("Runs are listed by folder, not by user."),
     ("ui", "--host"): Advice("The page is served on this machine only; the command prints an ssh tunnel."),
+    ("report record alerts sync nodes gc ui tokens", "--job"): Advice("This command covers the whole run."),
     ("report", "--output -o"): Advice("The report is written into the run folder."),
     ("gc cancel", "--yes -y --force -f"): Advice("This command asks for no confirmation.", is_flag=True),
 }
 """The answer to options that some commands lack, by those commands and options."""
 OTHER_COMMAND = {
-    "status --job": Advice("`explain` shows the state of one job.", "explain"),
     "chat --prompt": Advice("`generate` answers a single prompt.", "generate --chat"),
     "generate --interactive": Advice("`chat` holds a conversation.", "chat", True),
 }

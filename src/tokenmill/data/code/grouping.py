@@ -73,7 +73,7 @@ def _declare_workload(over: str, port: str) -> Workload:
 @ports(lambda _: Ports(needs=("documents",), gives=("documents",)))
 @workload(lambda _: _declare_workload("documents", "documents"))
 def run_sort(config: SortFilesConfig, task: Task) -> None:
-    """Entry: sort the source files of a shard by repository and path."""
+    """Sort the source files of a shard by repository and path."""
     account = account_of(task, progress="count")
     with PortWriter(task, "documents") as writer:
         for document in _sort(read_documents(task.inputs("documents"), config.reader, account)):
@@ -85,7 +85,9 @@ def run_sort(config: SortFilesConfig, task: Task) -> None:
 @ports(lambda config: Ports(needs=(_SORTED,), gives=(config.writer.port,)))
 @workload(lambda config: _declare_workload(_SORTED, config.writer.port))
 def run_join(config: JoinFilesConfig, task: Task) -> None:
-    """Entry: write each repository of a range of hashes as one document, or several (sharding mode count).
+    """Write each repository of a range of hashes as one document, or several.
+
+    The job has a fixed number of shards (``mode: count``).
 
     Raises:
         ConfigError: the input is cut into pieces.

@@ -58,7 +58,7 @@ class RobotsJobConfig:
 @ports(lambda config: Ports(needs=("archives",), gives=("records",)))
 @workload(lambda config: _RECORDS)
 def run_records(config: RobotsJobConfig, task: Task) -> None:
-    """Entry: reduce the robots.txt records of the shard's WARC files to their rules for AI crawlers.
+    """Reduce the robots.txt records of the shard's WARC files to their rules for AI crawlers.
 
     Raises:
         FormatError: too much of the input cannot be read.
@@ -133,7 +133,10 @@ def _keep_best(table: Any) -> Any:
 @ports(lambda config: Ports(needs=("records",), gives=("index",)))
 @workload(lambda config: _INDEX)
 def run_index(config: RobotsJobConfig, task: Task) -> None:
-    """Entry: write the file of the index for the shard's range of keys (sharding mode count)."""
+    """Write the file of the index for the shard's range of keys.
+
+    The job has a fixed number of shards (``mode: count``).
+    """
     keys = key_range(task.shard.index, task.num_shards)
     tables = [_read_range(piece.url, keys) for piece in task.inputs("records")]
     table = _keep_best(optional("pyarrow", _PURPOSE).concat_tables(tables))

@@ -85,7 +85,7 @@ class Atlas:
 @role("inspection")
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("map",)))
 def run(config: AtlasConfig, task: Task) -> None:
-    """Entry: draw the map of the documents (sharding mode whole).
+    """Draw the map of the documents. The job runs as one shard (``mode: whole``).
 
     Raises:
         ConfigError: a number is not positive.

@@ -37,7 +37,7 @@ _MAX_JOINED_FILES = 2000
 
 @pass_step("index", seconds_per_gb=260, memory_per_byte=3 * INDEX_SHARE)
 def run_index(part: StepPart) -> Iterator[None]:
-    """Entry: index files of documents."""
+    """Index files of documents."""
     for piece, url in part.items:
         if not storage.exists(url):
             with guard_cache(part.shared, url):
@@ -47,7 +47,7 @@ def run_index(part: StepPart) -> Iterator[None]:
 
 @pass_step("query", seconds_per_gb=2)
 def run_query(part: StepPart) -> Iterator[Any]:
-    """Entry: yield the number of matches and the best hits of each group of indexes."""
+    """Yield the number of matches and the best hits of each group of indexes."""
     for urls in part.items:
         with search.open_index(*urls) as folder:
             count, hits = search.search_folder(folder, *part.shared)

@@ -65,7 +65,7 @@ class Hit:
 @role("inspection")
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("index",)))
 def run(config: SearchIndexConfig, task: Task) -> None:
-    """Entry: index the documents of a shard into one file."""
+    """Index the documents of a shard into one file."""
     account = account_of(task)
     documents = read_documents(pieces_of(task, config.reader.input), config.reader, account)
     with tempfile.TemporaryDirectory(prefix="tokenmill-index-") as folder:

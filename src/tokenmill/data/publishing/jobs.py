@@ -81,7 +81,7 @@ class DatasetPublishConfig:
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("survey",)))
 @workload(lambda config: Workload(seconds_per_gb=30, outputs={"survey": 0}))
 def run_survey(config: SurveyConfig, task: Task) -> None:
-    """Entry: find the types of the shard's metadata, and count its opt-outs and licences."""
+    """Find the types of the shard's metadata, and count its opt-outs and licences."""
     account = account_of(task)
     survey = Survey()
     for document in read_documents(pieces_of(task, config.reader.input), config.reader, account):
@@ -94,7 +94,9 @@ def run_survey(config: SurveyConfig, task: Task) -> None:
 @role("dataset_survey")
 @ports(lambda config: Ports(needs=("survey",), gives=("schema",)))
 def run_schema(config: SchemaConfig, task: Task) -> None:
-    """Entry: merge the surveys (sharding mode whole).
+    """Merge the shards' surveys of metadata, opt-outs and licences.
+
+    The job runs as one shard (``mode: whole``).
 
     Raises:
         InputError: there is no document.
@@ -154,7 +156,9 @@ class _Layout:
 @ports(lambda config: Ports(needs=("dataset", "schema"), gives=("layout",), writes_outside=True))
 @workload(lambda config: Workload(over="dataset", seconds_per_gb=0.001, outputs={"layout": 0}))
 def run_destination(config: DatasetPublishConfig, task: Task) -> None:
-    """Entry: check that the destination takes the data set, before any is sent (sharding mode whole).
+    """Check that the destination takes the data set, before any is sent.
+
+    The job runs as one shard (``mode: whole``).
 
     Raises:
         InputError: the destination holds another data set, or the Hub refuses.
@@ -217,7 +221,7 @@ def _describe_upload(config: DatasetPublishConfig) -> Workload:
 @ports(lambda config: Ports(needs=("dataset", "schema", "layout"), gives=("receipts",), writes_outside=True))
 @workload(_describe_upload)
 def run_upload(config: DatasetPublishConfig, task: Task) -> None:
-    """Entry: copy the shard's Parquet files to a folder, or send them to the Hub without a commit.
+    """Copy the shard's Parquet files to a folder, or send them to the Hub without a commit.
 
     Raises:
         InputError: the destination holds another data set, or the Hub refuses.
@@ -269,7 +273,7 @@ def _describe_commit(config: DatasetPublishConfig) -> Workload:
 @ports(lambda config: Ports(needs=("dataset", "schema", "receipts"), gives=("card",), writes_outside=True))
 @workload(_describe_commit)
 def run_commit(config: DatasetPublishConfig, task: Task) -> None:
-    """Entry: as ``run_publish``, without reading the files that ``run_upload`` has sent."""
+    """Publish as ``run_publish`` does, but without reading the files that ``run_upload`` has sent."""
     sent: dict[str, SentFile] = {}
     for piece in task.inputs("receipts"):
         sent |= {path: SentFile(*row) for path, row in storage.read_json(piece.url)["files"].items()}
@@ -285,7 +289,9 @@ def run_commit(config: DatasetPublishConfig, task: Task) -> None:
     )
 )
 def run_publish(config: DatasetPublishConfig, task: Task) -> None:
-    """Entry: write the card, and bring it and the Parquet files to their destination (sharding mode whole).
+    """Write the card, and bring it and the Parquet files to their destination.
+
+    The job runs as one shard (``mode: whole``).
 
     Raises:
         InputError: the destination holds another data set, or the Hub refuses.

@@ -90,7 +90,7 @@ def measure_comparisons(files: RunFiles) -> Iterator[StepLoad]:
 
 @pass_step("earlier-bands", seconds_per_gb=2, memory_per_byte=1)
 def run_bands(part: StepPart) -> Iterator[Any]:
-    """Entry: yield the missing files, and the band hashes of what earlier runs have removed."""
+    """Yield the missing files, and the band hashes of what earlier runs have removed."""
     missing: list[str] = []
     bands: dict[int, set[int]] = defaultdict(set)
     for url in part.items:
@@ -101,7 +101,7 @@ def run_bands(part: StepPart) -> Iterator[Any]:
 
 @pass_step("earlier-duplicates", seconds_per_gb=5, memory_per_byte=1)
 def run_duplicates(part: StepPart) -> Iterator[Any]:
-    """Entry: yield the missing files, and the documents with one of those hashes."""
+    """Yield the missing files, and the documents with one of those hashes."""
     missing: list[str] = []
     bands = {number: set(hashes) for number, hashes in part.shared}
     signed = [name for each in _open_signatures(part.items, missing) for name in _match_bands(each, bands)]

@@ -126,7 +126,7 @@ class ScanResult:
 
 @pass_step("check", seconds_per_gb=2)
 def run_check(part: StepPart) -> Iterable[None]:
-    """Entry: raise FormatError if a file is damaged."""
+    """Raise FormatError if a file is damaged."""
     for (file,) in part.items:
         check_intact(RunFile(**file))
     return ()
@@ -291,13 +291,13 @@ def _search_files(part: StepPart, work: Callable[[RunFile], _FileResult]) -> Ite
 
 @pass_step("documents", seconds_per_gb=120, memory_per_byte=0.1, stored_share=KEYS_SHARE)
 def run_rules(part: StepPart) -> Iterator[Any]:
-    """Entry: match the rules with all documents, and store the keys that these answer to."""
+    """Match the rules with all documents, and store the keys that these answer to."""
     return _search_files(part, functools.partial(_match_rules, Matcher.of(part.shared), part))
 
 
 @pass_step("keys", seconds_per_gb=12, memory_per_byte=5)
 def run_keys(part: StepPart) -> Iterator[str]:
-    """Entry: yield the paths of the files in which a document answers to one of some sorted keys."""
+    """Yield the paths of the files in which a document answers to one of some sorted keys."""
     wanted = np.array(part.shared, np.uint64)
     for path, reference in part.items:
         keys = np.frombuffer(part.load(reference), np.uint64)
@@ -307,13 +307,13 @@ def run_keys(part: StepPart) -> Iterator[str]:
 
 @pass_step("copies", seconds_per_gb=16)
 def run_copies(part: StepPart) -> Iterator[Any]:
-    """Entry: find the documents that answer to a key."""
+    """Find the documents that answer to a key."""
     return _search_files(part, functools.partial(_match_keys, Matcher.of(part.shared)))
 
 
 @pass_step("names", seconds_per_gb=3)
 def run_names(part: StepPart) -> Iterator[Any]:
-    """Entry: find the rows of hits in the tables that merged shards host."""
+    """Find the rows of hits in the tables that merged shards host."""
     matcher = Matcher.of(part.shared)
 
     def search(file: RunFile) -> _FileResult:
@@ -327,7 +327,7 @@ def run_names(part: StepPart) -> Iterator[Any]:
 
 @pass_step("excerpts", seconds_per_gb=300, memory_per_byte=10)
 def run_excerpts(part: StepPart) -> Iterator[str]:
-    """Entry: yield the paths of the files that quote or name a hit."""
+    """Yield the paths of the files that quote or name a hit."""
     traces = Traces(part.shared)
     for (file,) in part.items:
         try:

@@ -151,7 +151,7 @@ def _needs_positions(files: RunFiles, path: str) -> bool:
 
 @pass_step("rewrite", seconds_per_gb=20)
 def run_rewrite(part: StepPart) -> Iterator[Any]:
-    """Entry: stage files of documents and tokens without the hits."""
+    """Stage files of documents and tokens without the hits."""
     shared = part.shared
     positions = shared["positions"] | {file["path"]: found for file, _, found in part.items}
     rewriter = _Rewriter(
@@ -169,7 +169,7 @@ def run_rewrite(part: StepPart) -> Iterator[Any]:
 
 @pass_step("records", seconds_per_gb=500, memory_per_byte=2)
 def run_records(part: StepPart) -> Iterator[Any]:
-    """Entry: stage the plan and the records of each job, with the new checksums and without excerpts."""
+    """Stage the plan and the records of each job, with the new checksums and without excerpts."""
     traces = Traces(part.shared["traces"])
     changes = {path: FileChange(**change) for path, change in part.shared["changes"].items()}
     for job, files in part.items:
@@ -182,7 +182,7 @@ def run_records(part: StepPart) -> Iterator[Any]:
 
 @pass_step("logs", seconds_per_gb=1500, memory_per_byte=10)
 def run_logs(part: StepPart) -> Iterator[Any]:
-    """Entry: stage logs without their excerpts."""
+    """Stage logs without their excerpts."""
     traces = Traces(part.shared["traces"])
     for (file,) in part.items:
         staged = Staged(folder=part.shared["folder"])

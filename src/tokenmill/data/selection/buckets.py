@@ -103,7 +103,7 @@ class BucketSelectConfig:
     )
 )
 def run_histograms(config: ScoreHistogramsConfig, task: Task) -> None:
-    """Entry: documents and tokens of the shard by score; estimated without the input ``tokenizer``.
+    """Count the shard's documents and tokens by score. Tokens are estimated without the input ``tokenizer``.
 
     Raises:
         ConfigError: there are too many groups.
@@ -238,7 +238,9 @@ def _merge(task: Task) -> _Corpus:
 @ports(lambda _: Ports(needs=("histograms",), gives=("plan",)))
 @workload(lambda _: Workload(seconds_per_gb=100, memory_bytes=1_000_000_000, outputs={"plan": 0}))
 def run_plan(config: BucketPlanConfig, task: Task) -> None:
-    """Entry: the borders of the buckets and their copies (sharding mode whole).
+    """Choose the borders of the quality buckets, and how often each bucket is repeated.
+
+    The job runs as one shard (``mode: whole``).
 
     Raises:
         InputError: no document has the score or the group key.
@@ -336,7 +338,7 @@ def _warn(task: Task, corpus: _Corpus, config: BucketPlanConfig) -> None:
 )
 @workload(lambda config: Workload(over=config.reader.input, seconds_per_gb=150, memory_bytes=1_000_000_000))
 def run_select(config: BucketSelectConfig, task: Task) -> None:
-    """Entry: write each document's ``quality_bucket``, and drop or repeat it as the plan says.
+    """Write each document's ``quality_bucket``, and drop or repeat it as the plan says.
 
     Raises:
         InputError: the input ``plan`` is not one file.

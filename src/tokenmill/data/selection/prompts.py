@@ -151,7 +151,7 @@ class PromptsConfig:
 @ports(lambda config: Ports(needs=(config.reader.input, config.topics), gives=("documents",)))
 @workload(lambda _: Workload(seconds_per_gb=2000, max_shard_bytes=256_000_000))
 def run_prompts(config: PromptsConfig, task: Task) -> None:
-    """Entry: make the prompts of the shard's seeds.
+    """Make the prompts of the shard's seeds.
 
     Raises:
         InputError: there are no topics.

@@ -96,7 +96,7 @@ class RewritePromptsConfig:
 )
 @workload(lambda config: Workload(seconds_per_gb=300, outputs={config.writer.port: 2.5}))
 def run_prompts(config: RewritePromptsConfig, task: Task) -> None:
-    """Entry: a prompt for each segment of each document and each rewrite of its ``quality_bucket``."""
+    """Write a prompt for each segment of each document and each rewrite of its ``quality_bucket``."""
     run_blocks(task, [_Prompts(config.rewrites)], reader=config.reader, writer=config.writer)
 
 

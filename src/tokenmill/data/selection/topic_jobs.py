@@ -66,7 +66,7 @@ class TopicFilterConfig:
 @role("data_model")
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("topics",)))
 def run_topics(config: TopicsConfig, task: Task) -> None:
-    """Entry: find the topics of all documents (sharding mode whole).
+    """Find the topics of all documents. The job runs as one shard (``mode: whole``).
 
     Raises:
         InputError: no document has distinguishing words.
@@ -96,7 +96,7 @@ def run_topics(config: TopicsConfig, task: Task) -> None:
 )
 @workload(lambda config: Workload(seconds_per_gb=1000, outputs={config.writer.rejected_port: 0.1}))
 def run_filter(config: TopicFilterConfig, task: Task) -> None:
-    """Entry: annotate documents with their topic, and drop unwanted topics.
+    """Annotate documents with their topic, and drop unwanted topics.
 
     Raises:
         InputError: there are no topics.

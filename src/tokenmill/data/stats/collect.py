@@ -108,7 +108,7 @@ def _workload(config: StatisticsConfig) -> Workload:
 @workload(_workload)
 @Preloads(("tokenizers", "gigatoken", "pyarrow.parquet"))
 def run(config: StatisticsConfig, task: Task) -> None:
-    """Entry: measure the documents of a shard.
+    """Measure the documents of a shard.
 
     Raises:
         ConfigError: there is nothing to group by.
@@ -208,7 +208,9 @@ def _table_of(rows: list[dict[str, Any]], schema: Any) -> Any:
 @ports(lambda config: Ports(needs=(config.input,), gives=("summary",)))
 @workload(lambda config: Workload(over=config.input, seconds_per_gb=40, max_shards=1, outputs={"summary": 0}))
 def run_merge(config: SummaryConfig, task: Task) -> None:
-    """Entry: add up the tallies of all shards (sharding mode whole), plot them, list the largest groups.
+    """Add up the tallies of all shards, plot them, and list the largest groups.
+
+    The job runs as one shard (``mode: whole``).
 
     Raises:
         FormatError: a file of tallies is damaged.

@@ -49,7 +49,7 @@ class EncoderImportConfig:
 @role("encoder_import")
 @ports(lambda _: Ports(needs=("model",), gives=("model",)))
 def run_import(config: EncoderImportConfig, task: Task) -> None:
-    """Entry: copy the model of the input ``model`` into the run (sharding mode whole).
+    """Copy the model of the input ``model`` into the run. The job runs as one shard (``mode: whole``).
 
     Raises:
         InputError: the input is no Hugging Face folder with weights.

@@ -74,7 +74,7 @@ class RatingSampleConfig:
 @ports(lambda config: Ports(needs=(config.reader.input, "rubric"), gives=("documents",)))
 @workload(lambda config: Workload(over=config.reader.input, seconds_per_gb=40, outputs={"documents": 0}))
 def run_sample(config: RatingSampleConfig, task: Task) -> None:
-    """Entry: draw the shard's part of the sample, and give each document its prompt.
+    """Draw the shard's part of the sample, and give each document its prompt.
 
     Raises:
         InputError: the rubric is empty.

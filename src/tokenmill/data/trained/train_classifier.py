@@ -65,7 +65,7 @@ class TrainClassifierConfig:
 @role("data_model")
 @ports(lambda config: Ports(needs=tuple(config.labels), gives=("model",)))
 def run(config: TrainClassifierConfig, task: Task) -> None:
-    """Entry: train on all documents (sharding mode whole).
+    """Train a classifier on all documents. The job runs as one shard (``mode: whole``).
 
     Raises:
         InputError: a label has no example.

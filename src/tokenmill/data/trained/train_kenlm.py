@@ -53,7 +53,9 @@ class TrainKenlmConfig:
 @role("data_model")
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("model",)))
 def run(config: TrainKenlmConfig, task: Task) -> None:
-    """Entry: train on the lines of all documents (sharding mode whole).
+    """Train an n-gram language model on the lines of all documents.
+
+    The job runs as one shard (``mode: whole``).
 
     Raises:
         ConfigError: lmplz or build_binary is not found, or the order is out of range.

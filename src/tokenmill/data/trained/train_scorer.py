@@ -107,7 +107,9 @@ class _Rated:
 @ports(lambda config: Ports(needs=(config.reader.input,), takes=("model",), gives=("model",)))
 @workload(lambda config: Workload(over=config.reader.input, memory_bytes=3_000_000_000, memory_per_byte=10))
 def run(config: TrainScorerConfig, task: Task) -> None:
-    """Entry: learn from all ratings (sharding mode whole), and report the agreement on held-out ones.
+    """Train a scorer on all ratings, and report the agreement on held-out ratings.
+
+    The job runs as one shard (``mode: whole``).
 
     Raises:
         InputError: too many answers have no rating, the ratings are too few or all alike, or the encoder
@@ -305,7 +307,7 @@ class _FastTextScorer(Filter):
     lambda config: pipeline_workload([EncoderConfig(model_path="-")], config.reader.input, config.writer)
 )
 def run_score(config: ScorerConfig, task: Task) -> None:
-    """Entry: score the shard's documents with the input ``scorer``, the port ``model`` of ``run``.
+    """Score the shard's documents with the input ``scorer``, which is the output ``model`` of ``run``.
 
     Raises:
         InputError: the input is another, or the documents are of another language.

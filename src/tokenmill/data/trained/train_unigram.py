@@ -30,7 +30,7 @@ class TrainUnigramConfig:
 @role("data_model")
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("unigrams",)))
 def run(config: TrainUnigramConfig, task: Task) -> None:
-    """Entry: count the lower-cased words of all documents (sharding mode whole).
+    """Count the lower-cased words of all documents. The job runs as one shard (``mode: whole``).
 
     Raises:
         InputError: no word occurs often enough.

@@ -10,7 +10,7 @@ __all__: list[str] = []
 @role("check")
 @ports(lambda config: Ports(packages=("torch",)))
 def run(config: JobCheckConfig, task: Task) -> None:
-    """Entry: build a job's models as it would, and record their first-step checks.
+    """Build a job's models as it would, and record their first-step checks.
 
     Raises:
         ConfigError: the job does not fit its ranks or their memory.

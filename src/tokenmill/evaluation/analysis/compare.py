@@ -74,7 +74,7 @@ def ports_of_comparison(config: CompareConfig) -> Ports:
 @role("analysis")
 @ports(ports_of_comparison)
 def run(config: CompareConfig, task: Task) -> None:
-    """Entry: compare the data sets.
+    """Compare data sets by the scores of the models that were trained on them.
 
     Raises:
         IdentityError: results are of different items or prompts.

@@ -63,7 +63,7 @@ class HistoryConfig:
 @role("analysis")
 @ports(lambda _: Ports(needs=("results",), gives=("results",)))
 def run(config: HistoryConfig, task: Task) -> None:
-    """Entry: read every file; sharding whole.
+    """Import the results of earlier evaluations from files. The job runs as one shard (``mode: whole``).
 
     Raises:
         InputError: a file holds no results of either tool.

@@ -108,7 +108,7 @@ class LeaderboardEntry:
 @role("leaderboard")
 @ports(lambda config: Ports(needs=sum(config.sources.values(), ()) or ("results",), gives=("leaderboard",)))
 def run(config: LeaderboardConfig, task: Task) -> None:
-    """Entry: rank the models.
+    """Rank models by their scores.
 
     Raises:
         ConfigError: no result has the metric.

@@ -39,7 +39,9 @@ class MixtureComparisonConfig:
 @role("analysis")
 @ports(lambda _: Ports(needs=("runs",), gives=("comparison",)))
 def run(config: MixtureComparisonConfig, task: Task) -> None:
-    """Entry: report whether the fitted mixture has a lower loss than each other one (sharding mode whole).
+    """Report whether the fitted mixture has a lower loss than each other one.
+
+    The job runs as one shard (``mode: whole``).
 
     Raises:
         InputError: a training diverged.

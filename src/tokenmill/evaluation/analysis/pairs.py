@@ -44,7 +44,9 @@ class PairsConfig:
 @role("evaluation_part")
 @ports(lambda _: Ports(needs=("first", "second"), gives=("pairs",)))
 def run(config: PairsConfig, task: Task) -> None:
-    """Entry: compare; inputs ``first`` and ``second`` are details, sharding whole.
+    """Compare two models item by item, from the details in the inputs ``first`` and ``second``.
+
+    The job runs as one shard (``mode: whole``).
 
     Raises:
         IdentityError: an item has different prompts.

@@ -61,7 +61,7 @@ class PublishConfig:
 @checker(check_upload)
 @ports(lambda _: Ports(needs=("results",), takes=("tables",), gives=("published",), writes_outside=True))
 def run(config: PublishConfig, task: Task) -> None:
-    """Entry: copy results and log them to trackers; sharding whole.
+    """Copy results and log them to trackers. The job runs as one shard (``mode: whole``).
 
     Raises:
         ConfigError: TensorBoard cannot write to the job's folder, or the repository has the other visibility.

@@ -70,7 +70,7 @@ class RatingsConfig:
 @role("analysis")
 @ports(lambda _: Ports(needs=("votes",), gives=("ratings",)))
 def run(config: RatingsConfig, task: Task) -> None:
-    """Entry: rate all models that the votes name.
+    """Rate all models that the votes name.
 
     Raises:
         InputError: a line is not a vote, or there are no votes.

@@ -41,7 +41,9 @@ class RightAnswersConfig:
 @role("evaluation_part")
 @ports(lambda _: Ports(needs=("tokenizer",), takes=("items", "tasks"), gives=("answers",)))
 def run(config: RightAnswersConfig, task: Task) -> None:
-    """Entry: encode the benchmarks, if any; the subtasks of each are pooled (sharding mode whole).
+    """Tokenize the right answers of the benchmarks, pooling the subtasks of each benchmark.
+
+    The job runs as one shard (``mode: whole``).
 
     Raises:
         InputError: a file has no items, or an item is invalid or has no answer to score.

@@ -101,7 +101,7 @@ def ports_of_signal(config: SignalConfig) -> Ports:
 @role("analysis")
 @ports(ports_of_signal)
 def run(config: SignalConfig, task: Task) -> None:
-    """Entry: measure every task and metric.
+    """Measure how reliable each benchmark and metric is.
 
     Raises:
         IdentityError: results are of different items or prompts.

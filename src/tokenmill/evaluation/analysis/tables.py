@@ -54,7 +54,7 @@ class TablesConfig:
 @role("evaluation_part")
 @ports(lambda _: Ports(needs=("details",), takes=("tokenizer",), gives=("tables",)))
 def run(config: TablesConfig, task: Task) -> None:
-    """Entry: write the details of one or more evaluations as tables; sharding whole.
+    """Write the details of one or more evaluations as tables. The job runs as one shard (``mode: whole``).
 
     Raises:
         FormatError: a file holds no details.

@@ -83,7 +83,7 @@ class _AnswerPair:
 @role("evaluation_part")
 @ports(lambda config: Ports(needs=tuple(config.models.values()) or ("details",), gives=("votes", "unclear")))
 def run(config: VotingConfig, task: Task) -> None:
-    """Entry: judge the generated answers of every pair of models; sharding whole.
+    """Judge the generated answers of every pair of models. The job runs as one shard (``mode: whole``).
 
     ``votes/votes.jsonl`` is what ``ratings.run`` reads; pairs on which the judge gave no verdict go to
     ``unclear/unclear.jsonl``.

@@ -36,7 +36,7 @@ def _ports(config: BatchConfig) -> Ports:
 @workload(lambda _: Workload(max_shard_bytes=1_000_000))
 @Preloads(("tokenmill.inference.batch.shard",))
 def run(config: BatchConfig, task: Task) -> None:
-    """Entry: generate an answer for each row of the shard.
+    """Generate an answer for each row of the shard.
 
     Inputs: the rows, ``documents`` by default; ``checkpoint`` and ``tokenizer``, unless there is an endpoint.
 

@@ -49,7 +49,9 @@ class AverageConfig:
 @role("average")
 @ports(lambda config: Ports(needs=config.inputs, gives=("checkpoint",), packages=("torch",)))
 def run(config: AverageConfig, task: Task) -> None:
-    """Entry: write the weighted mean of checkpoints of one model and tokenizer (sharding mode whole).
+    """Write the weighted mean of checkpoints of one model and tokenizer.
+
+    The job runs as one shard (``mode: whole``).
 
     Raises:
         InputError: there are too few checkpoints, or they are of different models or tokenizers.

@@ -174,7 +174,10 @@ def _estimate(config: NewTokens, request: EstimateRequest) -> JobEstimate:
 @estimator(_estimate)
 @ports(lambda _: Ports(needs=("checkpoint", "tokenizer"), gives=("checkpoint", "tokenizer")))
 def run(config: NewTokens, task: Task) -> None:
-    """Entry: add tokens to a model and its tokenizer; raises what ``add_tokens`` and ``grow_model`` raise."""
+    """Add tokens to a model and its tokenizer.
+
+    It raises what ``add_tokens`` and ``grow_model`` raise.
+    """
     source = checkpoint.open_pieces(task.inputs("checkpoint"))
     old = load_tokenizer(task.inputs("tokenizer"))
     grown = add_tokens(old, config)

@@ -179,7 +179,7 @@ class _Model(Protocol):
 @role("import", model_from="model", tokenizer_from="model")
 @ports(lambda _: Ports(needs=("model",), gives=("checkpoint", "tokenizer")))
 def run_import(config: ModelImportConfig, task: Task) -> None:
-    """Entry: import a model. Input ``model``: the files of a folder, or one ``*.gguf`` file.
+    """Import a model. The input ``model`` has the files of a folder, or one ``*.gguf`` file.
 
     Outputs ``checkpoint/`` and, where the model has one, ``tokenizer/``.
 
@@ -321,7 +321,7 @@ def _split_into_shards(weights: Iterable[tuple[str, Tensor]], limit: int) -> Ite
 @checker(check_export)
 @ports(lambda _: Ports(needs=("checkpoint",), takes=("tokenizer",), gives=("model",)))
 def run_export(config: ModelExportConfig, task: Task) -> None:
-    """Entry: export a Hugging Face folder or a GGUF file. Inputs ``checkpoint`` and usually ``tokenizer``.
+    """Export a Hugging Face folder or a GGUF file. The inputs are ``checkpoint`` and usually ``tokenizer``.
 
     Output ``model/``: weights, configs, tokenizer with its chat template and a model card, or ``model.gguf``,
     for Ollama with a ``Modelfile`` and a card.

@@ -71,7 +71,9 @@ def named_weights(names: Sequence[str], weights: Floats) -> dict[str, float]:
 @role("experiment")
 @ports(lambda _: Ports(needs=("tokens",), takes=("targets", "answers", "tokenizer"), gives=("design",)))
 def run(config: SwarmDesignConfig, task: Task) -> None:
-    """Entry: measure the sources and sample the mixtures of the swarm (sharding mode whole).
+    """Measure the sources and sample the mixtures of the swarm.
+
+    The job runs as one shard (``mode: whole``).
 
     Raises:
         ConfigError: there are too few runs, or the shards are of different tokenizers.

@@ -49,7 +49,9 @@ class MixtureFitConfig:
 @role("experiment")
 @ports(lambda _: Ports(needs=("design", "runs"), gives=("weights", "fit", "design")))
 def run(config: MixtureFitConfig, task: Task) -> None:
-    """Entry: fit a law for each target, and minimise their mean within the caps (sharding mode whole).
+    """Fit a law for each target, and minimise their mean within the caps.
+
+    The job runs as one shard (``mode: whole``).
 
     Raises:
         InputError: too few runs have a result.

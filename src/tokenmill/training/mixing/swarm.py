@@ -34,7 +34,7 @@ class SwarmConfig:
     )
 )
 def run(config: SwarmConfig, task: Task) -> None:
-    """Entry: run this shard's share of the trainings (sharding mode count, best one shard for each).
+    """Run this shard's share of the trainings. Use ``mode: count``, ideally with one shard per training.
 
     Raises:
         TaskStopped: a stop was requested; the next attempt starts the shard over.

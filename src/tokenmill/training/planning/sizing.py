@@ -53,7 +53,9 @@ _DEFAULTS = TrainerConfig()
 @role("size")
 @ports(lambda _: Ports(needs=("tokens",), takes=("heldout",), gives=("size",), packages=("torch",)))
 def run(config: SizingConfig, task: Task) -> None:
-    """Entry: choose the sizes of a training (sharding mode whole).
+    """Choose the model size and the training length that fit a budget.
+
+    The job runs as one shard (``mode: whole``).
 
     Raises:
         ConfigError: no such preset, device or hardware, or no layout fits the GPUs.
@@ -65,7 +67,9 @@ def run(config: SizingConfig, task: Task) -> None:
 @role("experiment")
 @ports(lambda _: Ports(gives=("size",)))
 def run_vocabulary(config: SizingConfig, task: Task) -> None:
-    """Entry: choose the size of the vocabulary for the same budget (sharding mode whole).
+    """Choose the size of the vocabulary for a training budget.
+
+    The job runs as one shard (``mode: whole``).
 
     Raises:
         ConfigError: no such hardware.

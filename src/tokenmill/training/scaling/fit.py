@@ -53,7 +53,9 @@ class LadderFitConfig:
 @role("experiment")
 @ports(lambda _: Ports(needs=("rungs",), gives=("fit", "size")))
 def run(config: LadderFitConfig, task: Task) -> None:
-    """Entry: fit loss, learning rate, batch size and width over compute (sharding mode whole).
+    """Fit loss, learning rate, batch size and width over compute.
+
+    The job runs as one shard (``mode: whole``).
 
     Raises:
         InputError: too few rungs have a result.

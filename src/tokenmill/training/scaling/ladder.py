@@ -67,7 +67,7 @@ class LadderConfig:
 @role("experiment")
 @ports(lambda _: Ports(needs=("tokens", "heldout"), gives=("rungs",), packages=("torch",)))
 def run(config: LadderConfig, task: Task) -> None:
-    """Entry: run this shard's share of the trainings (sharding mode count, best one shard for each).
+    """Run this shard's share of the trainings. Use ``mode: count``, ideally with one shard per training.
 
     Raises:
         InputError: there are too few tokens, or none are held out.

@@ -82,7 +82,7 @@ def _check_environments(config: EnvironmentTasksConfig, *, has_input: bool) -> N
 @role("task_rows")
 @ports(lambda _: Ports(takes=(_INPUT,), gives=("rows",)))
 def run(config: EnvironmentTasksConfig, task: Task) -> None:
-    """Entry: write the rows of all environments; sharding whole.
+    """Write the rows of all environments. The job runs as one shard (``mode: whole``).
 
     Raises:
         ConfigError: a library refuses its options, or the weights need too many rows.
