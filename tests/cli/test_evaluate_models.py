@@ -203,6 +203,30 @@ def test_a_dry_run_asks_a_site_for_its_gpus() -> None:
     assert not Path("runs").exists()
 
 
+def test_resources_in_the_units_of_sbatch() -> None:
+    words = ["plain", "--executor", "slurm", "--site", "example", "--dry-run"]
+    words += ["--gpus", 2, "--time", "1:30:00", "--mem", "20G"]
+    scoring = invoke("evaluate", *words, "--tasks", "piqa").output
+    serving = invoke("serve", *words).output
+    assert "--array=0-1" in scoring
+    assert "--gpus-per-task=2" in serving
+    for script in (scoring, serving):
+        assert script.count("--time=90\n") == 1
+        assert "--cpus-per-task=4" in script
+        assert "--mem-per-cpu=5120M" in script
+    assert "contradict" in invoke("evaluate", *words, "--device", "cpu", code=1).output
+    assert "--gpus 2 --tp 4" in invoke("serve", *words, "--tp", 4, code=1).output
+    assert "add --site" in invoke("serve", "plain", "--time", 5, code=1).output
+
+
+def test_generate_writes_a_new_file_within_a_context() -> None:
+    words = ["generate", "--model", "plain", "--prompt", "a", "--max-model-len", 4, "-o", "out/a.jsonl"]
+    done = invoke(*words)
+    assert "context of 4 tokens" in done.stderr
+    assert json.loads(Path("out/a.jsonl").read_text())["text"] + "\n" == done.stdout
+    assert "exists already" in invoke(*words, code=1).stderr
+
+
 def test_a_recipe_scores_its_model_before_and_after() -> None:
     Path("rows.jsonl").write_text("".join(json.dumps({"prompt": c, "completion": c}) + "\n" for c in "abcd"))
     settings = [

@@ -2,12 +2,13 @@
 
 import json
 from pathlib import Path
+from types import SimpleNamespace
 
 import ledgers
 import pytest
 from typer.testing import CliRunner
 
-from tokenmill import cli, recipes
+from tokenmill import cli, recipes, storage
 from tokenmill.backends.slurm.commands.queue_view import QueueView
 from tokenmill.executors.waiting.submissions import QueuedJob
 from tokenmill.operations.report import collect
@@ -111,3 +112,53 @@ def test_the_logs_of_doctor_are_those_of_its_last_check(tmp_path):
         ledgers.attempt(nodes["doctor"].folder, 0, f"{token}-0", "error")
     attempts = json.loads(invoke("logs", tmp_path, "doctor/0", "--json").stdout)
     assert [each["attempt"] for each in attempts] == ["bb-0"]
+
+
+def write_log(folder, attempt, text):
+    storage.write_atomic(folder.log_url(0, attempt, 0), text.encode())
+
+
+def test_following_waits_for_a_start_and_goes_on_after_a_failure(tmp_path, monkeypatch):
+    folder = make_job(tmp_path)
+    folder.ensure_plan()
+    ledgers.launch(folder, "aa")
+    steps = [
+        ("aa-0", "running", "a\nb\nc\n"),
+        ("aa-0", "error", "a\nb\nc\nd\n"),
+        ("aa-1", "running", "e\n"),
+        ("aa-1", "stopped", "e\nf\n"),
+    ]
+
+    def advance(seconds):
+        name, outcome, text = steps.pop(0)
+        write_log(folder, name, text)
+        ledgers.attempt(folder, 0, name, outcome)
+
+    for module in ("cli", "operations"):
+        monkeypatch.setattr(f"tokenmill.{module}.attach.time", SimpleNamespace(sleep=advance))
+    monkeypatch.setattr("tokenmill.cli.queue.Queue.is_active", lambda self: bool(steps))
+    done = invoke("logs", tmp_path, "-f", "-n", 2)
+    assert done.stdout.split() == list("bcdef"), done.output
+    assert "outcome: error" in done.stderr
+
+
+@pytest.mark.parametrize("options", [["-n1"], ["-fn1"]])
+def test_the_tail_of_an_ended_run_needs_no_job(options, replaced, tmp_path):
+    write_log(make_job(tmp_path, plain=True), "bb-0", "first\nlast\n")
+    assert invoke("logs", tmp_path, *options).stdout.endswith("bb-0 stopped\nlast\n")
+
+
+def test_status_alone_and_of_one_job(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    make_job(tmp_path / "runs/mine")
+    assert "runs/mine" in invoke("status", "-q").stdout
+    assert "train" in invoke("status", "mine", "--job", "train").stdout
+    assert invoke("status", "mine", "--job", "other").exit_code == 1
+
+
+def test_an_error_is_json_too_and_hides_secrets(tmp_path, monkeypatch):
+    monkeypatch.setenv("MY_TOKEN", 'very"secret-value')
+    done = invoke("logs", tmp_path / 'very"secret-value', "--json")
+    assert done.exit_code == 1
+    assert done.stderr.startswith(f"error: {json.loads(done.stdout)['error']['what']}")
+    assert "secret-value" not in done.output

@@ -131,6 +131,20 @@ def test_bad_rows_are_found_before_the_import():
     assert not Path("runs/bad").exists()
 
 
+def test_no_held_out_row_is_said_before_the_training():
+    printed = tune("one", "heldout_share=0.0001", "heldout_examples=4")
+    assert printed.index("No row is held out") < printed.index("import-model: ")
+    assert "no validation loss" in invoke("alerts", "one")
+
+
+def test_plan_fails_on_a_stop_only_if_asked(monkeypatch):
+    words = ["plan", "sft", *(f"--set={each}" for each in SETTINGS)]
+    invoke(*words, "--check")
+    monkeypatch.setattr("tokenmill.api.plan_view._find_other_stops", lambda *_: ["too little memory"])
+    invoke(*words)
+    assert "too little memory" in invoke(*words, "--check", code=1)
+
+
 def test_imports_are_shared_and_gc_frees_what_can_go(monkeypatch):
     tune("a")
     tune("b")

@@ -68,7 +68,10 @@ _NO_PERMISSIONS = _Permissions()
 def export(
     model: ModelArgument,
     folder: Annotated[
-        str, typer.Argument(help="A new or empty folder, a new file NAME.gguf, or hf://OWNER/NAME.")
+        str,
+        typer.Argument(
+            metavar="OUTPUT", help="A new or empty folder, a new file NAME.gguf, or hf://OWNER/NAME."
+        ),
     ],
     kind: Annotated[
         str,

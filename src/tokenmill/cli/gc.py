@@ -63,7 +63,7 @@ class _Request:
 
 @command
 def gc(
-    run_dir: Annotated[str, typer.Argument(help="A run, or a folder of runs.")],
+    run_dir: Annotated[str, typer.Argument(metavar="RUN", help="A run, or a folder of runs.")],
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only list what would be removed.")] = False,
     *,
     release: Annotated[
@@ -81,6 +81,7 @@ def gc(
             "command does not ask and cannot be undone, so try --dry-run first.",
         ),
     ] = False,
+    yes: Annotated[bool, typer.Option("--yes", hidden=True)] = False,  # as in `remove`; gc never asks
     placement: PlacementOptions,
     output: Output,
 ) -> None:

@@ -14,7 +14,7 @@ from tokenmill.quantities import parse_duration, parse_size
 
 __all__: list[str] = []
 
-_OPTIONS = {"gpus": "--gpus", "tasks": "--gpus", "time_seconds": "--time", "memory_bytes": "--mem"}
+_OPTIONS = {"tasks": "--gpus", "segments": "--time", "time_seconds": "--time", "memory_bytes": "--mem"}
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -87,7 +87,10 @@ class ServerOptions:
     port_file: Annotated[
         str,
         typer.Option(
-            "--port-file", hidden=True, help="For a job: file that gets the port when the model is loaded."
+            "--port-file",
+            metavar="FILE",
+            hidden=True,
+            help="For a job: file that gets the port when the model is loaded.",
         ),
     ] = ""
 
@@ -168,6 +171,8 @@ def _apply_limits(options: JobOptions, resources: ResourceOptions) -> JobOptions
         raise ConfigError(
             "only a server that runs as a SLURM job has limits", where="--time, --mem", fix="add --site NAME"
         )
+    if resources.time:
+        limits["segments"] = 1  # a second segment would serve for as long again
     return replace(options, overrides=with_resources("jobs.serve", limits, options.overrides))
 
 

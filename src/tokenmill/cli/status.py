@@ -44,12 +44,12 @@ _NUM_EVENTS = 5
 @command
 def status(
     run_dir: Annotated[
-        str,
+        str | None,
         typer.Argument(
             metavar="[RUN]",
             help="A run, or a folder of runs. The default is runs/, or the run that you are in.",
         ),
-    ] = "",
+    ] = None,
     watch: Annotated[
         bool,
         typer.Option(
@@ -68,7 +68,7 @@ def status(
 
     With --quiet, only the states are printed.
     """
-    run_dir = run_dir or find_default_runs()
+    run_dir = find_default_runs() if run_dir is None else run_dir
     if not folders and is_run(storage.absolute(run_dir)):
         _show_run(run_dir, prometheus, output, job, watch=watch)
         return

@@ -4,6 +4,7 @@ import os
 import re
 from typing import Any
 
+from tokenmill.api.options import print_warning
 from tokenmill.api.typed_paths import expand_path
 from tokenmill.run_folder.files.paths import is_run
 
@@ -11,6 +12,8 @@ __all__: list[str] = []
 
 _RUNS_FOLDER = "runs"
 _PATH_METAVAR = re.compile(r"\b(FILE|FOLDER|DIR|PATH|MODEL|RUN|SCENARIO)\b")
+_SET_VARIABLE = re.compile(r"(?!inputs\.)([\w.-]+)=(\$\{?[A-Z_]+\}?)/")
+"""An input is left out, since a wrong path of one is an error."""
 _PATHS = {"run_dir", "recipe", "site", "hardware", "folder", "folders", "source", "shard", "name"}
 """Parameters that take a path although their placeholder does not say so."""
 _RUNS = {"run_dir", "folders", "model", "models", "shard", "paths", "first", "second"}
@@ -28,6 +31,11 @@ def resolve_value(parameter: Any, text: str, *, finds_runs: bool = True) -> str:
     where = (metavar or parameter.name.upper()) if is_argument else parameter.opts[0]
     if parameter.name == "tasks":
         return ",".join(expand_path(part, where) for part in text.split(","))
+    if parameter.name == "overrides" and (literal := _SET_VARIABLE.match(text)):
+        print_warning(
+            f"warning: --set {literal[1]} keeps {literal[2]} as literal text. "
+            "For a path, use double quotes, so that the shell expands the variable."
+        )
     if parameter.name == "overrides" or not (parameter.name in _PATHS or _PATH_METAVAR.search(metavar)):
         return text  # only the recipe knows which values of --set are paths
     label = ""
