@@ -34,7 +34,9 @@ def invoke(*words: str) -> Result:
 
 
 def run(*words: str, executor: str = "local") -> Result:
-    inputs = ["--set", "inputs.lines=lines ü.jsonl", "--executor", executor]
+    inputs = ["--set", "inputs.lines=lines ü.jsonl"]
+    if "--executor" not in words:
+        inputs += ["--executor", executor]
     return invoke("run", str(RECIPES / "words.yaml"), "--run-dir", "run ü", *inputs, *words)
 
 
@@ -269,7 +271,7 @@ def test_other_mistakes(world):
     assert invoke("report", "nowhere").exit_code == 1
     assert invoke("run").exit_code == 2
     assert invoke("runn").exit_code == 2
-    assert invoke("status").exit_code == 2
+    assert invoke("report").exit_code == 2
     run()
     assert "did you mean 'split'" in invoke("logs", "run ü", "splt").stderr
     assert "a number below 5" in invoke("logs", "run ü", "split/5").stderr

@@ -105,16 +105,16 @@ def local_path(url: str) -> Path:
     """
     if not is_local(url):
         raise StorageError("a local path is needed", got=url, fix="name a folder on a shared file system")
-    return Path(url.removeprefix("file://"))
+    return Path(_path_of(url))
 
 
 def _path_of(url: str) -> str:
-    return url.removeprefix("file://")
+    return os.path.expanduser(url.removeprefix("file://"))  # a path in a recipe passes no shell or command
 
 
 def absolute(url: str) -> str:
     """Absolute form of a path; URLs with a protocol stay as they are."""
-    return str(local_path(url).expanduser().absolute()) if is_local(url) else url.rstrip("/")
+    return str(local_path(url).absolute()) if is_local(url) else url.rstrip("/")
 
 
 def join(base: str, *parts: str) -> str:

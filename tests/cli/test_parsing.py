@@ -14,6 +14,7 @@ import pytest
 from lib.reference.commands import _find_source, _walk_commands
 from typer.main import get_command
 
+from tokenmill import storage
 from tokenmill.api.arguments import path_text
 from tokenmill.cli import COMMANDS, app
 from tokenmill.cli.command import TokenmillCommand
@@ -225,6 +226,13 @@ def test_what_cannot_be_expanded_is_refused_unless_it_exists(folder, message):
     assert message in invoke(f"run a --run-dir={folder}/a", 1).stderr
     Path(folder).mkdir()
     assert parse(f"run a --run-dir={folder}/a")["run_dir"] == f"{folder}/a"
+
+
+def test_a_tilde_in_a_recipe_makes_no_folder(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    storage.write_atomic("~/out/a", b"a")
+    assert storage.read_bytes("~/out/a") == Path("home/out/a").read_bytes()
+    assert not Path("~").exists()
 
 
 def test_a_name_means_a_run_only_where_it_can_mean_nothing_else():

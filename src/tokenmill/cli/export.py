@@ -62,6 +62,24 @@ class _Permissions:
 
 
 _NO_PERMISSIONS = _Permissions()
+_FormatOption = Annotated[
+    str,
+    typer.Option(
+        "--format",
+        help="Choose folder (Hugging Face), adapter (PEFT), gguf or ollama. The default is gguf for a "
+        "name that ends in .gguf, and otherwise folder.",
+    ),
+]
+_DtypeOption = Annotated[
+    str,
+    typer.Option(
+        "--dtype",
+        "--quantization",
+        help="Store the weights as auto (no rounding), float32, bfloat16 or nf4. GGUF also has q8_0, "
+        "q5_0, q4_1 and q4_0. With llama-quantize installed, it has q6_k, q5_k_m, q4_k_m and "
+        "q3_k_m too.",
+    ),
+]
 
 
 @command
@@ -73,24 +91,8 @@ def export(
             metavar="OUTPUT", help="A new or empty folder, a new file NAME.gguf, or hf://OWNER/NAME."
         ),
     ],
-    kind: Annotated[
-        str,
-        typer.Option(
-            "--format",
-            help="Choose folder (Hugging Face), adapter (PEFT), gguf or ollama. The default is gguf for a "
-            "name that ends in .gguf, and otherwise folder.",
-        ),
-    ] = "",
-    dtype: Annotated[
-        str,
-        typer.Option(
-            "--dtype",
-            "--quantization",
-            help="Store the weights as auto (no rounding), float32, bfloat16 or nf4. GGUF also has q8_0, "
-            "q5_0, q4_1 and q4_0. With llama-quantize installed, it has q6_k, q5_k_m, q4_k_m and "
-            "q3_k_m too.",
-        ),
-    ] = "auto",
+    kind: _FormatOption = "",
+    dtype: _DtypeOption = "auto",
     tokenizer: Annotated[
         str,
         typer.Option(

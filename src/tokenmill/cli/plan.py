@@ -68,11 +68,7 @@ def plan(
     run_dir = choose_run_dir(recipe, run_dir)
     overrides = [*parse_overrides(overrides), *recipes.overrides_of_options(foresight.sweep or ())]
     has_pilot = rehearsal.pilot or rehearsal.pilot_share > 0
-    if has_pilot and foresight.only_layouts:
-        raise ConfigError("--only-layouts has no pilot", where="--pilot", fix="leave one of the two out")
-    if foresight.check and (has_pilot or rehearsal.simulate or foresight.only_layouts):
-        fix = "leave out --pilot, --simulate and --only-layouts"
-        raise ConfigError("only an ordinary plan looks for stops", where="--check", fix=fix)
+    _refuse_conflicts(foresight, rehearsal, has_pilot=has_pilot)
     if rehearsal.simulate and not has_pilot:
         show_simulation(output, recipe, overrides, run_dir, rehearsal)
         return
@@ -106,6 +102,14 @@ def plan(
         show_simulation(output, recipe, overrides, run_dir, rehearsal, sizes)
     else:
         show_prediction(output, found, run_dir, placement)
+
+
+def _refuse_conflicts(foresight: PlanOptions, rehearsal: SimulationOptions, *, has_pilot: bool) -> None:
+    if has_pilot and foresight.only_layouts:
+        raise ConfigError("--only-layouts has no pilot", where="--pilot", fix="leave one of the two out")
+    if foresight.check and (has_pilot or rehearsal.simulate or foresight.only_layouts):
+        fix = "leave out --pilot, --simulate and --only-layouts"
+        raise ConfigError("only an ordinary plan looks for stops", where="--check", fix=fix)
 
 
 def _warn_of_other_inputs(recipe: Recipe, run_dir: str, view: PlanView) -> None:

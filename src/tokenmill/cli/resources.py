@@ -19,7 +19,7 @@ _OPTIONS = {"tasks": "--gpus", "segments": "--time", "time_seconds": "--time", "
 
 @dataclass(frozen=True, kw_only=True)
 class ResourceOptions:
-    """What a job asks for, in the units of ``sbatch``."""
+    """The resources of a job, in the units of ``sbatch``."""
 
     gpus: Annotated[
         int | None,

@@ -138,11 +138,7 @@ def serve(
         if loaded.tuning.get("system_prompt") and not output.quiet:
             print("The model was trained with a system prompt, which clients must send.", file=sys.stderr)
         service = Service(loaded, max_requests=max_requests, batcher=batcher)
-        shown = f"[{host}]" if ":" in host else host
-        address = f"http://{shown}:{listening.getsockname()[1]}"
-        print(f"{service.model.name} at {address}; OpenAI's API at {address}/v1", file=sys.stderr)
-        if server_options.port_file:
-            storage.write_atomic(server_options.port_file, storage.dump_json(listening.getsockname()[1]))
+        _announce(service, server_options, listening.getsockname()[1])
         app = make_app(
             service,
             key=key,
@@ -152,6 +148,14 @@ def serve(
             sampling_defaults=defaults,
         )
         _run(service, app, listening, "warning" if output.quiet else "info")
+
+
+def _announce(service: "Service", options: ServerOptions, port: int) -> None:
+    shown = f"[{options.host}]" if ":" in options.host else options.host
+    address = f"http://{shown}:{port}"
+    print(f"{service.model.name} at {address}; OpenAI's API at {address}/v1", file=sys.stderr)
+    if options.port_file:
+        storage.write_atomic(options.port_file, storage.dump_json(port))
 
 
 def _apply_gpus(options: ModelLoadOptions, resources: ResourceOptions) -> ModelLoadOptions:

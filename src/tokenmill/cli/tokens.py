@@ -25,17 +25,20 @@ class _File(NamedTuple):
     url: str
 
 
+_TokenizerOption = Annotated[
+    str,
+    typer.Option(
+        "--tokenizer",
+        metavar="FILE",
+        help="Decode with this tokenizer.json. Without a tokenizer, token ids are shown.",
+    ),
+]
+
+
 @command
 def tokens(
     shard: Annotated[str, typer.Argument(help="A file of tokens or of examples, or a run with examples.")],
-    tokenizer: Annotated[
-        str,
-        typer.Option(
-            "--tokenizer",
-            metavar="FILE",
-            help="Decode with this tokenizer.json. Without a tokenizer, token ids are shown.",
-        ),
-    ] = "",
+    tokenizer: _TokenizerOption = "",
     end_token: Annotated[
         str, typer.Option("--end-token", metavar="TOKEN", help="Name the token that ends a document.")
     ] = END_TOKEN,

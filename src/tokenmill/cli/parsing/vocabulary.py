@@ -113,7 +113,7 @@ class Advice(NamedTuple):
 
     reason: str
     words: str = ""
-    """What to type in its place. For an option, ``{}`` stands for the value."""
+    """The words to type instead. For an option, ``{}`` stands for the value."""
     is_flag: bool = False
 
 
