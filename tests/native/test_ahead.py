@@ -35,11 +35,10 @@ def test_nothing_starts_where_nothing_is_missing(monkeypatch: pytest.MonkeyPatch
     ahead.compile_ahead(["gopher_quality"])
 
 
-def test_children_work_and_progress_is_printed(tmp_path: Path) -> None:
+def test_children_work_and_one_line_is_printed(tmp_path: Path) -> None:
     program = f"""
 from pathlib import Path
 from tokenmill.native import ahead
-ahead._PROGRESS_SECONDS = 0
 ahead._compile([Path({str(tmp_path)!r}, str(number)).touch for number in range(5)])
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
