@@ -116,7 +116,7 @@ class PrepareConfig:
 @ports(lambda _: Ports(needs=("rows", "tokenizer"), gives=("examples", "tokenizer"), packages=("jinja2",)))
 @workload(lambda _: Workload(over="rows", max_shard_bytes=16_000_000, outputs={"tokenizer": 0}))
 def run(config: PrepareConfig, task: Task) -> None:
-    """Entry: tokenize the shard's rows.
+    """Tokenize the shard's rows.
 
     Raises:
         ConfigError: the model has no chat template.
@@ -142,10 +142,11 @@ def run(config: PrepareConfig, task: Task) -> None:
         write_tokenizer(task, tokenizer)
 
 
-def try_rows(config: PrepareConfig, task: Task, tokenizer: Tokenizer) -> None:
-    """Raise what ``run`` would raise for the shard with this tokenizer; no output is written."""
-    for _ in _examples(config, task, _tokenizer(config, task, tokenizer), {}):
-        pass
+def try_rows(config: PrepareConfig, task: Task, tokenizer: Tokenizer) -> int:
+    """Return the number of held-out examples, or raise what ``run`` would raise; no output is written."""
+    return sum(
+        is_heldout for is_heldout, _ in _examples(config, task, _tokenizer(config, task, tokenizer), {})
+    )
 
 
 def write_tokenizer(task: Task, tokenizer: Tokenizer) -> None:

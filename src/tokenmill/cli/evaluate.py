@@ -27,6 +27,7 @@ from tokenmill.api.evaluation_results import (
 )
 from tokenmill.cli.command import Output, SetOption, app, command
 from tokenmill.cli.evaluate_models import evaluate_models
+from tokenmill.cli.parsing.path_values import find_run
 from tokenmill.config import Values, build, override
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.analysis import leaderboard as boards
@@ -64,7 +65,8 @@ class _EvaluateGroup(TyperGroup):
 
     def is_subcommand(self, word: str) -> bool:
         """Whether a first word is meant as a subcommand, even if it is mistyped."""
-        is_typo = word.isalpha() and not os.path.lexists(word) and bool(nearest(word, self.commands))
+        is_path = os.path.lexists(find_run(word))
+        is_typo = word.isalpha() and not is_path and bool(nearest(word, self.commands))
         return word in self.commands or is_typo
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
@@ -89,7 +91,9 @@ app.add_typer(group, name="evaluate")
 subcommand = functools.partial(command, group=group)
 subcommand(evaluate_models)
 
-PageOption = Annotated[str, typer.Option("--page", metavar="FILE", help="Write an HTML page as well.")]
+PageOption = Annotated[
+    str, typer.Option("--output", "--page", metavar="FILE", help="Write an HTML page as well.")
+]
 _LINE = "─" * 60
 _END_CHARACTERS = 12
 
@@ -100,7 +104,8 @@ def signal(
         list[str],
         typer.Argument(
             metavar="[DATA/SEED=]PATH...",
-            help="Results of a training's checkpoints, such as web/0=run-a, web/1=run-b, 'books/0=c/*.json'.",
+            help="The scores of each training's checkpoints, such as web/0=run-a, web/1=run-b or "
+            "'books/0=c/*.json'.",
         ),
     ],
     page: PageOption = "",
@@ -144,8 +149,15 @@ def _training(model: NamedResults) -> tuple[str, str]:
 
 @subcommand
 def compare(
-    first: Annotated[str, typer.Argument(metavar="PATH", help="Details of a model, or a run with one.")],
-    second: Annotated[str, typer.Argument(metavar="PATH", help="Those of another on the same items.")],
+    first: Annotated[
+        str,
+        typer.Argument(
+            metavar="PATH", help="The evaluation run of the first model, or its files of details."
+        ),
+    ],
+    second: Annotated[
+        str, typer.Argument(metavar="PATH", help="The same for the second model, scored on the same items.")
+    ],
     changes: SetOption = None,
     *,
     output: Output,
@@ -171,13 +183,18 @@ def compare(
 
 @subcommand
 def leaderboard(
-    paths: Annotated[list[str], typer.Argument(metavar="[NAME=]PATH...", help="Results of models.")],
+    paths: Annotated[
+        list[str], typer.Argument(metavar="[NAME=]PATH...", help="Evaluation runs, or files of results.")
+    ],
     page: PageOption = "",
     changes: SetOption = None,
     *,
     output: Output,
 ) -> None:
-    """Rank models by their results; models without a significant difference share a rank."""
+    """Rank models by their scores.
+
+    Models without a significant difference share a rank.
+    """
     config = _config(boards.LeaderboardConfig, changes)
     models = _models(paths)
     board = boards.board_of(models, config)
@@ -232,10 +249,23 @@ class TaskPromptOptions:
     """Options for the prompts of benchmarks."""
 
     suite: Annotated[str, typer.Option("--suite", metavar="NAME", help="Use this suite's prompts.")] = ""
-    shots: Annotated[str, typer.Option("--shots", metavar="FILE", help="Rows for few-shot examples.")] = ""
+    shots: Annotated[
+        str,
+        typer.Option(
+            "--shots", metavar="N|FILE", help="Use N few-shot examples. A file is read as by --shots-file."
+        ),
+    ] = ""
+    shots_file: Annotated[
+        str, typer.Option("--shots-file", metavar="FILE", help="Take the few-shot examples from this file.")
+    ] = ""
     definitions: Annotated[
         list[str] | None,
-        typer.Option("--task", metavar="FILE", help="A custom task definition; repeatable."),
+        typer.Option(
+            "--task-file",
+            "--task",
+            metavar="FILE",
+            help="Read a custom task from this file. You can repeat this option.",
+        ),
     ] = None
     changes: SetOption = None
 
@@ -245,32 +275,38 @@ class TaskPromptOptions:
         Raises:
             ConfigError: there is no such benchmark or suite, or a definition is wrong.
         """
-        asks = {name or OTHERS: _config(PromptingConfig, self.changes)} if self.changes else {}
+        is_count = self.shots.isdecimal() and not os.path.lexists(self.shots)
+        changes = [f"num_shots={self.shots}"] if is_count else []
+        changes += self.changes or ()
+        files = [self.shots_file] if is_count else [self.shots_file, self.shots]
+        asks = {name or OTHERS: _config(PromptingConfig, changes)} if changes else {}
         definitions = [piece_of(path) for path in self.definitions or ()]
-        shots = [piece_of(self.shots)] if self.shots else []
+        shots = [piece_of(file) for file in files if file]
         return TaskManager(self.suite, {"*": name} if name else {}, asks, definitions, shots)
 
 
 @subcommand
 def tasks(
-    name: Annotated[str, typer.Argument(metavar="[NAME]", help="Only this benchmark.")] = "",
+    name: Annotated[str, typer.Argument(metavar="[NAME]", help="Show only this benchmark.")] = "",
     row: Annotated[
         str, typer.Option("--row", metavar="FILE", help="Print the prompt of a row of this file.")
     ] = "",
-    number: Annotated[int, typer.Option("--number", min=0, help="Which row, from 0.")] = 0,
+    number: Annotated[
+        int, typer.Option("--offset", "--number", metavar="N", min=0, help="Skip the first N rows of --row.")
+    ] = 0,
     *,
     asking: TaskPromptOptions,
     output: Output,
 ) -> None:
-    """Show the benchmarks that are known; with ``--row`` print a prompt exactly as a model sees it.
+    """List the benchmarks and suites, or print a prompt exactly as a model sees it.
 
-    ``--set formulation=letters`` and ``--set num_shots=5`` change the prompt.
+    To print a prompt, give --row FILE. `--shots 5` and `--set formulation=letters` change the prompt.
     """
     asker = asking.asker(name)
     if row:
         item = next(itertools.islice(asker.read(piece_of(row)), number, None), None)
         if item is None:
-            raise InputError("the file has no such row", where=row, got=f"--number {number}")
+            raise InputError("the file has no such row", where=row, got=f"--offset {number}")
         value = asdict(item) | {"prompt": item.prefix + item.query}
         output.show(value, lambda: _print_item(item), quiet=item.prefix + item.query)
         return

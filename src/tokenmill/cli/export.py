@@ -38,6 +38,13 @@ __all__ = ["export"]
 _EXPORTED = r".+\.(safetensors|gguf|json|jinja|model)|README\.md|Modelfile"
 """Pattern of the files of an export; a user may have put others into the folder meanwhile."""
 _FORMATS = ("folder", "adapter", "gguf", "ollama")
+_OTHER_FORMAT_NAMES = {
+    "hf": "folder",
+    "huggingface": "folder",
+    "safetensors": "folder",
+    "peft": "adapter",
+    "lora": "adapter",
+}
 _PUBLISHED_PROMPT = (
     "warning: The Modelfile has the training's system prompt or texts among its template options, so anyone "
     "who can read the repository can read them. To upload the model without them: --format gguf"
@@ -55,39 +62,55 @@ class _Permissions:
 
 
 _NO_PERMISSIONS = _Permissions()
+_FormatOption = Annotated[
+    str,
+    typer.Option(
+        "--format",
+        help="Choose folder (Hugging Face), adapter (PEFT), gguf or ollama. The default is gguf for a "
+        "name that ends in .gguf, and otherwise folder.",
+    ),
+]
+_DtypeOption = Annotated[
+    str,
+    typer.Option(
+        "--dtype",
+        "--quantization",
+        help="Store the weights as auto (no rounding), float32, bfloat16 or nf4. GGUF also has q8_0, "
+        "q5_0, q4_1 and q4_0. With llama-quantize installed, it has q6_k, q5_k_m, q4_k_m and "
+        "q3_k_m too.",
+    ),
+]
 
 
 @command
 def export(
     model: ModelArgument,
     folder: Annotated[
-        str, typer.Argument(help="A new or empty folder, a new file NAME.gguf, or hf://OWNER/NAME.")
+        str,
+        typer.Argument(
+            metavar="OUTPUT", help="A new or empty folder, a new file NAME.gguf, or hf://OWNER/NAME."
+        ),
     ],
-    kind: Annotated[
-        str,
-        typer.Option(
-            "--format", help="folder (Hugging Face), adapter (PEFT), gguf or ollama; by default by name."
-        ),
-    ] = "",
-    dtype: Annotated[
-        str,
-        typer.Option(
-            "--dtype",
-            help="auto (no rounding), float32, bfloat16, nf4; for GGUF also q8_0, q5_0, q4_1, q4_0, "
-            "and by llama-quantize q6_k, q5_k_m, q4_k_m, q3_k_m.",
-        ),
-    ] = "auto",
+    kind: _FormatOption = "",
+    dtype: _DtypeOption = "auto",
     tokenizer: Annotated[
-        str, typer.Option("--tokenizer", metavar="FILE", help="Its tokenizer, if it has none beside it.")
+        str,
+        typer.Option(
+            "--tokenizer", metavar="FILE", help="Use this tokenizer if none is stored with the model."
+        ),
     ] = "",
     *,
     permissions: _Permissions = _NO_PERMISSIONS,
     output: Output,
 ) -> None:
-    """Write a model as a Hugging Face folder, a LoRA adapter or a GGUF file, for Ollama or to the Hub."""
+    """Export a model as a Hugging Face folder, a LoRA adapter, a GGUF file or an Ollama model.
+
+    To upload the model to the Hub, give hf://OWNER/NAME as the destination.
+    """
     allow_imports(permissions.allow_modules or ())
     url, is_file = storage.absolute(folder).rstrip("/"), folder.endswith(".gguf")
-    kind = kind or ("gguf" if is_file else "folder")
+    dtype = dtype.lower()  # llama.cpp and Ollama write Q4_K_M
+    kind = _OTHER_FORMAT_NAMES.get(kind, kind) or ("gguf" if is_file else "folder")
     _check_target(url, kind, is_file=is_file, public=permissions.public)
     port = "adapter" if kind == "adapter" else "checkpoint"
     source = _source(model, port)

@@ -46,6 +46,10 @@ class PlanOptions(EstimateOptions):
             "--details", help="Show tables and scripts after the summary; the default into a pipe or file."
         ),
     ] = False
+    check: Annotated[
+        bool,
+        typer.Option("--check", help="Exit with code 1 if the plan finds something that would stop the run."),
+    ] = False
 
 
 @recipe_command
@@ -68,8 +72,7 @@ def plan(
     of_flags = read_flag_overrides(recipe, placement, is_plan=True)
     overrides = [*of_flags, *parse_overrides(overrides), *recipes.overrides_of_options(foresight.sweep or ())]
     has_pilot = rehearsal.pilot or rehearsal.pilot_share > 0
-    if has_pilot and foresight.only_layouts:
-        raise ConfigError("--only-layouts has no pilot", where="--pilot", fix="leave one of the two out")
+    _refuse_conflicts(foresight, rehearsal, has_pilot=has_pilot)
     if rehearsal.simulate and not has_pilot:
         show_simulation(output, recipe, overrides, run_dir, rehearsal)
         return
@@ -88,9 +91,11 @@ def plan(
         if is_default_folder:
             _warn_of_other_inputs(loaded, run_dir, view)
         if not has_pilot:
-            show_plan(
+            shown = show_plan(
                 output, loaded, run_dir, make_executor(placement, only_look=True), foresight.hardware, view
             )
+            if foresight.check and shown.summary["stops"]:
+                raise typer.Exit(1)
             return
     download_models(loaded, run_dir)
     from tokenmill.cli.pilot import run_pilot, show_prediction  # deferred: it imports the whole driver
@@ -101,6 +106,14 @@ def plan(
         show_simulation(output, recipe, overrides, run_dir, rehearsal, sizes)
     else:
         show_prediction(output, found, run_dir, placement)
+
+
+def _refuse_conflicts(foresight: PlanOptions, rehearsal: SimulationOptions, *, has_pilot: bool) -> None:
+    if has_pilot and foresight.only_layouts:
+        raise ConfigError("--only-layouts has no pilot", where="--pilot", fix="leave one of the two out")
+    if foresight.check and (has_pilot or rehearsal.simulate or foresight.only_layouts):
+        fix = "leave out --pilot, --simulate and --only-layouts"
+        raise ConfigError("only an ordinary plan looks for stops", where="--check", fix=fix)
 
 
 def _warn_of_other_inputs(recipe: Recipe, run_dir: str, view: PlanView) -> None:

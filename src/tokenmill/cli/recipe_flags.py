@@ -9,12 +9,12 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 import typer
-from typer.core import TyperCommand
 
 from tokenmill import config, recipes
 from tokenmill.api.flags import resolve_flags
 from tokenmill.api.placement import PlacementOptions
-from tokenmill.cli.command import command, show_errors
+from tokenmill.cli.command import TokenmillCommand, command, refuse_usage, show_errors
+from tokenmill.cli.parsing.words import find_other_names, is_argument
 from tokenmill.cli.recipe_text import print_recipe_help
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.keys.standard import ALL_OPTIONS, find_standard_name
@@ -109,13 +109,15 @@ def _take_values(flag: TypedFlag, rest: list[str], *, has_recipe: bool) -> Typed
     return replace(flag, words=tuple(words))
 
 
-class RecipeCommand(TyperCommand):
+class RecipeCommand(TokenmillCommand):
     """A command whose one argument is a recipe, or a run that has one."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Set the recipe's flags aside, and answer ``RECIPE --help`` with them."""
-        options: list[Any] = [each for each in self.get_params(ctx) if each.param_type_name == "option"]
+        options: list[Any] = [each for each in self.get_params(ctx) if not is_argument(each)]
         takes_value = {name: not each.is_flag for each in options for name in each.opts + each.secondary_opts}
+        for name, each in find_other_names(self.full_name, self.params).items():
+            takes_value[name] = is_argument(each) or not each.is_flag
         line = ctx.meta["line"] = split_words(args, takes_value)
         names_recipe = bool(line.arguments) and self.name != "resume"
         if names_recipe and not set(ctx.help_option_names).isdisjoint(line.own_words):
@@ -125,8 +127,8 @@ class RecipeCommand(TyperCommand):
         if names_recipe and len(line.arguments) > 1:
             recipe, *others = line.arguments
             example = shlex.join(["tokenmill", str(self.name), recipe, "--data", *others])
-            ctx.fail(f"Inputs have flags, such as --data and --model. Try `{example}`.")
-        return super().parse_args(ctx, list(line.own_words))  # it empties the list that it is given
+            refuse_usage(ctx, f"Inputs have flags, such as --data and --model. Try `{example}`.")
+        return super().parse_args(ctx, line.own_words)
 
     def invoke(self, ctx: Any) -> Any:
         """Run the command with its flags at hand."""

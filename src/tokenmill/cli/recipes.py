@@ -76,10 +76,9 @@ def recipes(
     if copy is None:
         output.show(about, lambda: print_recipe(about), about["command"])
         return
-    target = os.path.expanduser(copy)  # shells leave the tilde of --copy=~/FILE
-    _write_copy(about["file"], about["name"], target)
-    copied = describe_recipe(target)
-    output.show(copied, lambda: _print_copy(copied, target), target)
+    _write_copy(about["file"], about["name"], copy)
+    copied = describe_recipe(copy)
+    output.show(copied, lambda: _print_copy(copied, copy), copy)
 
 
 def _list() -> list[dict[str, str]]:

@@ -70,7 +70,7 @@ def resume(
 ) -> None:
     """Continue a run and retry failed shards, with the values, executor and frozen code that it last had.
 
-    It takes the flags of `run`, as in: tokenmill resume runs/sft --time 24:00:00
+    It takes the flags of `run`, which `tokenmill run RECIPE --help` lists.
     """
     confirm_run(run_dir)
     given = asdict(placement)
@@ -112,7 +112,7 @@ def _resolve_flags(run_dir: str, placement: PlacementOptions, *, is_plan: bool) 
     overrides = line.resolve(read_recipe_values(run_dir), placement, is_plan=is_plan)
     if sys.argv[1:2] == ["resume"]:
         # The command may start again under the run's frozen code, which may know only --set.
-        sys.argv[2:] = [*(word for each in overrides for word in ("--set", each)), *line.own_words]
+        sys.argv[2:2] = [word for each in overrides for word in ("--set", each)]
     return overrides
 
 

@@ -46,13 +46,9 @@ def run(
 ) -> None:
     """Run a recipe, or continue a run; complete jobs are left as they are.
 
-    \b
-    tokenmill run sft --model MODEL --data rows.jsonl --lora
-    tokenmill run sft --model MODEL --data rows.jsonl --partition gpu --gpus 8
-
     `tokenmill run RECIPE --help` lists the flags of a recipe, and those of sbatch, such as --nodes and
     --time.
-    """  # noqa: D301
+    """
     of_flags = read_flag_overrides(recipe, placement, is_plan=manner.dry_run)
     overrides = [*of_flags, *parse_overrides(overrides), *recipes.overrides_of_options(manner.sweep or ())]
     folder = choose_run_dir(recipe, run_dir)

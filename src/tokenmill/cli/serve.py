@@ -7,7 +7,7 @@ import secrets
 import socket
 import sys
 import threading
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -18,6 +18,7 @@ from tokenmill.api.model_options import ModelLoadOptions
 from tokenmill.api.used_weights import print_origin
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.generate import ModelArgument, TemplateOption
+from tokenmill.cli.resources import NO_RESOURCES, ResourceOptions, with_resources
 from tokenmill.cli.serve_job import JobOptions, arguments_of, submit
 from tokenmill.cli.trained_prompt import choose_template_options
 from tokenmill.errors import ConfigError, EndpointError, GangError, InputError
@@ -45,25 +46,38 @@ _FAILURE_SECONDS = 20
 class ServerOptions:
     """Options of the server."""
 
-    host: Annotated[str, typer.Option("--host", help="Address to listen on.")] = "127.0.0.1"
-    port: Annotated[int, typer.Option("--port", min=0, max=65535, help="Port; 0: any free one.")] = 8000
+    host: Annotated[str, typer.Option("--host", help="Listen on this address.")] = "127.0.0.1"
+    port: Annotated[
+        int, typer.Option("--port", min=0, max=65535, help="Listen on this port. 0 takes any free port.")
+    ] = 8000
     api_key_file: Annotated[
         str,
-        typer.Option("--api-key-file", metavar="FILE", help="File with the API key; created if missing."),
+        typer.Option(
+            "--api-key-file",
+            metavar="FILE",
+            help="Require the API key that is in this file. A missing file is created with a new key.",
+        ),
     ] = ""
     max_requests: Annotated[
-        int, typer.Option("--max-requests", min=1, help="Concurrent requests; more are refused.")
+        int,
+        typer.Option(
+            "--max-requests", min=1, help="Accept this many requests at once, and refuse further ones."
+        ),
     ] = 128
     allowed_hosts: Annotated[
         str,
         typer.Option(
-            "--allowed-hosts", metavar="NAMES", help="Names beside localhost to answer to without a key."
+            "--allowed-hosts",
+            metavar="NAMES",
+            help="Answer to these host names as well as localhost when there is no API key.",
         ),
     ] = ""
     allowed_origins: Annotated[
         str,
         typer.Option(
-            "--allowed-origins", metavar="URLS", help="Web pages that may call the API (CORS); *: all."
+            "--allowed-origins",
+            metavar="URLS",
+            help="Let these web pages call the API (CORS). * allows all pages.",
         ),
     ] = ""
     chat_template_kwargs: TemplateOption = ""
@@ -73,7 +87,10 @@ class ServerOptions:
     port_file: Annotated[
         str,
         typer.Option(
-            "--port-file", hidden=True, help="For a job: file that gets the port when the model is loaded."
+            "--port-file",
+            metavar="FILE",
+            hidden=True,
+            help="For a job: file that gets the port when the model is loaded.",
         ),
     ] = ""
 
@@ -85,14 +102,20 @@ def serve(
     server_options: ServerOptions,
     model_options: ModelLoadOptions,
     job_options: JobOptions,
+    resources: ResourceOptions = NO_RESOURCES,
     output: Output,
 ) -> None:
-    """Serve a model: OpenAI's API, that of Text Generation Inference, and a chat page."""
+    """Serve a model with an OpenAI-compatible API and a chat page.
+
+    The server also has the API of Text Generation Inference. With --site, it runs as a SLURM job.
+    """
     from tokenmill.serving.app import check_address, make_app
     from tokenmill.serving.service import Service
 
     template_options(server_options.chat_template_kwargs)  # refuses a mistake before the model is loaded
     hosts, origins = _items(server_options.allowed_hosts), _origins(server_options.allowed_origins)
+    model_options = _apply_gpus(model_options, resources)
+    job_options = _apply_limits(job_options, resources)
     if job_options.check():
         _print_run_origin(model, output)
         if not job_options.dry_run:
@@ -115,11 +138,7 @@ def serve(
         if loaded.tuning.get("system_prompt") and not output.quiet:
             print("The model was trained with a system prompt, which clients must send.", file=sys.stderr)
         service = Service(loaded, max_requests=max_requests, batcher=batcher)
-        shown = f"[{host}]" if ":" in host else host
-        address = f"http://{shown}:{listening.getsockname()[1]}"
-        print(f"{service.model.name} at {address}; OpenAI's API at {address}/v1", file=sys.stderr)
-        if server_options.port_file:
-            storage.write_atomic(server_options.port_file, storage.dump_json(listening.getsockname()[1]))
+        _announce(service, server_options, listening.getsockname()[1])
         app = make_app(
             service,
             key=key,
@@ -129,6 +148,36 @@ def serve(
             sampling_defaults=defaults,
         )
         _run(service, app, listening, "warning" if output.quiet else "info")
+
+
+def _announce(service: "Service", options: ServerOptions, port: int) -> None:
+    shown = f"[{options.host}]" if ":" in options.host else options.host
+    address = f"http://{shown}:{port}"
+    print(f"{service.model.name} at {address}; OpenAI's API at {address}/v1", file=sys.stderr)
+    if options.port_file:
+        storage.write_atomic(options.port_file, storage.dump_json(port))
+
+
+def _apply_gpus(options: ModelLoadOptions, resources: ResourceOptions) -> ModelLoadOptions:
+    """Return the options that split the model over the GPUs of ``--gpus``, so that none is booked in vain."""
+    if resources.gpus and options.tp not in (1, resources.gpus):
+        raise ConfigError(
+            "a server uses one GPU for each tensor parallel rank",
+            got=f"--gpus {resources.gpus} --tp {options.tp}",
+            fix="leave out one of the two",
+        )
+    return replace(options, tp=resources.gpus or options.tp, device=resources.choose_device(options.device))
+
+
+def _apply_limits(options: JobOptions, resources: ResourceOptions) -> JobOptions:
+    limits = resources.limits()
+    if limits and not options.check():
+        raise ConfigError(
+            "only a server that runs as a SLURM job has limits", where="--time, --mem", fix="add --site NAME"
+        )
+    if resources.time:
+        limits["segments"] = 1  # a second segment would serve for as long again
+    return replace(options, overrides=with_resources("jobs.serve", limits, options.overrides))
 
 
 def _print_run_origin(model: str, output: Output) -> None:

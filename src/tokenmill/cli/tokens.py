@@ -25,22 +25,37 @@ class _File(NamedTuple):
     url: str
 
 
+_TokenizerOption = Annotated[
+    str,
+    typer.Option(
+        "--tokenizer",
+        metavar="FILE",
+        help="Decode with this tokenizer.json. Without a tokenizer, token ids are shown.",
+    ),
+]
+
+
 @command
 def tokens(
     shard: Annotated[str, typer.Argument(help="A file of tokens or of examples, or a run with examples.")],
-    tokenizer: Annotated[
-        str, typer.Option("--tokenizer", metavar="FILE", help="The tokenizer.json; without it ids are shown.")
-    ] = "",
+    tokenizer: _TokenizerOption = "",
     end_token: Annotated[
-        str, typer.Option("--end-token", metavar="TOKEN", help="Its token that ends a document.")
+        str, typer.Option("--end-token", metavar="TOKEN", help="Name the token that ends a document.")
     ] = END_TOKEN,
-    first: Annotated[int, typer.Option("--first", min=0, help="First document to show.")] = 0,
-    count: Annotated[int, typer.Option("--documents", min=0, help="Documents to show.")] = 3,
+    first: Annotated[
+        int, typer.Option("--offset", "--first", metavar="N", min=0, help="Skip the first N documents.")
+    ] = 0,
+    count: Annotated[
+        int, typer.Option("--limit", "--documents", metavar="N", min=0, help="Show N documents.")
+    ] = 3,
     verify: Annotated[bool, typer.Option("--verify", help="Compare the file with its checksum.")] = False,
     *,
     output: Output,
 ) -> None:
-    """Show a token shard as text, or examples for alignment with their learned tokens marked."""
+    """Show tokenized data as text.
+
+    In fine-tuning examples, the tokens that count in the loss are marked.
+    """
     if urls := _example_files(shard):
         if verify:
             raise ConfigError(

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from lib.reference.commands import build_command_table, format_commands_page
+from lib.reference.flags import format_flags_page
 from lib.reference.option_pages import format_option_pages
 from lib.reference.schemas import build_recipe_schema, build_site_schema, find_entries
 
@@ -19,7 +20,11 @@ def find_stale_files(root: Path) -> dict[str, str]:
     recipe = build_recipe_schema(entries)
     site = build_site_schema()
     data = {"recipe.schema": recipe, "site.schema": site, "commands": build_command_table()}
-    pages = {"commands.md": format_commands_page(), **format_option_pages(recipe, site, entries)}
+    pages = {
+        "commands.md": format_commands_page(),
+        "flags.md": format_flags_page(),
+        **format_option_pages(recipe, site, entries),
+    }
     texts = {f"{_DATA}/{name}.json": _format_json(value) + "\n" for name, value in data.items()}
     texts |= {f"docs/reference/{name}": f"{text}\n\n{_NOTICE}\n" for name, text in pages.items()}
     old = {name: (root / name).read_text("utf-8") for name in texts if (root / name).exists()}

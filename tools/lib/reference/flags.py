@@ -1,0 +1,36 @@
+"""The page that lists the flags of recipes."""
+
+from collections.abc import Mapping
+
+from lib.reference.markdown import format_code, format_table, format_text, join_blocks
+
+from tokenmill.recipes.flags.typed import TypedFlag
+from tokenmill.recipes.keys.standard import INPUT_OPTIONS, RESOURCE_OPTIONS, STANDARD_OPTIONS, StandardOption
+
+_HEAD = """# Flags of recipes
+
+`run`, `plan` and `resume` take these flags for every recipe that has a job to which they apply.
+`tokenmill run RECIPE --help` shows the usual ones, and [Configure a run](../guide/configure.md) has examples.
+You can write underscores in place of dashes."""
+
+
+def format_flags_page() -> str:
+    """Return the page."""
+    parts = {
+        "Inputs": INPUT_OPTIONS,
+        "Options": STANDARD_OPTIONS,
+        "Resources, as in sbatch": RESOURCE_OPTIONS,
+    }
+    return join_blocks(_HEAD, *(f"## {title}\n\n{_format_flags(part)}" for title, part in parts.items()))
+
+
+def _format_flags(options: Mapping[str, StandardOption]) -> str:
+    rows = []
+    for name, option in options.items():
+        aliases = [format_code(TypedFlag(alias).option) for alias in option.aliases.split()]
+        keys = [key for each in option.keys.split() for key in each.rpartition(":")[2].split(",")]
+        meaning = format_text(option.help)
+        if keys:
+            meaning += f" Sets {' or '.join(map(format_code, dict.fromkeys(keys)))}."
+        rows.append((format_code(f"--{name} {option.metavar}".strip()), meaning, ", ".join(aliases)))
+    return format_table(("flag", "meaning", "other names"), rows)
