@@ -1,6 +1,8 @@
 """Collectives on real processes over gloo."""
 
 import threading
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 
 import pytest
 import torch
@@ -12,6 +14,7 @@ from tokenmill.errors import GangError
 from tokenmill.parallel.collectives import (
     Store,
     World,
+    _as_gang_error,
     all_gather,
     all_reduce,
     all_to_all,
@@ -22,6 +25,7 @@ from tokenmill.parallel.collectives import (
     start_exchange,
 )
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.run_folder.evidence.records import AttemptFailure
 
 CPU = torch.device("cpu")
 
@@ -54,6 +58,18 @@ def test_a_rank_that_leaves_is_reported_to_the_others() -> None:
     assert isinstance(results[0], GangError)
     assert "lost contact with the other ranks" in str(results[0])
     assert "rank 0" in str(results[0])
+
+
+def test_a_timeout_of_gloo_is_recorded_as_one(monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    store = torch.distributed.HashStore()
+    with ThreadPoolExecutor(2) as threads:
+        groups = list(threads.map(lambda rank: torch.distributed.ProcessGroupGloo(store, rank, 2), range(2)))
+    options = torch.distributed.AllreduceOptions()
+    options.timeout = timedelta(milliseconds=50)
+    with pytest.raises(GangError) as caught, _as_gang_error("rank 0"):
+        groups[0].allreduce([torch.ones(1)], options).wait()  # the other rank never joins
+    assert AttemptFailure.from_error(caught.value).has_timed_out
 
 
 def test_a_group_of_one_needs_no_connection() -> None:

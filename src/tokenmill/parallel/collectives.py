@@ -616,4 +616,5 @@ def _as_gang_error(where: str, *also: type[Exception]) -> Iterator[None]:
             where=where,
             got=f"{first} {reason}".strip() or type(error).__name__,
             fix="check the other ranks' logs: the first error there is the cause",
+            tag="no_answer" if "Timed out waiting" in first else "",  # gloo has no class for its timeouts
         ) from error

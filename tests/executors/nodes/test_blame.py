@@ -10,6 +10,7 @@ from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding
 
 PEER = {"outcome": "error", "class": "lost", "error": "GangError: a rank is gone"}
+WAITED = {**PEER, "error_type": "GangError", "is_peer_loss": True, "has_timed_out": True}
 KILLED = {"outcome": "running"}
 BUG = {"outcome": "error", "class": "error", "error": "ValueError: bad"}
 ECC = {"outcome": "error", "class": "hardware", "error": "RuntimeError: uncorrectable ECC error"}
@@ -43,6 +44,8 @@ def ranks(*outcomes, hosts=NODES, attempt="0a-s0r0", progress=()):
         ((ECC, ECC, ECC), {}, ("hardware", (), True)),
         ((MISTAKE, PEER, PEER), {}, ("mistake", (), False)),
         ((HANG, KILLED, HANG), {}, ("hang", ("b",), False)),
+        ((WAITED, KILLED, PEER), {}, ("hang", ("b",), False)),
+        ((PEER, WAITED, PEER), {}, ("hang", (), False)),
         ((PEER, KILLED, PEER), {}, ("killed", ("b",), False)),
         ((KILLED, KILLED, KILLED), {"first_nodes": ("c",)}, ("killed", ("c",), False)),
         ((KILLED, KILLED, KILLED), {}, ("killed", (), False)),

@@ -112,6 +112,12 @@ def _cause_without_error(records: Sequence[AttemptRecord], end: StepEnd, nodes: 
     silent = set(_hosts(find_culprits(records)))
     first = set(end.first_nodes) & (silent | (nodes - began))
     suspects = first or nodes - began or silent
+    is_local = is_minority(len(suspects), len(nodes)) or (len(nodes) == 1 and end.has_spare)
+    waited = [record for record in records if record.failure.has_timed_out]
+    if waited and suspects <= began:
+        # In an attempt's first steps the watchdog knows no usual pace, so a collective's timeout ends a hang.
+        blamed = tuple(sorted(suspects)) if is_local else ()
+        return Cause(kind="hang", error=waited[0].failure.error_summary, nodes=blamed)
     if not suspects:  # every rank has only lost its peers
         errors = (record.failure.error_summary for record in records if record.outcome == "error")
         return Cause(kind="lost", error=next(errors, "its ranks ended"))
@@ -119,7 +125,6 @@ def _cause_without_error(records: Sequence[AttemptRecord], end: StepEnd, nodes: 
     what = "a rank ended unexpectedly" if has_begun else "its ranks did not start"
     if known := [record for record in records if "exit" in record.stored]:
         what += f" (rank {known[0].rank}: {known[0].stored['exit']})"
-    is_local = is_minority(len(suspects), len(nodes)) or (len(nodes) == 1 and end.has_spare)
     return Cause(
         kind=reported or ("killed" if has_begun else "launch"),
         error=f"{what} ({end.first_exit})" if first and end.first_exit else what,

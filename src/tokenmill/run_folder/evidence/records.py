@@ -31,6 +31,8 @@ class AttemptFailure:
     """Whether the rank only lost its peers, and so is not the cause."""
     names_rank: bool = False
     """Whether the message names the ranks at fault."""
+    has_timed_out: bool = False
+    """Whether the rank gave up waiting for peers that were still connected."""
 
     @classmethod
     def from_error(cls, error: BaseException, redact: Callable[[str], str] = str) -> Self:
@@ -46,6 +48,7 @@ class AttemptFailure:
             error_summary=one_line[:MAX_SUMMARY_CHARACTERS],
             is_peer_loss=type(error) in (GangError, StartError),
             names_rank=own.names_rank,
+            has_timed_out=isinstance(error, GangError) and error.tag == "no_answer",
         )
 
     @classmethod
