@@ -227,7 +227,7 @@ def test_plan_without_a_cluster_says_what_it_assumes(world, tmp_path, monkeypatc
     ("words", "parts"),
     [
         (["--executor", "slrm"], ["unknown executor 'slrm'", "did you mean 'slurm'"]),
-        (["--executor", "slurm"], ["the slurm executor needs a site"]),
+        (["--executor", "local", "-p", "gpu"], ["no option --partition", "expected: --executor slurm"]),
         (["--executor", "slurm", "--site", "locl_cluster"], ["unknown site", "'local_cluster'"]),
         (["--executor", "slurm", "--site", "mine"], ["tokenmill site mine --probe", "--site example"]),
         (["--executor", "local", "--site", "example"], ["no option --site", "expected: --executor slurm"]),

@@ -98,6 +98,11 @@ class PlacementKeywords(TypedDict, total=False):
     executor: str
     site: PathLike
     workers: int
+    account: str
+    partition: str
+    qos: str
+    constraint: str
+    reservation: str
 
 
 @contextlib.contextmanager

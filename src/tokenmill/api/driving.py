@@ -21,6 +21,7 @@ from tokenmill.api.estimates import (
     check_estimates,
     estimate_later_pretrainings,
     find_excess_requests,
+    find_site_conflicts,
     fit_recipe,
     preview_controller,
 )
@@ -259,6 +260,7 @@ def _show_dry_run(
 
 
 def _admit(recipe: Recipe, run_dir: str, executor: Executor, controller: str, *, detach: bool) -> None:
+    sys.stderr.writelines(f"warning: {line}\n" for line in find_site_conflicts(recipe, run_dir, executor))
     for line in admit_run(recipe, run_dir, executor, controller, detach=detach):
         print(f"warning: {line}", file=sys.stderr)
 

@@ -30,7 +30,9 @@ from tokenmill.executors.planning.estimate import (
 )
 from tokenmill.executors.planning.forecast import Forecast
 from tokenmill.executors.planning.groups import list_pairs
+from tokenmill.executors.planning.idle_gpus import check_gpus_per_task
 from tokenmill.executors.planning.shortages import describe_refusals
+from tokenmill.executors.sites.conflicts import describe_conflicts
 from tokenmill.inputs.named_files import load_hardware
 from tokenmill.operations.billing.planned import check_hours
 from tokenmill.operations.planning.needs import estimate_needs
@@ -39,7 +41,8 @@ from tokenmill.recipes.custom_layers import check_stored_layers
 from tokenmill.recipes.draft import is_shipped
 from tokenmill.recipes.loading import read_draft
 from tokenmill.recipes.role_checks import check_job, estimate_import, estimate_job, is_planned
-from tokenmill.run_folder.files.paths import has_manifest, is_run
+from tokenmill.recipes.written import find_origin, is_overridden
+from tokenmill.run_folder.files.paths import has_manifest, is_job, is_run
 from tokenmill.run_folder.graph import Node, lay_out, source_of
 from tokenmill.run_folder.jobs.hardware import Hardware, read_run_hardware
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
@@ -140,6 +143,14 @@ def find_excess_requests(recipe: Recipe, run_dir: str, executor: Executor) -> li
     if checker is None:
         return []
     return checker.check_requests(_remaining_jobs(recipe, run_dir))
+
+
+def find_site_conflicts(recipe: Recipe, run_dir: str, executor: Executor) -> list[str]:
+    """Return a sentence for each way in which the site gives the remaining jobs what they did not ask for."""
+    site = ExecutorAdapter(executor).site
+    if site is None or executor.name != "slurm":  # no other executor reads the flags of sbatch
+        return []
+    return describe_conflicts(_remaining_jobs(recipe, run_dir), site)
 
 
 def _remaining_jobs(recipe: Recipe, run_dir: str) -> list[Job]:
@@ -296,7 +307,8 @@ def _check_jobs(
     origins = _origins(recipe, _written(nodes, complete))
     for job in recipe.jobs:  # first, since the other checks of any job may need the layers
         if job.name not in complete:
-            for warning in check_stored_layers(recipe, job, origins[job.name], has_file=has_file):
+            idle = check_gpus_per_task(job, has_begun=is_job(nodes[job.name].folder.url))
+            for warning in (*idle, *check_stored_layers(recipe, job, origins[job.name], has_file=has_file)):
                 warn(f"{job.name}: {warning}")
     refused: dict[str, JobEstimate] = {}
     for job in recipe.jobs:
@@ -363,26 +375,9 @@ def _read_written_memory(name: str) -> dict[str, int | None]:
 def _is_memory_open(
     job: Job, recipe: Recipe, written: Mapping[str, int | None], overrides: Sequence[config.Override]
 ) -> bool:
-    swept = recipe.sweep.jobs.get(job.name) if recipe.sweep else None
-    origin = swept.origin if swept else job.name
-    given = list(overrides)
-    if swept:  # the record of a sweep has its values as text
-        given += config.parse_overrides(f"{key}={value}" for key, value in swept.values.items())
-    if job.resources.parts or any(_sets_memory(each, name) for each in given for name in (job.name, origin)):
+    if job.resources.parts or is_overridden(recipe, job.name, ("resources", "memory_bytes"), overrides):
         return False
-    return job.resources.memory_bytes == written.get(origin, Resources.memory_bytes)
-
-
-def _sets_memory(override: config.Override, job: str) -> bool:
-    """Return whether an override sets a job's ``memory_bytes``, by its key or within a mapping."""
-    path = override.path
-    value = override.value
-    wanted = ("jobs", job, "resources", "memory_bytes")
-    if path != wanted[: len(path)]:
-        return False
-    for key in wanted[len(path) :]:
-        value = value.get(key) if isinstance(value, Mapping) else None
-    return value is not None
+    return job.resources.memory_bytes == written.get(find_origin(recipe, job.name), Resources.memory_bytes)
 
 
 def _with_memory(job: Job, num_bytes: int, warn: Callable[[str], None], *, is_open: bool) -> Job:

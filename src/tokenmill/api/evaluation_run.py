@@ -12,8 +12,15 @@ from tokenmill import recipes, storage
 from tokenmill.api.driving import RecipeRun, RunMode, start_run
 from tokenmill.api.evaluation_results import ranked_models
 from tokenmill.api.notifications import NotifyOptions
-from tokenmill.api.options import ControllerOption, DetachOption, DetailsOption, Output, SetOption
-from tokenmill.api.placement import PlacementOptions
+from tokenmill.api.options import (
+    ControllerOption,
+    DetachOption,
+    DetailsOption,
+    Output,
+    SetOption,
+    print_warning,
+)
+from tokenmill.api.placement import PlacementOptions, load_placed_site
 from tokenmill.api.trained_rows import describe_trained_tasks
 from tokenmill.api.used_weights import choose_run_dir, print_origin
 from tokenmill.checkpoint_index import list_steps
@@ -265,10 +272,14 @@ def _device(device: str, placement: PlacementOptions) -> dict[str, Any]:
     """Engine options and resources for a device."""
     if device and device not in _DEVICES:
         raise unknown("device", device, _DEVICES, "--device")
-    site = recipes.load_site(placement.site) if placement.site else None
+    site = load_placed_site(placement)
+    if site and not (placement.site or device):
+        print_warning(
+            "warning: without a site, the evaluation asks SLURM for no GPU; to get one, add --device cuda"
+        )
     has_gpus = bool(site.mentions_gpus if site else visible_gpus())
     if device == "cuda" and not (site or has_gpus):
-        fix = "--device cpu, or a cluster: --executor slurm --site NAME"
+        fix = "--device cpu, or a cluster: --site NAME"
         raise ConfigError("no GPU is visible on this machine", where="--device cuda", fix=fix)
     uses_gpu = device == "cuda" or (has_gpus and not device)
     return {"engine": {"device": device or "auto"}, "resources": {"gpus": int(uses_gpu)}}

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Self
 
 import typer
 
-from tokenmill import config, recipes, storage
-from tokenmill.api.placement import PlacementOptions, read_placement, site_of
+from tokenmill import config, storage
+from tokenmill.api.placement import PlacementOptions, load_placed_site, read_placement, site_of
 from tokenmill.api.prometheus import PrometheusOption, write_metrics
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, JobError, TokenmillError
@@ -173,12 +173,12 @@ def _open_outboxes(
 
 def load_saved_site(run_url: str, warn: Callable[[str], None]) -> Site:
     """Return the site of a run; an empty one if it has none, or after a warning if that is unusable."""
-    if site_file := read_placement(run_url, PlacementOptions()).site:
-        try:
-            return recipes.load_site(site_file)
-        except TokenmillError as error:
-            warn(f"no notification of the site's targets: {' '.join(str(error).split())}")
-    return Site(name="")
+    placement = read_placement(run_url, PlacementOptions())
+    try:
+        return load_placed_site(placement) or Site(name="")
+    except TokenmillError as error:
+        warn(f"no notification of the site's targets: {' '.join(str(error).split())}")
+        return Site(name="")
 
 
 def open_saved_outboxes(run_url: str, redactor: Redactor, warn: Callable[[str], None]) -> list["Outbox"]:

@@ -2,8 +2,9 @@
 
 import inspect
 import os
+import shlex
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, fields, replace
 from typing import Annotated, Any
 
 import typer
@@ -21,7 +22,9 @@ from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.control.code_updates import restart_frozen
 from tokenmill.executors.control.trust import confirm_run
+from tokenmill.executors.frozen.snapshot import lacks_module
 from tokenmill.executors.launch import Executor
+from tokenmill.executors.sites import command_line
 from tokenmill.executors.sites.site import Site, site_file_values
 from tokenmill.executors.sites.user_settings import with_user_settings
 from tokenmill.executors.worker import redactor
@@ -47,7 +50,42 @@ _EXECUTORS: Mapping[str, Any] = {
 
 
 @dataclass(frozen=True, kw_only=True)
-class PlacementOptions:
+class SbatchOptions:
+    """Options of ``sbatch`` for all jobs of a run. An empty text drops the value that the run has saved."""
+
+    account: Annotated[
+        str | None,
+        typer.Option("--account", "-A", metavar="NAME", help="SLURM account to charge for all jobs."),
+    ] = None
+    partition: Annotated[
+        str | None,
+        typer.Option(
+            "--partition", "-p", metavar="NAME", help="SLURM partition of all jobs, with or without GPUs."
+        ),
+    ] = None
+    qos: Annotated[
+        str | None, typer.Option("--qos", "-q", metavar="NAME", help="SLURM quality of service of all jobs.")
+    ] = None
+    constraint: Annotated[
+        str | None,
+        typer.Option(
+            "--constraint", "-C", metavar="FEATURES", help="Node features that all SLURM jobs need."
+        ),
+    ] = None
+    reservation: Annotated[
+        str | None,
+        typer.Option("--reservation", metavar="NAME", help="SLURM reservation in which all jobs run."),
+    ] = None
+
+    @property
+    def sbatch_options(self) -> dict[str, Any]:
+        """The options that are given, by name."""
+        values = {item.name: getattr(self, item.name) for item in fields(SbatchOptions)}
+        return {name: value for name, value in values.items() if value is not None}
+
+
+@dataclass(frozen=True, kw_only=True)
+class PlacementOptions(SbatchOptions):
     """Options that select the executor."""
 
     executor: Annotated[
@@ -55,16 +93,28 @@ class PlacementOptions:
         typer.Option(
             "--executor",
             metavar="NAME",
-            help=f"Where tasks run: {', '.join(_EXECUTORS)}, or your own class's dotted name.",
+            help=f"Where tasks run: {', '.join(_EXECUTORS)}, or your own class's dotted name. "
+            "Default: slurm with --site or an option of SLURM, else processes.",
         ),
     ] = ""
     site: Annotated[
-        str, typer.Option("--site", help="Site of the slurm executor: a file, or a name in slurm/.")
+        str,
+        typer.Option("--site", help="Run on the SLURM cluster of this site: a file, or a name in slurm/."),
     ] = ""
     workers: Annotated[
         int,
         typer.Option("--workers", min=0, help="Maximum processes or MPI ranks; 0: one per core."),
     ] = 0
+
+    @property
+    def is_given(self) -> bool:
+        """Whether an option says where the jobs run."""
+        return bool(self.executor or self.site or self.sbatch_options)
+
+    @property
+    def executor_name(self) -> str:
+        """The executor that is named, or that the other options imply."""
+        return self.executor or (SlurmExecutor.name if self.is_given else ProcessesExecutor.name)
 
 
 def executor_class(name: str) -> Any:
@@ -97,18 +147,10 @@ def make_executor(
         SubmissionError: the slurm executor without SLURM's programs, or mpi without an MPI library.
         MissingExtraError: the mpi executor without mpi4py.
     """
-    name = placement.executor or "processes"
+    name = placement.executor_name
     cls = executor_class(name)
     parameters = inspect.signature(cls).parameters
-    for option, value in (("site", placement.site), ("workers", placement.workers)):
-        if value and option not in parameters:
-            owners = [key for key, each in _EXECUTORS.items() if option in inspect.signature(each).parameters]
-            raise ConfigError(
-                f"this executor has no option --{option}",
-                where=f"--{option}",
-                expected=f"--executor {' or '.join(owners)}",
-                got=f"--executor {name}",
-            )
+    _check_options(placement, cls)
     system.allow_usual_open_files()  # tasks inherit the limit
     offered: dict[str, Any] = {"only_look": only_look, "run_url": storage.absolute(run_dir)}
     if placement.workers or _is_required(parameters.get("workers")):
@@ -132,13 +174,66 @@ def _is_required(parameter: inspect.Parameter | None) -> bool:
     return parameter is not None and parameter.default is parameter.empty
 
 
+def _takes_option(cls: Any, option: str) -> bool:
+    if option in SbatchOptions.__annotations__:
+        return issubclass(cls, SlurmExecutor)
+    return option in inspect.signature(cls).parameters
+
+
+def _list_options(placement: PlacementOptions) -> list[str]:
+    """Return the names of the given options that only some executors have."""
+    return [*(name for name in ("site", "workers") if getattr(placement, name)), *placement.sbatch_options]
+
+
+def _check_options(placement: PlacementOptions, cls: Any) -> None:
+    for option in _list_options(placement):
+        if not _takes_option(cls, option):
+            owners = [key for key, each in _EXECUTORS.items() if _takes_option(each, option)]
+            raise ConfigError(
+                f"this executor has no option --{option}",
+                where=f"--{option}",
+                expected=f"--executor {' or '.join(owners)}",
+                got=f"--executor {placement.executor_name}",
+            )
+    for option, value in placement.sbatch_options.items():
+        # The parser takes the next option for a missing value, and a line break would end an #SBATCH line.
+        if value.startswith(("-", "=")) or not value.isprintable():
+            fix = "to print less, write --quiet; -q is --qos, as for sbatch" if option == "qos" else ""
+            raise ConfigError(
+                f"--{option} needs a name",
+                where=f"--{option}",
+                expected=f"--{option} NAME",
+                got=repr(value),
+                fix=fix,
+            )
+
+
+def load_placed_site(placement: PlacementOptions) -> Site | None:
+    """Return the site of a placement with its options of ``sbatch``; None if it is not on a cluster.
+
+    SLURM without a site file gets an empty site, which leaves all choices to the cluster.
+
+    Raises:
+        ConfigError: there is no such site, or its file is wrong.
+    """
+    if not (placement.site or placement.sbatch_options or placement.executor == SlurmExecutor.name):
+        return None
+    site = recipes.load_site(placement.site) if placement.site else Site(name="default")
+    return command_line.with_options(site, _select_set_options(placement))
+
+
+def _select_set_options(placement: PlacementOptions) -> dict[str, str]:
+    return {name: value for name, value in placement.sbatch_options.items() if value}
+
+
 def _load_site(placement: PlacementOptions, *, needs_site: bool) -> Site:
     try:
-        if not placement.site:
+        site = load_placed_site(placement)
+        if site is None:
             what = f"the {placement.executor} executor needs a site"
             fix = "`tokenmill site mine --probe`, then --site mine; to plan elsewhere, --site example"
             raise ConfigError(what, where="--site", fix=fix)
-        return with_user_settings(recipes.load_site(placement.site))
+        return with_user_settings(site)
     except TokenmillError:
         if needs_site:
             raise
@@ -183,13 +278,35 @@ def _placement_url(run_dir: str) -> str:
 def save_placement(run_dir: str, placement: PlacementOptions) -> None:
     """Save the options and the site's prices in the run folder, for later commands."""
     site = storage.absolute(recipes.find("site", placement.site, "slurm")) if placement.site else ""
-    value = asdict(replace(placement, executor=placement.executor or "processes", site=site))
+    if storage.exists(_placement_url(run_dir)):
+        _warn_of_queued_jobs(run_dir, placement)
+    _save_sbatch_options(run_dir, placement)
+    value = {"executor": placement.executor_name, "site": site, "workers": placement.workers}
     storage.write_atomic(_placement_url(run_dir), storage.dump_json(value))
     if site:
         values = recipes.load_site(site)
         prices = Prices(core_hour=values.core_hour_cost, gpu_hour=values.gpu_hour_cost)
         record_prices(run_dir, prices)
         storage.write_atomic(_site_copy(run_dir, site), _site_without_webhooks(site, values))
+
+
+def _sbatch_options_url(run_dir: str) -> str:
+    """The options have their own file, since older frozen code refuses new keys in placement.json."""
+    return storage.join(run_dir, "code", "site", "sbatch_options.json")
+
+
+def _read_sbatch_options(run_dir: str) -> dict[str, Any]:
+    url = _sbatch_options_url(run_dir)
+    return (
+        config.build(SbatchOptions, storage.read_json(url), url).sbatch_options if storage.exists(url) else {}
+    )
+
+
+def _save_sbatch_options(run_dir: str, placement: PlacementOptions) -> None:
+    url = _sbatch_options_url(run_dir)
+    options = _select_set_options(placement)
+    if options or storage.exists(url):
+        storage.write_atomic(url, storage.dump_json(options))
 
 
 def _site_without_webhooks(url: str, site: Site) -> bytes:
@@ -213,25 +330,73 @@ def load_placement(run_dir: str, placement: PlacementOptions) -> PlacementOption
     chosen = read_placement(run_dir, placement)
     if "." in chosen.executor and not placement.executor:
         confirm_run(run_dir)
+        return _imply_slurm(chosen, placement)
     return chosen
 
 
 def read_placement(run_dir: str, placement: PlacementOptions) -> PlacementOptions:
-    """Saved options, overridden by the given ones; ``--executor`` discards the saved ones."""
-    if placement.executor or not storage.exists(_placement_url(run_dir)):
+    """Return the saved options, overridden by the given ones.
+
+    ``--executor`` discards the saved ones, except that a run which stays on SLURM keeps its site and account.
+    """
+    if placement.executor not in ("", SlurmExecutor.name) or not storage.exists(_placement_url(run_dir)):
         return placement
+    options = _read_sbatch_options(run_dir) | placement.sbatch_options
+    if placement.executor and placement.site:
+        return replace(placement, **options)
     old = config.build(PlacementOptions, storage.read_json(_placement_url(run_dir)), _placement_url(run_dir))
     if old.site and storage.is_local(old.site) and not placement.site and not os.access(old.site, os.R_OK):
         copy = _site_copy(run_dir, old.site)
         if storage.exists(copy):  # its checkout is deleted, or is a colleague's
             warn_once(f"the site {old.site} cannot be read, and the run's copy is used: {copy}")
             old = replace(old, site=copy)
-    return replace(old, site=placement.site or old.site, workers=placement.workers or old.workers)
+    if placement.executor:
+        return replace(placement, site=old.site, **options)
+    chosen = replace(
+        old, site=placement.site or old.site, workers=placement.workers or old.workers, **options
+    )
+    return chosen if "." in chosen.executor else _imply_slurm(chosen, placement)
+
+
+def _imply_slurm(chosen: PlacementOptions, given: PlacementOptions) -> PlacementOptions:
+    """Move a run to SLURM if its saved executor has no use for the given site or options of ``sbatch``."""
+    options = _list_options(replace(given, workers=0))
+    if all(_takes_option(executor_class(chosen.executor), option) for option in options):
+        return chosen
+    return replace(chosen, executor=SlurmExecutor.name, workers=given.workers)
 
 
 def use_frozen_code(run_dir: str, placement: PlacementOptions, command: str) -> None:
-    """Start a command again under the frozen code of a run on SLURM, unless this process has that code."""
+    """Start a command again under the frozen code of a run on SLURM, unless this process has that code.
+
+    Raises:
+        ConfigError: the frozen code is older than the options of ``sbatch``.
+    """
+    words = [f"--{name}={value}" for name, value in placement.sbatch_options.items()]
+    if words and lacks_module(run_dir, command_line.__name__):
+        raise ConfigError(
+            "the run's frozen code is from a release that does not have this option",
+            where=shlex.join(words),
+            fix=f"{shlex.join(['tokenmill', 'resume', run_dir, '--update-code', *words])}, "
+            "or write the value into the site's file",
+        )
     if placement.site:
         # the name of a site may be of a file in the checkout, which the frozen code does not know
         site = storage.absolute(recipes.find("site", placement.site, "slurm"))
         restart_frozen(run_dir, command, ["--site", site])
+    elif words or placement.executor_name == SlurmExecutor.name:
+        restart_frozen(run_dir, command)
+
+
+def _warn_of_queued_jobs(run_dir: str, placement: PlacementOptions) -> None:
+    """Say that changed options of ``sbatch`` do not reach the jobs that a run has submitted already."""
+    if placement.executor_name != SlurmExecutor.name:
+        return
+    old = _read_sbatch_options(run_dir)
+    new = _select_set_options(placement)
+    if changed := sorted({f"--{name}" for name, _ in old.items() ^ new.items()}):
+        run = shlex.quote(run_dir)
+        warn_once(
+            f"the change of {', '.join(changed)} applies to jobs that are submitted from now on. "
+            f"To move any that are still queued: tokenmill cancel {run}; tokenmill resume {run}"
+        )

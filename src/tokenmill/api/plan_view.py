@@ -14,6 +14,7 @@ from tokenmill.api.estimates import (
     estimate_jobs,
     find_excess_requests,
     find_limit_problems,
+    find_site_conflicts,
     fit_recipe,
     plain_estimates,
     print_estimates,
@@ -219,7 +220,9 @@ def _print_sweep_and_budget(recipe: Recipe) -> None:
 
 
 def _check_settings(recipe: Recipe, run_dir: str, executor: Executor, view: PlanView) -> None:
-    """Check the settings of the trackers and of the network."""
+    """Check the settings of the site, of the trackers and of the network."""
+    for line in find_site_conflicts(recipe, run_dir, executor):
+        view.warn(line)
     with_tracking(recipe, site_of(executor), run_dir, view.warn)
     if counter := ExecutorAdapter(executor).node_counter:
         warn_of_sockets(recipe, site_of(executor), counter.count_nodes, is_queued=executor.queues)

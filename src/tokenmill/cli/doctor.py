@@ -17,7 +17,7 @@ import typer
 from tokenmill import recipes, storage
 from tokenmill.api.driving import warn_of_fabric_settings, with_secrets
 from tokenmill.api.estimates import build_request
-from tokenmill.api.placement import PlacementOptions, make_executor, save_placement
+from tokenmill.api.placement import PlacementOptions, SbatchOptions, make_executor, save_placement
 from tokenmill.api.plan_view import show_plan
 from tokenmill.backends.slurm.cluster.limits import ClusterFacts
 from tokenmill.backends.slurm.commands.clusters import on_cluster
@@ -57,11 +57,14 @@ __all__ = ["doctor"]
 
 
 @dataclass(frozen=True, kw_only=True)
-class DoctorOptions:
+class DoctorOptions(SbatchOptions):
     """Options for the nodes to check."""
 
     site: Annotated[
-        str, typer.Option("--site", help="A file, or a name in slurm/; without it, this machine.")
+        str,
+        typer.Option(
+            "--site", help="A file, or a name in slurm/; without it or an option of SLURM, this machine."
+        ),
     ] = ""
     nodes: Annotated[int, typer.Option("--nodes", min=1, help="Nodes to check.")] = 1
     gpus_per_node: Annotated[
@@ -92,12 +95,17 @@ class DoctorOptions:
     ] = "runs/doctor"
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the plan and stop.")] = False
 
+    @property
+    def placement(self) -> PlacementOptions:
+        """The placement of the checks."""
+        return PlacementOptions(site=self.site, **self.sbatch_options)
+
 
 @command
 def doctor(overrides: SetOption = None, *, options: DoctorOptions, output: Output) -> None:
     """Check nodes, kernels, links and training of a cluster or of this machine; exits with 1 on a fault."""
     run_dir, started = storage.absolute(options.run_dir), time.time()
-    placement = PlacementOptions(executor="slurm" if options.site else "processes", site=options.site)
+    placement = options.placement
     executor = make_executor(placement, run_dir, only_look=options.dry_run)
     site = ExecutorAdapter(executor).site
     given = parse_overrides(overrides)
@@ -160,7 +168,8 @@ def _find_size(site: Site | None, section: str, options: DoctorOptions) -> GangS
         )
     if site and site.gpu_partition and wants_gpus and not size.has_gpus:
         print(
-            f"warning: sinfo does not answer or shows no GPUs in partition {site.gpu_partition}, "
+            f"warning: sinfo does not answer or shows no GPUs in partition "
+            f"{options.partition or site.gpu_partition}, "
             "so only CPUs are checked; to check GPUs, add --gpus-per-node N",
             file=sys.stderr,
         )
@@ -198,7 +207,7 @@ def _plan_recipe(options: DoctorOptions, overrides: Sequence[str], own: Recipe) 
     for name, gang in plan.gangs.items():
         resources = gang.jobs[0].resources
         wanted = round(resources.tasks * resources.mean_gpus)
-        if wanted and not options.site and wanted > len(visible_gpus()):
+        if wanted and not options.placement.is_given and wanted > len(visible_gpus()):
             raise ConfigError(
                 "this machine has too few GPUs",
                 where=f"job {name}",
@@ -278,8 +287,11 @@ def _report(diagnosis: Diagnosis, options: DoctorOptions, facts: Mapping[str, st
     )
     advice = {}
     if diagnosis.setting:
-        where = recipes.find("site", options.site, "slurm") if options.site else "your shell"
-        what = ", ".join(diagnosis.bad_nodes) if options.site else "these GPUs"
+        where = "your shell"
+        what = "these GPUs"
+        if options.placement.is_given:
+            where = recipes.find("site", options.site, "slurm") if options.site else "a site's file"
+            what = ", ".join(diagnosis.bad_nodes)
         advice[f"To leave out {what}, set in {where}"] = diagnosis.setting
     if diagnosis.num_faults:
         advice["To read the logs of the ranks"] = f"tokenmill logs {shlex.quote(options.run_dir)} doctor/0"

@@ -15,7 +15,8 @@ import typer
 
 from tokenmill import recipes, storage
 from tokenmill.api.driving import with_secrets
-from tokenmill.api.placement import PlacementOptions, make_executor, save_placement
+from tokenmill.api.estimates import find_site_conflicts
+from tokenmill.api.placement import PlacementOptions, SbatchOptions, make_executor, save_placement
 from tokenmill.api.plan_view import show_plan
 from tokenmill.backends.queues import recipe_status
 from tokenmill.cli.command import Output, SetOption
@@ -36,16 +37,21 @@ _RANK_BYTES = 8_000_000_000
 
 
 @dataclass(frozen=True, kw_only=True)
-class JobOptions:
+class JobOptions(SbatchOptions):
     """Options for running the server as a job."""
 
     executor: Annotated[
         str, typer.Option("--executor", metavar="NAME", help="slurm: as a job; by default here.")
     ] = ""
-    site: Annotated[str, typer.Option("--site", help="Site of the slurm executor.")] = ""
+    site: Annotated[str, typer.Option("--site", help="Run as a job on the SLURM cluster of this site.")] = ""
     run_dir: Annotated[str, typer.Option("--run-dir", help="Folder of the job.")] = "runs/serve"
     overrides: SetOption = None
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the job, and submit nothing.")] = False
+
+    @property
+    def placement(self) -> PlacementOptions:
+        """The placement of the job."""
+        return PlacementOptions(executor=self.executor, site=self.site, **self.sbatch_options)
 
     def check(self) -> bool:
         """Whether the server should run as a job.
@@ -57,13 +63,13 @@ class JobOptions:
             raise ConfigError(
                 "no executor for servers", where="--executor", expected="slurm", got=self.executor
             )
-        if not self.executor and (self.site or self.overrides or self.dry_run):
+        if not self.placement.is_given and (self.overrides or self.dry_run):
             raise ConfigError(
                 "an option that only jobs have",
-                where="--site, --set, --dry-run",
-                fix="--executor slurm --site NAME",
+                where="--set, --dry-run",
+                fix="add --site NAME, --partition NAME or --executor slurm",
             )
-        return bool(self.executor)
+        return self.placement.is_given
 
     def for_ranks(self, tp: int, device: str) -> "JobOptions":
         """These options with the resources of ``tp`` ranks in one task, which ``--set`` overrides."""
@@ -105,13 +111,14 @@ def submit(words: Sequence[str], options: JobOptions, output: Output) -> None:
     if warning := exposure_warning(key_file, "--api-key-file"):  # the server's own goes to its log
         print(f"warning: {warning}", file=sys.stderr)
     values = [Override.from_value("jobs.serve.config", config), *parse_overrides(options.overrides)]
-    placement = PlacementOptions(executor=options.executor, site=options.site)
+    placement = options.placement
     executor = make_executor(placement, run_dir, only_look=options.dry_run)
     recipe = recipes.load_recipe("serve", values)
     _refuse_other_server(run_dir, options.run_dir, recipe.jobs[0].config)
     if options.dry_run:
         show_plan(output, recipe, run_dir, executor)
         return
+    sys.stderr.writelines(f"warning: {line}\n" for line in find_site_conflicts(recipe, run_dir, executor))
     run_recipe(with_secrets(recipe, executor), run_dir, executor, detach=True, on_change=lambda _: None)
     save_placement(run_dir, placement)
     url = _wait(run_dir, options.run_dir)

@@ -9,7 +9,7 @@ from typing import Any
 
 from tokenmill import config
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.sites.site import Site
+from tokenmill.executors.sites.site import Site, build_site
 from tokenmill.inputs.finder import is_bare_name
 from tokenmill.inputs.named_files import find, is_path, named_files
 from tokenmill.inputs.task_limit import with_task_limits
@@ -401,7 +401,7 @@ def load_site(name: str) -> Site:
     """
     url = find("site", name, "slurm")
     values = config.load_yaml(url)
-    site = config.build(Site, {"name": Path(url).stem, **values.mapping}, values.place)
+    site = build_site({"name": Path(url).stem, **values.mapping}, values.place)
     if "max_tasks" in values.mapping and site.worker_limit is None:  # the file gives the default's value
         return replace(site, max_packed_workers=site.max_tasks)
     return site

@@ -114,7 +114,7 @@ class PassPlace:
     @property
     def is_chosen(self) -> bool:
         """Whether the user has asked for jobs, so that even a small step is one."""
-        return bool(self.placement.executor or self.placement.site or self.options.tasks)
+        return self.placement.is_given or self.options.tasks > 0
 
     def choose_placement(self, seconds: float, *, may_queue: bool = True) -> PlacementOptions:
         """Return where a step runs: as typed; else in the run's queue if it is long; else on this machine."""
@@ -122,9 +122,10 @@ class PassPlace:
         is_long = self.options.tasks > 0 or seconds > _MAX_UNQUEUED_SECONDS
         if given.executor == "torchrun":  # its ranks serve one gang
             print_warning("warning: a pass has no gang for torchrun, and runs in processes of this machine")
-        elif given.executor or given.site:
+        elif given.is_given:
             chosen = read_placement(self.run_url, given)
-            if "." in chosen.executor and not given.executor:  # the run names a class to import
+            # The run names a class to import, or a site with its commands.
+            if ("." in chosen.executor and not given.executor) or (chosen.site and not given.site):
                 require_consent(self.run_url)
             return chosen
         elif may_queue and is_long and not given.workers and self._queue:
@@ -171,7 +172,7 @@ class PassPlace:
 
     def check_options(self) -> None:
         """Raise at once what the first job would raise for a wrong option."""
-        if self.placement.executor or self.placement.site:
+        if self.placement.is_given:
             make_executor(self.choose_placement(0))
         if self.options.work_dir:
             check_writable(self.base_url)

@@ -4,14 +4,18 @@ Their number is part of a job's placement, so it changes no identity. It changes
 job that has begun keeps it, and a repetition takes it from the record.
 """
 
-import re
+import contextlib
 import shlex
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 
-from tokenmill import recipes, storage, system
+from tokenmill import config, recipes, storage, system
 from tokenmill.api.saved_command import SavedCommand
 from tokenmill.environment import variable
+from tokenmill.errors import ConfigError
+from tokenmill.recipes.keys.short import expand_overrides, preview_overrides
+from tokenmill.recipes.references import resolve_job_references
+from tokenmill.recipes.written import find_origin, has_value, is_overridden
 from tokenmill.run_folder.changes import is_fresh
 from tokenmill.run_folder.files.paths import has_manifest, is_job
 from tokenmill.run_folder.graph import Node, lay_out
@@ -22,8 +26,6 @@ __all__: list[str] = []
 MAX_THREADS = 16
 """A microbatch on a CPU is small, and a machine with more cores is likely to be shared."""
 _OPTION = "num_threads"
-_RESOURCE = re.compile(r"\bthreads\W?\s*[:=]")
-"""The key ``resources.threads`` in a recipe or an override."""
 
 
 def choose_threads(recipe: Recipe, run_dir: str, command: SavedCommand, num_cores: int) -> Recipe:
@@ -34,11 +36,22 @@ def choose_threads(recipe: Recipe, run_dir: str, command: SavedCommand, num_core
     if not any(map(_is_cpu_tuning, recipe.jobs)):
         return recipe
     text = command.text or storage.read_text(recipes.find_recipe(command.recipe))
-    written = "\n".join([text, *command.overrides])
-    if not _RESOURCE.search(written):
-        jobs = [_with_count(job, 0) if _is_cpu_tuning(job) else job for job in recipe.jobs]
-        recipe = replace(recipe, jobs=tuple(jobs))
-    return with_threads(recipe, run_dir, 0 if _OPTION in written else num_cores)
+    values = config.parse_yaml(text, command.recipe)
+    overrides = expand_overrides(values, command.overrides)
+    written = preview_overrides(values, overrides).mapping.get("jobs", {})
+    with contextlib.suppress(ConfigError):  # a reference may name a value that only a sweep gives
+        written = resolve_job_references(written, written, values.place.at("jobs"))
+
+    def is_written(job: Job, *key: str) -> bool:
+        is_in_file = has_value(written, (find_origin(recipe, job.name), *key))
+        return is_in_file or is_overridden(recipe, job.name, key, overrides)
+
+    jobs = [
+        _with_count(job, 0) if _is_cpu_tuning(job) and not is_written(job, "resources", "threads") else job
+        for job in recipe.jobs
+    ]
+    fixed = {job.name for job in jobs if is_written(job, "config", _OPTION)}
+    return with_threads(replace(recipe, jobs=tuple(jobs)), run_dir, num_cores, fixed)
 
 
 def describe_excess_threads(recipe: Recipe, run_dir: str, num_cores: int) -> list[str]:
@@ -68,8 +81,11 @@ def count_free_cores(workers: int) -> int:
     return min(filter(None, limits))
 
 
-def with_threads(recipe: Recipe, run_dir: str, num_cores: int) -> Recipe:
-    """Return the recipe in which each fine-tuning on CPUs has its share of the cores, or its earlier one."""
+def with_threads(recipe: Recipe, run_dir: str, num_cores: int, fixed: Collection[str] = ()) -> Recipe:
+    """Return the recipe in which each fine-tuning on CPUs has its share of the cores, or its earlier one.
+
+    The jobs named in ``fixed`` get no share, since the user has written their ``num_threads``.
+    """
     if not any(map(_takes_threads, recipe.jobs)):
         return recipe
     nodes = lay_out(recipe, storage.absolute(run_dir))
@@ -79,7 +95,7 @@ def with_threads(recipe: Recipe, run_dir: str, num_cores: int) -> Recipe:
         folder = nodes[job.name].folder
         if _takes_threads(job) and is_job(folder.url) and not is_fresh(folder):
             threads = folder.job.resources.threads
-        elif _takes_threads(job) and num_cores > 1:
+        elif _takes_threads(job) and num_cores > 1 and job.name not in fixed:
             share = min(MAX_THREADS, num_cores // _count_tasks_beside(job.name, nodes, num_cores))
             threads = share if share > 1 else 0
         jobs.append(_with_count(job, threads))

@@ -1,5 +1,6 @@
 """The dry run: what would be done, down to the scripts; nothing is written or submitted."""
 
+import math
 import re
 from dataclasses import dataclass, field, replace
 
@@ -10,6 +11,7 @@ from tokenmill.executors.demands import JobGroup, OpenJob
 from tokenmill.executors.launch import Executor, Launch
 from tokenmill.executors.planning.forecast import Forecast, JobSize, granted_resources, num_tasks_of
 from tokenmill.executors.sites.billing import BilledHours, Quote
+from tokenmill.quantities import parse_duration
 from tokenmill.run_folder.graph import Node, lay_out
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.ledger import JobFolder
@@ -19,7 +21,7 @@ __all__ = ["JobPreview", "preview_recipe"]
 
 PREVIEW_TOKEN = "0" * 8
 """Placeholder for the launch token in scripts."""
-_MINUTES = re.compile(r"^#SBATCH --time=([1-9]\d*)$", re.MULTILINE)
+_TIME = re.compile(r"^#SBATCH --time=((?:\d+-)?\d+(?::\d+){0,2})$", re.MULTILINE)
 _ARRAY = re.compile(r"^#SBATCH --array=0-(\d+)", re.MULTILINE)
 
 
@@ -59,8 +61,9 @@ class JobPreview:
     @property
     def limit_seconds(self) -> float:
         """The time limit in its first script; infinite if there is none."""
-        minutes = _MINUTES.search(self.scripts[0]) if self.scripts else None
-        return 60 * int(minutes[1]) if minutes else float("inf")
+        match = _TIME.search(self.scripts[0]) if self.scripts else None
+        seconds = parse_duration(match[1], "--time", unit_seconds=60) if match else 0
+        return seconds or math.inf
 
     @property
     def shards_per_task(self) -> float | None:
@@ -106,8 +109,9 @@ def _with_quotes(preview: JobPreview, launch: Launch, executor: QuotesScripts) -
         quotes = [replace(quote, num_jobs=sum(preview.arrays) or len(preview.scripts)) for quote in quotes]
     if preview.group:  # its request is already that of the allocation
         return replace(preview, quotes=tuple(quotes))
-    # A gang may be split into shorter submissions.
-    seconds = asked.segments * min(asked.time_seconds, preview.limit_seconds)
+    # The script decides: a gang may be split into shorter submissions, or a site's flag may set the time.
+    is_as_asked = preview.limit_seconds in (math.inf, 60 * math.ceil(asked.time_seconds / 60))
+    seconds = asked.segments * (asked.time_seconds if is_as_asked else preview.limit_seconds)
     charge = sum((quote.charge(quote.num_jobs * seconds) for quote in quotes), BilledHours())
     return replace(preview, quotes=tuple(quotes), core_hours=charge.core_hours, gpu_hours=charge.gpu_hours)
 

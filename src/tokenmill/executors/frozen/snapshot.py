@@ -32,6 +32,7 @@ from tokenmill.executors.frozen.archives import (
 )
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.packages import PACKAGES, installed_versions
+from tokenmill.executors.sites.expansion import predict_variables
 from tokenmill.executors.sites.site import Site
 from tokenmill.installer import upgrade_hint
 from tokenmill.object_store.sharing import make_folders
@@ -221,7 +222,9 @@ def _pack_once(name: str, files: Mapping[str, SourceFile]) -> bytes:
 def site_folders(site: Site) -> list[str]:
     """Return the folders of the ``PYTHONPATH`` that a site gives its jobs."""
     passed = variable("PYTHONPATH") if "PYTHONPATH" in site.environment else ""
-    return [folder for folder in site.variables.get("PYTHONPATH", passed).split(":") if folder]
+    return [
+        folder for folder in predict_variables(site.variables).get("PYTHONPATH", passed).split(":") if folder
+    ]
 
 
 def can_freeze(run_url: str) -> bool:
@@ -268,6 +271,15 @@ def read_frozen(run_url: str) -> FrozenCode | None:
             fix=upgrade_hint(),
         )
     return FrozenCode(**record)
+
+
+def lacks_module(run_url: str, module: str) -> bool:
+    """Return whether a run has a frozen tokenmill that is too old to have a module."""
+    frozen = read_frozen(run_url)
+    if frozen is None or not _is_archive(url := storage.join(run_url, "code", frozen.tokenmill)):
+        return False
+    with zipfile.ZipFile(storage.local_path(url)) as archive:
+        return f"{module.replace('.', '/')}.py" not in archive.namelist()
 
 
 def code_lines(snapshot: str) -> list[str]:

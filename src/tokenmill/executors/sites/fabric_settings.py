@@ -13,6 +13,7 @@ from dataclasses import replace
 from tokenmill import storage
 from tokenmill.environment import user_variable, variable, variables
 from tokenmill.executors.gangs.nccl_log import NcclTransport
+from tokenmill.executors.sites.expansion import predict_variables
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder import secrets
 from tokenmill.run_folder.files.events import warn_once
@@ -137,7 +138,7 @@ def _find_socket_setting(site: Site) -> str:
 def _read_setting(site: Site, name: str) -> tuple[str, str]:
     """Return the value that a job gets, and its origin; what a module or a sourced file sets is not seen."""
     if name in site.variables:
-        return site.variables[name], f"`variables` in site {site.name}"
+        return predict_variables(site.variables)[name], f"`variables` in site {site.name}"
     exported = _parse_export(site)
     found = (user_variable(name) if exported.keys() & {"ALL", name} else ""), "your shell"
     value = exported.get(name)

@@ -1,5 +1,6 @@
 """The flags of ``sbatch`` in a site: their spelling, how they override others, and which are refused."""
 
+import re
 from collections.abc import Mapping
 
 from tokenmill.errors import ConfigError
@@ -13,6 +14,7 @@ CLUSTER_FLAGS = ("clusters", "cluster", "M")
 """sbatch takes any unambiguous abbreviation, and guides often write --cluster."""
 _ALTERNATIVES = (MEMORY, GPUS, {"cpus-per-task", "cpus-per-gpu"}, {"requeue", "no-requeue"})
 """Groups of mutually exclusive flags."""
+_RESOURCE_LISTS = ("gres", "tres-per-task")
 
 
 def with_dashes(flags: Mapping[str, str | bool]) -> Flags:
@@ -22,12 +24,17 @@ def with_dashes(flags: Mapping[str, str | bool]) -> Flags:
 
 def canonical_name(name: str, value: str | bool) -> str:
     """Return a flag's name, or ``gpus`` if it asks for GPUs as a generic resource."""
-    return "gpus" if name in ("gres", "tres-per-task") and "gpu" in str(value) else name
+    # Another resource may have a similar name, such as gpumem.
+    return "gpus" if name in _RESOURCE_LISTS and "gpu" in re.split("[,:/=]", str(value)) else name
 
 
 def without_gpus(flags: Mapping[str, str | bool]) -> Flags:
     """Return the flags that are not about GPUs."""
-    return {name: value for name, value in flags.items() if "gpu" not in canonical_name(name, value)}
+    return {
+        name: value
+        for name, value in flags.items()
+        if "gpu" not in (str(value) if name in _RESOURCE_LISTS else name)
+    }
 
 
 def override_flags(old: Mapping[str, str | bool], new: Mapping[str, str | bool]) -> Flags:

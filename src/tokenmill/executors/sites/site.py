@@ -8,6 +8,7 @@ from typing import Any, Literal
 from tokenmill.errors import ConfigError
 from tokenmill.executors.sites.billing import check_weights
 from tokenmill.executors.sites.container import Container, other_form
+from tokenmill.executors.sites.expansion import escape_paths, expand_paths, sort_variables
 from tokenmill.executors.sites.flags import (
     CLUSTER_FLAGS,
     check_flags,
@@ -19,11 +20,21 @@ from tokenmill.executors.sites.section import NUMBERS, SiteSection, TimeTier, ch
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.run_folder.jobs.tracking import TrackingConfig
-from tokenmill.values import added, added_mapping, build, check_range, nearest, plain
+from tokenmill.values import Place, added, added_mapping, build, check_range, nearest, plain
 
 __all__ = ["Mail", "Site"]
 
 DEFAULT_MAX_TASKS = 1000
+PARTITION_FACTS = (
+    "cores_per_node",
+    "gpus_per_node",
+    "memory_bytes_per_node",
+    "scratch_bytes_per_node",
+    "whole_nodes",
+    "max_time_seconds",
+    "max_time_by_nodes",
+)
+"""Keys that describe the nodes and time limits of one partition."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,7 +74,8 @@ class Site:
     environment: tuple[str, ...] = ()
     """Variables passed from the submitting shell to jobs, beside those of caches, Hub and network."""
     variables: Mapping[str, str] = field(default_factory=dict)
-    """Variables set in jobs. Their values are visible in scripts: no secrets."""
+    """Variables set in jobs after ``setup``, with ``$NAME`` and ``~`` expanded; ``$$`` is a dollar sign.
+    Their values are visible in scripts: no secrets."""
     secrets: Mapping[str, str] = field(default_factory=dict)
     """Variable of the workers -> file of mode 0600, on every node, that holds its value."""
     notify: tuple[str, ...] = ()
@@ -153,6 +165,7 @@ class Site:
             raise fault
         self._adopt_cluster_flag()
         check_flags(self.flags, f"site {self.name}, flags")
+        sort_variables(self.variables)
         check_weights(self.billing_weights)
         check_range(self, *NUMBERS, "long_wait_seconds", "max_packed_workers", "max_queued_jobs", at_least=0)
         check_max_time(self.max_time_seconds)
@@ -268,9 +281,7 @@ class Site:
         places = {(each.cluster, each.flags.get("partition", each.partition)) for each in (self, moved)}
         if len(places) == 1:
             return moved
-        blank = replace(self, cores_per_node=0, gpus_per_node=0, memory_bytes_per_node=0, whole_nodes=None)
-        blank = replace(blank, scratch_bytes_per_node=0)
-        return replace(blank, max_time_seconds=0, max_time_by_nodes=())._apply(section)
+        return replace(self, **{name: getattr(Site, name) for name in PARTITION_FACTS})._apply(section)
 
     def _apply(self, section: SiteSection) -> "Site":
         values = section.given()
@@ -282,9 +293,22 @@ class Site:
         return replace(self, **values)
 
 
+def build_site(values: Mapping[str, Any], place: Place) -> Site:
+    """Return the site of a file's values, with its paths expanded.
+
+    Raises:
+        ConfigError: a key or a value is wrong, or a path refers to a variable that is not set.
+    """
+    # Paths may refer to the site's own variables, so those are checked first.
+    variables = build(Site, {"name": "", "variables": values.get("variables", {})}, place).variables
+    expanded, needed = expand_paths(values, variables, place)
+    site = build(Site, expanded, place)
+    return replace(site, environment=tuple(dict.fromkeys((*site.environment, *needed))))
+
+
 def site_file_values(site: Site) -> dict[str, Any]:
     """Return the values for a site's file, in which any ``max_tasks`` limits packed workers too."""
-    values: dict[str, Any] = plain(site)
+    values = escape_paths(plain(site))
     if site.worker_limit is None:
         del values["max_tasks"]
     elif site.worker_limit == site.max_tasks:

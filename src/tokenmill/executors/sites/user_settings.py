@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from tokenmill.environment import set_defaults, user_variable
+from tokenmill.executors.sites.expansion import list_passed_references
 from tokenmill.executors.sites.fabric_settings import list_passed_settings
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder import secrets
@@ -60,7 +61,8 @@ def with_user_settings(site: Site) -> Site:
     plain = [name for name, value in _of_shell(site).items() if not _is_secret(name, value)]
     # one that is not set now may become a secret of this process: see with_user_secrets
     kept = [name for name in site.environment if name in plain or name not in _NAMES]
-    return replace(site, environment=tuple(dict.fromkeys((*kept, *plain, *list_passed_settings(site)))))
+    passed = (*kept, *plain, *list_passed_settings(site), *list_passed_references(site.variables))
+    return replace(site, environment=tuple(dict.fromkeys(passed)))
 
 
 def with_user_secrets(files: Mapping[str, str], site: Site) -> dict[str, str]:

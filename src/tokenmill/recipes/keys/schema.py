@@ -10,7 +10,8 @@ import typing
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from tokenmill.values import ByName
+from tokenmill.quantities import PATTERNS
+from tokenmill.values import ByName, find_quantity
 
 __all__: list[str] = []
 
@@ -62,6 +63,8 @@ class TypeSchemaBuilder:
         self._names: dict[type[Any], str] = {}
         for name, pattern in _SCALARS.values():
             self.definitions[name] = self._build_type(name, pattern)
+        for name, pattern in PATTERNS.items():
+            self.definitions[name] = {"type": "string", "pattern": pattern}
         if has_references:
             self.definitions["reference"] = {"type": "string", "pattern": _REFERENCE}
 
@@ -136,10 +139,14 @@ class TypeSchemaBuilder:
     def _build_fields(self, cls: type[Any]) -> Schema:
         hints = typing.get_type_hints(cls, include_extras=True)
         return {
-            item.name: self.build(hints[item.name]) | self._describe_field(cls, item)
+            item.name: self._build_field(item.name, hints[item.name]) | self._describe_field(cls, item)
             for item in dataclasses.fields(cls)
             if item.init
         }
+
+    def _build_field(self, name: str, hint: Any) -> Schema:
+        quantity = find_quantity(name, hint)
+        return _any_of([self.build(hint), refer_to(quantity)]) if quantity else self.build(hint)
 
     def _describe_class(self, cls: type[Any]) -> Schema:
         return {}

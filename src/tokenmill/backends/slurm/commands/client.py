@@ -24,6 +24,7 @@ from tokenmill.backends.slurm.commands.clusters import (
 from tokenmill.backends.slurm.commands.history import was_taken
 from tokenmill.environment import variable
 from tokenmill.errors import QueueFullError, SubmissionError
+from tokenmill.executors.sites.expansion import read_originals
 from tokenmill.executors.waiting.reasons import FULL_QUEUE, find_wait_cause
 from tokenmill.executors.worker import environment, variables
 from tokenmill.run_folder.files.events import warn_once
@@ -127,9 +128,10 @@ def _sbatch(path: str) -> str:
     script = Path(path).read_text(encoding="utf-8") if Path(path).exists() else ""
     named = re.search(r"^#SBATCH --export=(.+)$", script, re.MULTILINE)
     names = named[1].split(",") if named else []
+    originals = read_originals()  # the script extends them again
     if not names or {"ALL", "NONE", "NIL"} & set(names) or "=" in "".join(names):
-        return _run_sbatch([path], _for_sbatch(variables(), script))  # the site's own --export
-    return _run_sbatch(["--export=ALL", path], _for_sbatch(environment(names), script, names))
+        return _run_sbatch([path], _for_sbatch(variables() | originals, script))  # the site's own --export
+    return _run_sbatch(["--export=ALL", path], _for_sbatch(environment(names) | originals, script, names))
 
 
 def _run_sbatch(arguments: Sequence[str], env: dict[str, str]) -> str:
@@ -138,7 +140,10 @@ def _run_sbatch(arguments: Sequence[str], env: dict[str, str]) -> str:
     # submitit has no timeout, and a hung sbatch must be dead before the script is submitted again
     timeout = shutil.which("timeout", path=os.defpath) or "timeout"
     check_programs(["sbatch", timeout])
-    command = [timeout, "--signal=KILL", f"{COMMAND_SECONDS:g}", "sbatch", *arguments]
+    sbatch = (
+        shutil.which("sbatch") or "sbatch"
+    )  # on a node it may be only on the PATH that the site has extended
+    command = [timeout, "--signal=KILL", f"{COMMAND_SECONDS:g}", sbatch, *arguments]
     try:
         with contextlib.redirect_stderr(io.StringIO()):  # submitit also prints the error that it raises
             return str(CommandFunction(command, verbose=False, env=env)())

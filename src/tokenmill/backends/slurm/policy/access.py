@@ -19,6 +19,7 @@ from tokenmill.backends.slurm.policy.checks import LimitProblem
 from tokenmill.backends.slurm.policy.stated import SiteOrigin, find_overstated_sizes
 from tokenmill.backends.slurm.scripts.request import Need, request_flags
 from tokenmill.backends.slurm.scripts.script import part_sites, parts_of
+from tokenmill.executors.sites.command_line import read_options
 from tokenmill.executors.sites.flags import Flags
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.job import GangPart, Job
@@ -161,6 +162,8 @@ def _describe_fix(cluster: ClusterFacts, partition: str, wrong: Charge, origin: 
     section = origin.sections[-1]
     account = wrong.account or find_default_account(cluster)
     charges = list_charges(cluster, partition)
+    if read_options(origin.site).keys() & {"account", "partition", "qos"}:  # they beat any edit of the site
+        return _suggest_options(charges)
     if not charges:
         return f"write another partition or account under {section}; `tokenmill site new --probe` lists yours"
     qualities = [f'qos: "{each.qos}"' for each in charges if each.account == account]
@@ -177,6 +180,12 @@ def _describe_fix(cluster: ClusterFacts, partition: str, wrong: Charge, origin: 
     # The value may be right for the other sections that inherit it.
     source = f"; the present value is from {place}" if place else ""
     return f"under {section} in the site, write {choices}{source}"
+
+
+def _suggest_options(charges: Sequence[Charge]) -> str:
+    if not charges:
+        return "choose another --partition; `tokenmill site new --probe` lists yours"
+    return ", or ".join(f"--account {account}" + (f" --qos {qos}" if qos else "") for account, qos in charges)
 
 
 def _queues_in_vain(cluster: ClusterFacts, account: str) -> bool:

@@ -10,7 +10,7 @@ from tokenmill.backends.slurm.policy.requests import find_smallest_request
 from tokenmill.backends.slurm.policy.time_limits import has_reservation, may_be_routed
 from tokenmill.backends.slurm.scripts.request import flags_of, part_flags
 from tokenmill.backends.slurm.scripts.script import part_sites, parts_of
-from tokenmill.executors.sites.flags import GPUS, MEMORY
+from tokenmill.executors.sites.flags import GPUS, MEMORY, canonical_name
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.job import Job
 
@@ -56,7 +56,7 @@ def find_gpu_problem(job: Job, site: Site, cluster: ClusterFacts) -> LimitProble
     for part, place in zip(parts, part_sites(parts, site, job.resources.section), strict=True):
         flags = part_flags({}, part, place)
         # A site may give GPUs without a flag, and then SLURM need not know of them.
-        is_requested = any(map(flags.get, GPUS)) or "gpu" in str(flags.get("gres", ""))
+        is_requested = any(map(flags.get, GPUS)) or canonical_name("gres", flags.get("gres", "")) in GPUS
         if not (part.gpus and is_requested):
             continue
         named = read_place(flags)[0]

@@ -21,6 +21,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.frozen.loader import IMAGE_OPTION
 from tokenmill.executors.frozen.snapshot import site_folders
 from tokenmill.executors.sites.container import Container, HostView
+from tokenmill.executors.sites.expansion import predict_variables
 from tokenmill.executors.sites.site import Site
 from tokenmill.listing import crawl
 from tokenmill.listing.locations import list_input, read_pin
@@ -143,7 +144,7 @@ def _texts(value: Any) -> Iterator[str]:
 
 def _of_variables(site: Site) -> list[str]:
     """Code, caches and credentials that the site's variables name; never programs and libraries."""
-    values = {name: variable(name) for name in site.environment} | dict(site.variables)
+    values = {name: variable(name) for name in site.environment} | predict_variables(site.variables)
     lists = [value for name, value in values.items() if _PATH_VARIABLE.fullmatch(name)]
     return [os.path.abspath(path) for value in lists for path in value.split(":") if os.path.exists(path)]
 

@@ -44,6 +44,7 @@ from tokenmill.executors.sites.container import (
     gpu_export,
     notice_signal,
 )
+from tokenmill.executors.sites.expansion import export_lines, original_lines
 from tokenmill.executors.sites.flags import GPUS, Flags, canonical_name
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.job import GangPart, Resources
@@ -341,8 +342,8 @@ def gpu_lines(parts: Sequence[GangPart], site: Site) -> list[str]:
     (NVIDIA/nccl#1066). With --gpu-bind=none, SLURM 22.05 leaves CUDA_VISIBLE_DEVICES unset, so that ranks
     may take GPUs of other jobs.
     """
-    asked = " ".join([*flags_of(site, has_gpus=True), *site.srun_args])
-    if "gpu-bind" in asked or "tres-bind" in asked or not any(part.gpus for part in parts):
+    asked = {*flags_of(site, has_gpus=True), *(word.partition("=")[0].lstrip("-") for word in site.srun_args)}
+    if asked & {"gpu-bind", "tres-bind"} or not any(part.gpus for part in parts):
         return []
     return ["unset ${!SLURM_GPUS_PER_TASK*} ${!SLURM_TRES_PER_TASK*} ${!SLURM_TRES_BIND*}"]
 
@@ -392,6 +393,5 @@ def exported(site: Site) -> str:
 
 def setup_lines(site: Site) -> list[str]:
     """Shell lines before the command."""
-    exports = [f"export {name}={shlex.quote(value)}" for name, value in sorted(_set_variables(site).items())]
     modules = [_MODULES] * _uses_modules(site) + [_PROFILE] * any(map(_LOADS.search, site.setup))
-    return [*modules, *site.setup, *exports]
+    return [*original_lines(site.variables), *modules, *site.setup, *export_lines(_set_variables(site))]

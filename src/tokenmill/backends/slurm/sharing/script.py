@@ -21,6 +21,7 @@ from tokenmill.child_python import python_command
 from tokenmill.executors.demands import OpenJob
 from tokenmill.executors.frozen.snapshot import code_lines
 from tokenmill.executors.launch import START_NOTE, Launch
+from tokenmill.executors.sites.expansion import with_reset
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.job import GangPart
 from tokenmill.values import plain
@@ -87,6 +88,7 @@ class GroupRequest:
         nodes = {each.folder.job.name: jobs[each.folder.job.name].node for each in self.launches}
         parents = {parent for node in nodes.values() for parent in node.parents}
         site = {key: plain(getattr(self.site, key)) for key in _SITE_KEYS}
+        site["setup"] = with_reset(self.site.setup, self.site.variables)
         site["sections"] = {each.asked.section: {} for each in self.launches if each.asked.section}
         return {
             "token": self.launches[0].token,

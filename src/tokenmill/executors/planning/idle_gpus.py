@@ -1,0 +1,62 @@
+"""The check that a built-in job can use all GPUs that each of its tasks asks for."""
+
+import math
+import shlex
+
+from tokenmill.errors import ConfigError
+from tokenmill.run_folder.jobs.job import Job
+
+__all__: list[str] = []
+
+
+def check_gpus_per_task(job: Job, *, has_begun: bool) -> list[str]:
+    """Return a warning if tasks would hold GPUs that they do not use.
+
+    Raises:
+        ConfigError: the job is a new gang. An array or an on-policy training only gets the warning, since a
+            custom block or reward function may load a model onto another GPU.
+    """
+    asked = job.resources
+    gpus = max((part.gpus for part in asked.parts), default=asked.gpus)
+    usable = _count_usable_gpus(job)
+    if gpus <= usable:
+        return []
+    what = f"each task asks for {gpus} GPUs and uses {usable}, so {gpus - usable} would be idle"
+    fix = _describe_fix(job, int(usable))
+    if job.layout != "gang" or has_begun or job.kind.role == "reinforcement":
+        return [f"{what}: {fix}"]
+    raise ConfigError(
+        what,
+        where=f"jobs.{job.name}.resources",
+        expected="gpus: 1, since this job runs one process per GPU",
+        got=f"tasks: {max(1, asked.tasks)}, gpus: {gpus}",
+        fix=fix,
+    )
+
+
+def _count_usable_gpus(job: Job) -> float:
+    """Return the GPUs that one task can use; infinite if that is up to another program."""
+    if not job.kind.is_built_in or job.kind.role == "server":
+        return math.inf
+    options = job.kind.select_options(job.config)
+    if job.kind.role == "batch_generation":  # a task starts a server, or its own tensor parallel ranks
+        return math.inf if options.get("server") else int(options.get("engine", {}).get("tp", 1))
+    if job.kind.role == "sampler":
+        rollouts = options["definition"].get("config", {}).get("rollouts", {})
+        return math.inf if rollouts.get("sampler") == "vllm" else 1
+    return 1
+
+
+def _describe_fix(job: Job, usable: int) -> str:
+    asked = job.resources
+    total = round(max(1, asked.tasks) * asked.mean_gpus)
+    key = f"jobs.{job.name}.resources"
+    if asked.parts:
+        return f"in {key}.parts, give each part gpus: 1 and one rank for each GPU"
+    if job.kind.role == "batch_generation":
+        return (
+            f"--set jobs.{job.name}.config.engine.tp={asked.gpus} shards the model over them; "
+            f"else --set {key}.gpus={usable}"
+        )
+    override = shlex.quote(f"{key}+={{tasks: {total}, gpus: 1}}")
+    return f"to use {total} GPUs, write --gpus {total} instead, or for this job alone --set {override}"

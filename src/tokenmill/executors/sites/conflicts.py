@@ -1,0 +1,144 @@
+"""Warnings for a site that gives jobs something else than they ask for.
+
+A site's ``flags`` win, since they hold a centre's rules. The jobs are compared with them as they are, so it
+does not matter whether a value came from the recipe, from ``--set`` or from an option such as ``--time``.
+"""
+
+import math
+import re
+from collections.abc import Iterator, Sequence
+
+from tokenmill.errors import ConfigError
+from tokenmill.executors.sites.command_line import read_options
+from tokenmill.executors.sites.expansion import find_unset_references
+from tokenmill.executors.sites.flags import GPUS, MEMORY, Flags, canonical_name, with_dashes
+from tokenmill.executors.sites.site import Site
+from tokenmill.html import units
+from tokenmill.quantities import parse_duration, parse_size
+from tokenmill.run_folder.jobs.job import GangPart, Job, Resources
+
+__all__: list[str] = []
+
+_MAX_SHOWN = 4
+
+
+def describe_conflicts(jobs: Sequence[Job], site: Site) -> list[str]:
+    """Return a sentence for each flag that replaces requests, and for what else may surprise at this site."""
+    lines = [
+        f"variables.{name} of site {site.name} needs ${unset}, which is not set in this shell. Jobs stop at "
+        f"their start unless `setup` or the node sets it: "
+        f"export {unset}=VALUE, or write ${{{unset}:-DEFAULT}}"
+        for unset, name in find_unset_references(site.variables).items()
+    ]
+    return [*_describe_replaced_requests(jobs, site), *_describe_options(jobs, site), *lines]
+
+
+def _join(names: Sequence[str]) -> str:
+    more = f" and {len(names) - _MAX_SHOWN} more" if len(names) > _MAX_SHOWN else ""
+    return ", ".join(names[:_MAX_SHOWN]) + more
+
+
+def _describe_options(jobs: Sequence[Job], site: Site) -> Iterator[str]:
+    options = read_options(site)
+    typed = " ".join(f"--{name} {options[name]}" for name in ("partition", "constraint") if name in options)
+    on_cpus = [job.name for job in jobs if not job.resources.mean_gpus]
+    if typed and 0 < len(on_cpus) < len(jobs):
+        yield (
+            f"{typed} also applies to the jobs without GPUs ({_join(on_cpus)}). To place them elsewhere, "
+            "use a site with the sections cpu_jobs and gpu_jobs instead"
+        )
+    for job in jobs if "constraint" in options else ():
+        if any(part.constraint for part in job.resources.parts):
+            yield f"--constraint does not replace the constraints in jobs.{job.name}.resources.parts"
+
+
+def _describe_replaced_requests(jobs: Sequence[Job], site: Site) -> Iterator[str]:
+    requests: dict[str, list[str]] = {}
+    # Gangs come first, so that a long list does not hide the training.
+    for job in sorted(jobs, key=lambda job: job.layout != "gang"):
+        for flag, request in _list_replaced(job, site):
+            requests.setdefault(flag, []).append(f"{job.name} ({request})")
+    for flag, replaced in requests.items():
+        yield (
+            f"the flag `{flag}` of site {site.name} replaces the request of {_join(replaced)}. "
+            "To let jobs have what they ask for, remove it from `flags` in the site's file"
+        )
+
+
+def _list_replaced(job: Job, site: Site) -> Iterator[tuple[str, str]]:
+    """Yield each flag that replaces a request of a job, with that request."""
+    asked = job.resources
+    ranks = max(1, asked.tasks) if job.layout == "gang" else 1
+    whole = GangPart(ranks=ranks, cpus=asked.cpus, gpus=asked.gpus, memory_bytes=asked.memory_bytes)
+    for part in asked.parts or (whole,):
+        flags = with_dashes(site.for_kind(has_gpus=part.gpus > 0, section=asked.section).flags)
+        for name, value in flags.items():
+            if request := _find_replaced(name, flags, job, part):
+                yield f'{name}: "{value}"', request
+
+
+def _count_minutes(value: str) -> float:
+    try:
+        return math.ceil(parse_duration(value, "time", unit_seconds=60) / 60)
+    except ConfigError:  # UNLIMITED, or a removed flag
+        return math.inf
+
+
+def _find_replaced(name: str, flags: Flags, job: Job, part: GangPart) -> str:
+    """Return the request that a flag replaces; empty if the two agree, or if the job has left it open."""
+    value = str(flags[name] or "")
+    if name == "time" and "time_seconds" not in job.sized:
+        seconds = job.resources.time_seconds
+        return "" if _count_minutes(value) == math.ceil(seconds / 60) else units.duration(seconds)
+    has_cores = "cpus" not in job.sized and (part.gpus or part.cpus != Resources.cpus)
+    if name in ("cpus-per-task", "cpus-per-gpu") and has_cores:
+        cores = _read_number(value) * (part.gpus if name == "cpus-per-gpu" else 1)
+        return "" if cores == part.cpus else f"{units.counted(part.cpus, 'core')} per task"
+    # Without their flags, memory and GPUs come with the cores or with the node.
+    if value and name in MEMORY and part.memory_bytes != Resources.memory_bytes:
+        is_same = _count_bytes(name, flags, job, part) == part.memory_bytes
+        return "" if is_same else f"{units.size(part.memory_bytes)} per task"
+    if value and canonical_name(name, value) in GPUS and part.gpus:
+        num_gpus = part.ranks * part.gpus
+        return "" if _count_gpus(name, flags, job, part) == num_gpus else units.counted(num_gpus, "GPU")
+    if value and name == "ntasks" and job.layout == "gang" and _read_number(value) != part.ranks:
+        return units.counted(part.ranks, "task")
+    return ""
+
+
+def _read_number(value: object) -> int:
+    """Return the number at the end of a value such as ``4`` or ``gpu:a100:4``; 0 if there is none."""
+    match = re.search(r"(?:^|[:=])([0-9]+)$", str(value))
+    return int(match[1]) if match else 0
+
+
+def _count_nodes(flags: Flags, job: Job, part: GangPart) -> int:
+    """Return the nodes that the site or the job fixes; 0 if neither does."""
+    per_node = _read_number(flags.get("ntasks-per-node")) or job.resources.tasks_per_node
+    return _read_number(flags.get("nodes")) or (math.ceil(part.ranks / per_node) if per_node else 0)
+
+
+def _count_bytes(name: str, flags: Flags, job: Job, part: GangPart) -> int:
+    """Return the memory that a flag gives to one task; 0 if that is not known."""
+    try:
+        num_bytes = parse_size(str(flags[name]), name, unit_bytes=2**20)
+    except ConfigError:  # sbatch reports it
+        return 0
+    if name == "mem-per-cpu":
+        return num_bytes * (_read_number(flags.get("cpus-per-task")) or part.cpus)
+    if name == "mem-per-gpu":
+        return num_bytes * part.gpus
+    if not num_bytes:  # all memory of the node, which includes any request
+        return part.memory_bytes
+    return num_bytes * (_count_nodes(flags, job, part) or 1) // part.ranks
+
+
+def _count_gpus(name: str, flags: Flags, job: Job, part: GangPart) -> int:
+    """Return the GPUs that a flag gives to all ranks together."""
+    items = [item for item in str(flags[name]).split(",") if canonical_name(name, item) in GPUS]
+    count = sum(_read_number(item) or 1 for item in items)
+    if name == "gpus":
+        return count
+    if name.endswith("-per-task"):
+        return count * part.ranks
+    return count * (_count_nodes(flags, job, part) or math.ceil(part.ranks * part.gpus / count))

@@ -1,0 +1,292 @@
+"""``$NAME``, ``${NAME}``, ``${NAME:-default}`` and ``~`` in a site; ``$$`` is a dollar sign.
+
+    variables   are expanded by the batch script, after ``setup``, so that ``$PATH`` has the loaded modules
+    paths       are expanded when the file is read, since they are checked and mounted before a job starts
+
+Jobs get the variables that either kind refers to, so a controller reads the file as the user's shell did.
+Nothing is executed: ``$(...)`` and backticks are text.
+"""
+
+import graphlib
+import os
+import re
+import shlex
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from tokenmill import environment
+from tokenmill.errors import ConfigError
+from tokenmill.run_folder.secrets import secret_values
+from tokenmill.values import Place
+
+__all__: list[str] = []
+
+_NAME = r"[A-Za-z_][A-Za-z0-9_]*"
+_NOTATION = re.compile(
+    rf"\$\$|\$(?P<bare>{_NAME})|\$\{{(?P<braced>{_NAME})(?::-(?P<default>[^{{}}]*))?\}}|\$\{{"
+    r"|(?<![^:])~[\w.-]*(?![^/:])"
+)
+_OF_THE_JOB = re.compile(r"SLURMD?_\w+|HOSTNAME|\w+_VISIBLE_DEVICES")
+"""Variables whose values in the submitting process would be wrong in a job."""
+_ORIGINAL = "TOKENMILL_ORIGINAL_"
+"""Prefix under which a job keeps the value that a variable had before the site extended it."""
+_SECTION = r"((cpu_jobs|gpu_jobs|controllers|sections\..+)\.)?"
+_PATH_KEYS = re.compile(
+    rf"secrets\..+|mail\.program|{_SECTION}(python|container\.(image|python|mounts\.\d+))"
+)
+_WORD_KEYS = re.compile(
+    rf"notify\.\d+|{_SECTION}((gpu_)?partition|account|qos|constraint|flags\..+|"
+    r"(srun_args|container\.(args|gpu_args|prefix))\.\d+)"
+)
+_PATH_WORD = re.compile(r"(--[\w-]+=|file:|)([$~/].*)", re.DOTALL)
+"""Other words stay as they are, such as ``PATH=/opt/bin:$PATH``, which a container's runtime expands."""
+
+
+class _Reference(NamedTuple):
+    name: str
+    default: str | None = None
+
+
+def _split(text: str, where: object = "") -> list[str | _Reference]:
+    """Split a value into literal texts and references; texts are at the even positions."""
+    pieces: list[str | _Reference] = []
+    literal = ""
+    position = 0
+    for match in _NOTATION.finditer(text):
+        literal += text[position : match.start()]
+        position = match.end()
+        if match[0] == "${":
+            raise ConfigError(
+                "a site does not expand this form of a variable",
+                where=str(where),
+                expected="$NAME, ${NAME} or ${NAME:-default}",
+                got=text,
+                fix="export it in a line of `setup`, which the shell runs, or write $$ for a dollar sign",
+            )
+        if match[0] == "$$":
+            literal += "$"
+        elif match[0].startswith("~") and match[0] != "~":
+            literal += os.path.expanduser(match[0])
+        else:
+            pieces += [literal, _Reference(match["bare"] or match["braced"] or "HOME", match["default"])]
+            literal = ""
+    return [*pieces, literal + text[position:]]
+
+
+def _list_references(text: str, where: object = "") -> list[_Reference]:
+    outer = [piece for piece in _split(text, where) if isinstance(piece, _Reference)]
+    return outer + [inner for each in outer for inner in _list_references(each.default or "", where)]
+
+
+def _expand(text: str, known: Mapping[str, str], on_unset: Callable[[str], str]) -> str:
+    words = []
+    for piece in _split(text):
+        if isinstance(piece, str):
+            words.append(piece)
+        elif known.get(piece.name):
+            words.append(known[piece.name])
+        elif piece.default is not None:
+            words.append(_expand(piece.default, known, on_unset))
+        else:
+            words.append(on_unset(piece.name))
+    return "".join(words)
+
+
+def read_originals() -> dict[str, str]:
+    """Return this job's extended variables as they were at its start, for the jobs that it submits."""
+    shell = environment.variables()
+    return {key.removeprefix(_ORIGINAL): shell[key] for key in shell if key.startswith(_ORIGINAL)}
+
+
+def _read_shell() -> dict[str, str]:
+    shell = {"HOME": os.path.expanduser("~")} | environment.variables() | read_originals()
+    return {name: value for name, value in shell.items() if value and not _OF_THE_JOB.fullmatch(name)}
+
+
+def _list_needed(text: str, where: object) -> list[str]:
+    """Return the shell's variables that a value refers to; raises ConfigError for a secret among them."""
+    shell = _read_shell()
+    names = [each.name for each in _list_references(text, where) if each.name in shell]
+    for name in names:
+        if secret_values({name: shell[name]}) and not os.path.exists(shell[name]):
+            raise ConfigError(
+                f"${name} holds a secret, which SLURM would store with the job",
+                where=str(where),
+                fix="write the value into a file of mode 0600, and name that file under `secrets`",
+            )
+    return names
+
+
+# The site's variables
+
+
+def sort_variables(variables: Mapping[str, str]) -> list[str]:
+    """Return the names in an order in which each variable follows the others that it refers to.
+
+    Raises:
+        ConfigError: a value has an unknown notation, or variables refer to each other in a circle.
+    """
+    graph = {}
+    for name in sorted(variables):
+        used = {each.name for each in _list_references(variables[name], f"variables.{name}")}
+        graph[name] = sorted(used.intersection(variables) - {name})
+    try:
+        return list(graphlib.TopologicalSorter(graph).static_order())
+    except graphlib.CycleError as error:
+        raise ConfigError(
+            "variables refer to each other in a circle",
+            where="variables",
+            got=", ".join(error.args[1]),
+            fix="write out the value of one of them",
+        ) from None
+
+
+def _split_extension(name: str, text: str) -> tuple[str, str]:
+    """Return the additions of ``PATH: /a:$PATH:/b``, which are ``/a:`` and ``:/b``; else two empty texts."""
+    match = re.fullmatch(rf"(.+:|)\$(?:{re.escape(name)}|\{{{re.escape(name)}\}})(:.+|)", text)
+    return (match[1], match[2]) if match else ("", "")
+
+
+def _without_own_list(name: str, text: str) -> str:
+    """Return the value of a list that has nothing to extend. An empty item would mean the working folder."""
+    before, after = _split_extension(name, text)
+    return (before + after.removeprefix(":")).removesuffix(":") or text
+
+
+def _quote(text: str, name: str) -> str:
+    """Return the shell word for the value of a variable; the script ends if a reference is unset or empty."""
+    words = []
+    for piece in _split(text):
+        if isinstance(piece, str):
+            words.append(shlex.quote(piece) if piece else "")
+        elif piece.default is None:
+            words.append(f'"${{{piece.name}:?is not set, but variables.{name} of the site needs it}}"')
+        else:  # an assignment splits no words, and in double quotes the default would keep its own quotes
+            words.append(f"${{{piece.name}:-{_quote(piece.default, name)}}}")
+    return "".join(words) or "''"
+
+
+def export_lines(variables: Mapping[str, str]) -> list[str]:
+    """Return the shell lines that set a site's variables.
+
+    >>> export_lines({"PATH": "/opt/bin:$PATH", "NOTE": "$$5 $(date)"})
+    ["export NOTE='$5 $(date)'", 'export PATH=/opt/bin"${PATH:+:$PATH}"']
+    """
+    lines = []
+    for name in sort_variables(variables):
+        before, after = _split_extension(name, variables[name])
+        if before:
+            word = f'{_quote(before[:-1], name)}"${{{name}:+:${name}}}"{_quote(after, name) if after else ""}'
+        elif after:
+            word = f'"${{{name}:+${name}:}}"{_quote(after[1:], name)}'
+        else:
+            word = _quote(variables[name], name)
+        lines.append(f"export {name}={word}")
+    return lines
+
+
+def _list_extended(variables: Mapping[str, str]) -> list[str]:
+    """Return the variables that refer to themselves, and so would grow if they were set twice."""
+    return [
+        name for name, text in variables.items() if any(each.name == name for each in _list_references(text))
+    ]
+
+
+def original_lines(variables: Mapping[str, str]) -> list[str]:
+    """Return the first shell lines of a job, which save what ``read_originals`` returns."""
+    return [
+        f'export {_ORIGINAL}{name}="${{{_ORIGINAL}{name}-${name}}}"' for name in _list_extended(variables)
+    ]
+
+
+def with_reset(setup: Sequence[str], variables: Mapping[str, str]) -> list[str]:
+    """Return the setup of a step, which begins by undoing the extensions of its batch script.
+
+    After a setup, a list such as ``PATH`` is not reset: a module that is loaded already would not add its
+    folders again, while a folder that is listed twice does no harm.
+    """
+    names = [
+        name
+        for name in _list_extended(variables)
+        if not (setup and any(_split_extension(name, variables[name])))
+    ]
+    return [*(f'export {name}="${_ORIGINAL}{name}"' for name in names), *setup]
+
+
+def predict_variables(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return the values that jobs get, as far as this process knows them; other references stay as text."""
+    known = _read_shell()
+    for name in sort_variables(variables):
+        text = variables[name] if name in known else _without_own_list(name, variables[name])
+        known[name] = _expand(text, known, lambda unset: f"${{{unset}}}")
+    return {name: known[name] for name in variables}
+
+
+def list_passed_references(variables: Mapping[str, str]) -> list[str]:
+    """Return the variables of this shell that jobs need in order to expand those of the site."""
+    return [
+        used
+        for name, text in variables.items()
+        for used in _list_needed(text, f"variables.{name}")
+        if used == name or used not in variables
+    ]
+
+
+def find_unset_references(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return each name that neither this shell nor SLURM sets, with a variable of the site that needs it."""
+    known = {*_read_shell(), "TMPDIR"}
+    unset = {}
+    for name in sort_variables(variables):
+        for piece in _split(_without_own_list(name, variables[name])):
+            if isinstance(piece, _Reference) and piece.default is None and piece.name not in known:
+                unset[piece.name] = name
+        known.add(name)
+    return {used: name for used, name in unset.items() if not _OF_THE_JOB.fullmatch(used)}
+
+
+# The site's paths
+
+
+def _map_paths(value: Any, place: Place, change: Callable[[str, Place], str]) -> Any:
+    """Return a site's plain values with each path changed."""
+    if isinstance(value, Mapping):
+        return {key: _map_paths(item, place.at(key), change) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_map_paths(item, place.at(index), change) for index, item in enumerate(value)]
+    if not isinstance(value, str):
+        return value
+    key = ".".join(place.path)
+    if _PATH_KEYS.fullmatch(key):
+        return change(value, place)
+    match = _PATH_WORD.fullmatch(value) if _WORD_KEYS.fullmatch(key) else None
+    return match[1] + change(match[2], place) if match else value
+
+
+def expand_paths(
+    values: Mapping[str, Any], variables: Mapping[str, str], place: Place
+) -> tuple[dict[str, Any], list[str]]:
+    """Return the values of a site's file with its paths expanded, and the shell's variables that this took.
+
+    Raises:
+        ConfigError: a path refers to a variable that is not set here, or to a secret.
+    """
+    known = _read_shell()
+    known |= {name: "" if "${" in text else text for name, text in predict_variables(variables).items()}
+    needed = []
+
+    def expand(text: str, where: Place) -> str:
+        def refuse(name: str) -> str:
+            fix = f"export {name}=VALUE, or write ${{{name}:-DEFAULT}}; $$ is a dollar sign"
+            if _OF_THE_JOB.fullmatch(name) or name in variables:
+                fix = "write the path without it, since paths are expanded before a job starts"
+            raise ConfigError(f"the variable {name} is not set", where=str(where), got=text, fix=fix)
+
+        needed.extend(name for name in _list_needed(text, where) if name != "HOME")  # all jobs get HOME
+        return _expand(text, known, refuse)
+
+    return _map_paths(values, place, expand), needed
+
+
+def escape_paths(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values of a loaded site for a file, whose paths must not be expanded a second time."""
+    return dict(_map_paths(values, Place(""), lambda text, _: text.replace("$", "$$")))

@@ -1,0 +1,37 @@
+"""Whether the user has written a value of a job; in a loaded recipe, a written default looks like none."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from tokenmill import config
+from tokenmill.run_folder.jobs.job import Recipe
+
+__all__: list[str] = []
+
+
+def find_origin(recipe: Recipe, job: str) -> str:
+    """Return a job's name in the recipe's file, which differs for the member of a sweep."""
+    swept = recipe.sweep.jobs.get(job) if recipe.sweep else None
+    return swept.origin if swept else job
+
+
+def has_value(values: Any, path: config.Path) -> bool:
+    """Return whether nested mappings have a value under these keys."""
+    for key in path:
+        values = values.get(key) if isinstance(values, Mapping) else None
+    return values is not None
+
+
+def is_overridden(recipe: Recipe, job: str, key: config.Path, overrides: Sequence[str]) -> bool:
+    """Return whether an override or the sweep sets a key of a job, by itself or within a mapping."""
+    given = config.parse_overrides(overrides)
+    if recipe.sweep and job in recipe.sweep.jobs:  # the record of a sweep has its values as text
+        given += config.parse_overrides(
+            f"{name}={value}" for name, value in recipe.sweep.jobs[job].values.items()
+        )
+    paths = [("jobs", name, *key) for name in (job, find_origin(recipe, job))]
+    return any(
+        each.path == path[: len(each.path)] and has_value(each.value, path[len(each.path) :])
+        for each in given
+        for path in paths
+    )

@@ -1,0 +1,223 @@
+"""The options of sbatch on the command line, and the checks of what a job asks for."""
+
+import json
+import shlex
+import shutil
+import zipfile
+from dataclasses import replace
+from pathlib import Path
+from unittest import mock
+
+import pytest
+from typer.testing import CliRunner
+
+import tokenmill
+from tokenmill import recipes
+from tokenmill.api.placement import PlacementOptions, load_placement, save_placement, use_frozen_code
+from tokenmill.api.saved_command import describe_command
+from tokenmill.api.tuning.threads import choose_threads
+from tokenmill.backends.slurm.scripts.request import part_flags
+from tokenmill.cli import app
+from tokenmill.errors import ConfigError
+from tokenmill.executors.planning.idle_gpus import check_gpus_per_task
+from tokenmill.executors.sites.command_line import with_options
+from tokenmill.executors.sites.conflicts import describe_conflicts
+from tokenmill.executors.sites.section import SiteSection
+from tokenmill.executors.sites.site import Site
+from tokenmill.run_folder.jobs.job import GangPart, Job, Resources
+from tokenmill.run_folder.jobs.kinds import JobKind
+
+OPTIONS = {"account": "lab", "partition": "gpu", "qos": "high", "constraint": "ib", "reservation": "class"}
+WORDS = "-A lab -p gpu -q high -C ib --reservation class"
+RUN = "run words.yaml --run-dir run --set lines=lines.jsonl"
+GANG = Job(
+    name="train",
+    entry="a.b",
+    layout="gang",
+    resources=Resources(tasks=8, gpus=1, cpus=4, memory_bytes=2**33, time_seconds=7200),
+)
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    shutil.copy(Path(__file__).parents[1] / "support/words.yaml", ".")
+    Path("lines.jsonl").write_text("a line\n")
+    Path("lab.yaml").write_text("partition: main\nflags: {time: 04:00:00}\n")
+
+
+def invoke(line, code=0):
+    result = CliRunner().invoke(app, shlex.split(line))
+    assert result.exit_code == code, result.output
+    return result.output
+
+
+def has_options(script, **changes):
+    return all(f"#SBATCH --{name}={value}\n" in script for name, value in (OPTIONS | changes).items())
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("options", [{"executor": "slurm"}, {"site": "lab.yaml"}, OPTIONS])
+def test_a_plan_for_slurm_needs_neither_executor_nor_site_nor_slurm(options, monkeypatch):
+    monkeypatch.setenv("PATH", "")
+    plan = tokenmill.plan("words.yaml", "run", overrides=["lines=lines.jsonl"], **options)
+    assert has_options(plan.jobs["split"].scripts[0]) == (options == OPTIONS)
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("command", [RUN, "doctor --gpus-per-node 2", "serve ."])
+def test_commands_take_the_options(command, monkeypatch):
+    monkeypatch.setenv("PATH", "")
+    assert has_options(invoke(f"{command} {WORDS} --dry-run"))
+
+
+def test_a_missing_value_does_not_swallow_the_next_option():
+    assert "--quiet" in invoke(f"{RUN} -q --dry-run", 1)
+
+
+def test_options_beat_all_sections_and_flags_and_leave_the_rest():
+    other = SiteSection(partition="x", account="x", flags=dict.fromkeys(OPTIONS, "x"), cores_per_node=2)
+    written = Site(
+        name="lab",
+        partition="cpu",
+        flags={"gres": "gpu:4", "qos": ""},
+        gpu_jobs=SiteSection(partition="gpu", cores_per_node=64),
+        controllers=other,
+        sections={"other": other},
+    )
+    site = with_options(written, OPTIONS)
+    for flat in (*site.job_sites(), site.for_controller().for_controller()):
+        assert part_flags({}, GangPart(ranks=1), flat).items() >= OPTIONS.items()
+        assert flat.cores_per_node == 64
+    assert ["gres" in site.for_kind(has_gpus=kind).flags for kind in (False, True)] == [False, True]
+    assert with_options(written, {"partition": "new"}).for_kind(has_gpus=True).cores_per_node == 0
+    [warning] = describe_conflicts([GANG, Job(name="tokens", entry="a.b")], site)
+    assert "also applies to the jobs without GPUs (tokens)" in warning
+
+
+@pytest.mark.parametrize(
+    ("saved", "given", "expected"),
+    [
+        ({"workers": 2}, {"site": "lab.yaml"}, ("slurm", "lab.yaml", {})),
+        ({"executor": "allocation"}, {"site": "lab.yaml"}, ("allocation", "lab.yaml", {})),
+        ({"executor": "allocation", "site": "lab.yaml"}, {"qos": "a"}, ("slurm", "lab.yaml", {"qos": "a"})),
+        ({"site": "lab.yaml", **OPTIONS}, {"executor": "slurm"}, ("slurm", "lab.yaml", OPTIONS)),
+        (OPTIONS, {"qos": ""}, ("slurm", "", OPTIONS | {"qos": ""})),
+        (OPTIONS, {"executor": "local"}, ("local", "", {})),
+    ],
+)
+def test_saved_and_given_options(saved, given, expected):
+    save_placement("run", PlacementOptions(**saved))
+    # Older frozen code refuses any other key.
+    assert json.loads(Path("run/placement.json").read_text()).keys() == {"executor", "site", "workers"}
+    chosen = load_placement("run", PlacementOptions(**given))
+    assert (chosen.executor, Path(chosen.site).name, chosen.sbatch_options) == expected
+    assert chosen.workers == 0
+
+
+@pytest.mark.not_quick
+def test_a_run_keeps_its_options_and_its_code(fake_slurm, monkeypatch, caplog):
+    fake_slurm.configure(max_running=0)
+    invoke(f"{RUN} {WORDS} --controller gate")
+    first = set(Path("run").rglob("*.sbatch"))
+    assert {path.name for path in first} == {"chunk0.sbatch", "controller.sbatch"}
+    assert all(has_options(path.read_text()) for path in first)
+    invoke("cancel run")
+    restart = mock.Mock()
+    monkeypatch.setattr("tokenmill.api.placement.restart_frozen", restart)
+    assert "the change of --account" in invoke("resume run -A other --controller gate") + caplog.text
+    restart.assert_called_once()
+    later = set(Path("run").rglob("*.sbatch")) - first
+    assert {has_options(path.read_text(), account="other") for path in later} == {True}
+
+    [archive] = Path("run/code").glob("tokenmill-*.zip")
+    archive.unlink()
+    with zipfile.ZipFile(archive, "w") as older:
+        older.writestr("tokenmill/__init__.py", "")
+    with pytest.raises(ConfigError, match="resume run --update-code --qos=low"):
+        use_frozen_code("run", PlacementOptions(qos="low"), "resume")
+
+
+@pytest.mark.parametrize(
+    ("flag", "same", "other"),
+    [
+        ("time", "02:00:00", "UNLIMITED"),
+        ("mem", "64G", "8G"),
+        ("mem", "0", "100"),
+        ("mem_per_cpu", "2G", "8G"),
+        ("mem-per-gpu", "8192", "1G"),
+        ("cpus-per-task", "4", "8"),
+        ("cpus-per-gpu", "4", "1"),
+        ("gres", "gpu:a100:4,tmp:3", "gpu:6"),
+        ("gres", "gpumem:3", "gpu:16"),
+        ("gpus-per-task", "1", "4"),
+        ("gpus", "8", "4"),
+        ("ntasks", "8", "4"),
+    ],
+)
+def test_a_flag_that_replaces_a_request_is_named(flag, same, other):
+    assert describe_conflicts([GANG], Site(name="lab", flags={flag: same})) == []
+    [warning] = describe_conflicts([GANG], Site(name="lab", gpu_jobs=SiteSection(flags={flag: other})))
+    assert f'"{other}"` of site lab replaces the request of train' in warning
+
+
+@pytest.mark.parametrize("time", ["1h", "1-00:00:00"])
+def test_the_plan_counts_the_time_of_the_script(time, monkeypatch):
+    monkeypatch.setenv("PATH", "")
+    overrides = ["lines=lines.jsonl", f"split.time_seconds={time}"]
+    plan = tokenmill.plan("words.yaml", "run", overrides=overrides, site="lab.yaml")
+    assert plan.jobs["split"].core_hours == 4 * plan.jobs["split"].tasks
+    assert any("replaces the request of split" in line for line in plan.summary["warnings"])
+
+
+def test_a_new_gang_with_idle_gpus_is_refused():
+    kind = JobKind(role="sft", is_built_in=True)
+    job = replace(GANG, resources=Resources(tasks=2, gpus=4), declared_kind=kind)
+    with pytest.raises(ConfigError, match="--gpus 8"):
+        check_gpus_per_task(job, has_begun=False)
+    assert len(check_gpus_per_task(job, has_begun=True)) == 1
+    assert check_gpus_per_task(replace(job, declared_kind=JobKind(role="sft")), has_begun=False) == []
+    parts = Resources(tasks=2, parts=(GangPart(ranks=1), GangPart(ranks=1, gpus=2)))
+    with pytest.raises(ConfigError, match="parts"):
+        check_gpus_per_task(replace(job, resources=parts), has_begun=False)
+
+
+@pytest.mark.parametrize(
+    ("role", "config", "is_idle"),
+    [
+        ("evaluation", {}, True),
+        ("batch_generation", {"engine": {"tp": 2}}, True),
+        ("batch_generation", {"engine": {"tp": 4}}, False),
+        ("batch_generation", {"server": {"command": "vllm"}}, False),
+        ("sampler", {"definition": {}}, True),
+        ("sampler", {"definition": {"config": {"rollouts": {"sampler": "vllm"}}}}, False),
+        ("server", {}, False),
+    ],
+)
+def test_an_array_with_idle_gpus_gets_a_warning(role, config, is_idle):
+    kind = JobKind(role=role, is_built_in=True)
+    job = Job(name="a", entry="a.b", config=config, resources=Resources(gpus=4), declared_kind=kind)
+    assert bool(check_gpus_per_task(job, has_begun=False)) == is_idle
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize(
+    ("config", "overrides", "threads"),
+    [
+        ("{}  # num_threads: 1, threads: 1", ["inputs.model=num_threads"], {4}),
+        ("{num_threads: 1}", [], {0}),
+        ("{}", ["jobs.sft.config+={num_threads: 1}"], {0}),
+        ("{num_threads: 1}", ["sweep.jobs.sft.config.seed=[1, 2]"], {0}),
+        ("{}", ["jobs.sft.resources.threads=3", "sweep.jobs.sft.config.seed=[1, 2]"], {3}),
+    ],
+)
+def test_only_a_value_of_the_job_decides_its_threads(config, overrides, threads):
+    entry = recipes.load_recipe("sft", need_inputs=False).jobs[-1].entry
+    Path("own.yaml").write_text(
+        "name: own\ninputs: {model: null, rows: null}\njobs:\n  sft:\n    layout: gang\n"
+        f"    entry: {entry}\n    inputs: {{checkpoint: model, tokenizer: model, examples: rows}}\n"
+        f"    config: {config}\n"
+    )
+    recipe = recipes.load_recipe("own.yaml", overrides, need_inputs=False)
+    chosen = choose_threads(recipe, "run", describe_command("own.yaml", overrides), 4)
+    assert {job.resources.threads for job in chosen.jobs if job.entry == entry} == threads

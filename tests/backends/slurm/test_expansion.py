@@ -1,0 +1,131 @@
+"""Variables and ``~`` in a site; bash reads the lines that the scripts get."""
+
+import os
+import subprocess
+from dataclasses import replace
+
+import pytest
+import yaml
+
+from tokenmill import recipes
+from tokenmill.backends.slurm.commands import client
+from tokenmill.backends.slurm.scripts.script import exported, setup_lines
+from tokenmill.errors import ConfigError
+from tokenmill.executors.frozen.snapshot import site_folders
+from tokenmill.executors.sites.conflicts import describe_conflicts
+from tokenmill.executors.sites.expansion import predict_variables, with_reset
+from tokenmill.executors.sites.site import Site, site_file_values
+from tokenmill.executors.sites.user_settings import with_user_settings
+
+
+@pytest.fixture(autouse=True)
+def shell(monkeypatch):
+    monkeypatch.setenv("SCRATCH", "/scratch")
+    monkeypatch.setenv("HOME", "/home/me")
+    monkeypatch.setenv("ODD", "a  * $HOME")
+
+
+@pytest.fixture
+def load(tmp_path):
+    def load(**values):
+        (tmp_path / "lab.yaml").write_text(yaml.safe_dump(values))
+        return recipes.load_site(str(tmp_path / "lab.yaml"))
+
+    return load
+
+
+def start_job(site, env=None):
+    """Return the variables after the setup of a job, which begins with only those that are exported."""
+    names = exported(with_user_settings(site)).split(",")
+    env = env or {name: os.environ[name] for name in names if name in os.environ}
+    script = "\n".join([*setup_lines(site), "env"])
+    done = subprocess.run(["bash", "-c", script], env=env, capture_output=True, text=True, check=True)
+    return dict(line.split("=", 1) for line in done.stdout.splitlines())
+
+
+@pytest.mark.parametrize(
+    ("text", "value"),
+    [
+        ("$SCRATCH/hf", "/scratch/hf"),
+        ("${SCRATCH}_2", "/scratch_2"),
+        ("~/a:~/b~", "/home/me/a:/home/me/b~"),
+        ("${MISSING:-~/it's  here}", "/home/me/it's  here"),
+        ("${ODD:-x}$ODD", 2 * "a  * $HOME"),
+        ('$$SCRATCH $(date) `date` " \\ $1 $', '$SCRATCH $(date) `date` " \\ $1 $'),
+        ("$LATER/x", "/scratch/later/x"),
+        ("/a:$A:/b", "/a:/b"),
+        ("${A}:/b", "/b"),
+        ("/a:$A", "/a"),
+        ("", ""),
+    ],
+)
+def test_bash_and_the_prediction_agree(text, value):
+    site = Site(name="lab", variables={"A": text, "LATER": "$SCRATCH/later"})
+    assert start_job(site)["A"] == predict_variables(site.variables)["A"] == value
+    assert describe_conflicts([], site) == []
+
+
+def test_path_keeps_what_the_setup_has_added():
+    site = Site(name="lab", setup=("PATH=/module:$PATH",), variables={"PATH": "/opt/cuda/bin:$PATH"})
+    assert start_job(site)["PATH"] == f"/opt/cuda/bin:/module:{os.environ['PATH']}"
+
+
+def test_steps_and_the_jobs_of_a_controller_extend_a_variable_once(monkeypatch, tmp_path):
+    site = Site(name="lab", variables={"SCRATCH": "$SCRATCH/me", "PATH": "/opt/bin:$PATH"})
+    first = start_job(site)
+    step = start_job(replace(site, setup=with_reset(site.setup, site.variables)), first)
+    for name, value in first.items():
+        monkeypatch.setenv(name, value)
+    (tmp_path / "script").write_text(f"#SBATCH --export={exported(with_user_settings(site))}\n")
+    monkeypatch.setattr(client, "_run_sbatch", lambda _, env: env)
+    second = start_job(site, client._sbatch(str(tmp_path / "script")))
+    for each in (step, second, predict_variables(site.variables)):
+        assert (each["SCRATCH"], each["PATH"]) == ("/scratch/me", first["PATH"])
+
+
+def test_an_unset_variable_gets_a_warning_and_stops_the_job():
+    site = Site(name="lab", variables={"A": "$MISSING/hf", "B": "/tmp/$SLURM_JOB_ID"})
+    [warning] = describe_conflicts([], site)
+    assert "needs $MISSING" in warning
+    with pytest.raises(subprocess.CalledProcessError) as raised:
+        start_job(site)
+    assert "MISSING: is not set, but variables.A" in raised.value.stderr
+
+
+def test_paths_are_expanded_once_and_controllers_get_their_variables(load):
+    args = ["--overlay=~/o", "PATH=/a:$PATH"]
+    container = {"runtime": "apptainer", "image": "$ROOT/a.sif", "mounts": ["$SCRATCH:/s"], "args": args}
+    site = load(
+        variables={"ROOT": "~/root", "PYTHONPATH": "$ROOT/code"},
+        python="~/$$x/python",
+        secrets={"KEY": "${SCRATCH}/key"},
+        notify=["file:$SCRATCH/hook"],
+        sections={"big": {"container": container}},
+    )
+    assert (site.python, site.secrets["KEY"], *site.notify) == (
+        "/home/me/$x/python",
+        "/scratch/key",
+        "file:/scratch/hook",
+    )
+    found = site.sections["big"].container
+    assert (found.image, *found.mounts) == ("/home/me/root/a.sif", "/scratch:/s")
+    assert found.args == ("--overlay=/home/me/o", "PATH=/a:$PATH")
+    assert site_folders(site) == ["/home/me/root/code"]
+    assert "SCRATCH" in exported(site).split(",")
+    assert load(**site_file_values(site)) == site
+
+
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        ({"python": "$MISSING/python"}, "MISSING is not set\n.*line 1: python"),
+        ({"variables": {"A": "${SCRATCH%/}"}}, "does not expand this form"),
+        ({"variables": {"A": "$B", "B": "$A"}}, "circle"),
+        ({"variables": {"A": "$HF_TOKEN"}}, "holds a secret"),
+        ({"secrets": {"HF_TOKEN": "$HF_TOKEN"}}, "holds a secret"),
+    ],
+)
+def test_refusals(load, monkeypatch, values, message):
+    monkeypatch.setenv("HF_TOKEN", "made-up-value-for-a-test")
+    with pytest.raises(ConfigError, match=message):
+        with_user_settings(load(**values))
