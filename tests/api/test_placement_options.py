@@ -53,7 +53,9 @@ def invoke(line, code=0):
 
 
 def has_options(script, **changes):
-    return all(f"#SBATCH --{name}={value}\n" in script for name, value in (OPTIONS | changes).items())
+    return all(
+        f"#SBATCH --{name}={value}\n" in script for name, value in (OPTIONS | changes).items() if value
+    )
 
 
 @pytest.mark.not_quick
@@ -118,17 +120,17 @@ def test_saved_and_given_options(saved, given, expected):
 @pytest.mark.not_quick
 def test_a_run_keeps_its_options_and_its_code(fake_slurm, monkeypatch, caplog):
     fake_slurm.configure(max_running=0)
-    invoke(f"{RUN} {WORDS} --controller gate")
+    invoke(f"{RUN} -A lab -p gpu -q high -C ib --controller gate")  # the fake SLURM has no reservations
     first = set(Path("run").rglob("*.sbatch"))
     assert {path.name for path in first} == {"chunk0.sbatch", "controller.sbatch"}
-    assert all(has_options(path.read_text()) for path in first)
+    assert all(has_options(path.read_text(), reservation="") for path in first)
     invoke("cancel run")
     restart = mock.Mock()
     monkeypatch.setattr("tokenmill.api.placement.restart_frozen", restart)
     assert "the change of --account" in invoke("resume run -A other --controller gate") + caplog.text
     restart.assert_called_once()
     later = set(Path("run").rglob("*.sbatch")) - first
-    assert {has_options(path.read_text(), account="other") for path in later} == {True}
+    assert {has_options(path.read_text(), account="other", reservation="") for path in later} == {True}
 
     [archive] = Path("run/code").glob("tokenmill-*.zip")
     archive.unlink()
