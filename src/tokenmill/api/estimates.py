@@ -147,8 +147,9 @@ def find_excess_requests(recipe: Recipe, run_dir: str, executor: Executor) -> li
 
 def find_site_conflicts(recipe: Recipe, run_dir: str, executor: Executor) -> list[str]:
     """Return a sentence for each way in which the site gives the remaining jobs what they did not ask for."""
-    site = ExecutorAdapter(executor).site
-    if site is None or executor.name != "slurm":  # no other executor reads the flags of sbatch
+    adapter = ExecutorAdapter(executor)
+    site = adapter.site
+    if site is None or adapter.limit_policy is None:  # flags apply only to what is submitted to a cluster
         return []
     return describe_conflicts(_remaining_jobs(recipe, run_dir), site)
 

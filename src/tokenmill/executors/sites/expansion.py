@@ -272,7 +272,7 @@ def expand_paths(
     """
     known = _read_shell()
     known |= {name: "" if "${" in text else text for name, text in predict_variables(variables).items()}
-    needed = []
+    needed: list[str] = []
 
     def expand(text: str, where: Place) -> str:
         def refuse(name: str) -> str:
