@@ -1,4 +1,4 @@
-# Archives that tools/quickstart downloads from PyPI, each with its version, checksum and licence.
+# Archives of PyPI behind sample://pages, sample://items and tools/quickstart, with versions, checksums and licences.
 # The pages are real documentation. Two releases of one project are natural near-duplicates, and so are
 # pygame and pygame-ce. `url` is where the project publishes the same pages.
 

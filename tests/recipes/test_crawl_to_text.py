@@ -5,9 +5,9 @@ import random
 import subprocess
 
 from lib.program import TOKENMILL
-from lib.quickstart_warc import Page, pack
 
 from tokenmill.operations.report import collect
+from tokenmill.sample_data.warc import Page, pack
 
 NOUNS = "river town harbour garden letter winter piano boat candle hedge lake train window bridge market"
 VERBS = "follows passes hides reaches shelters faces warms crosses"

@@ -11,16 +11,20 @@ import zipfile
 from pathlib import Path
 
 import pytest
+from lib.quickstart_input import obtain
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError, StorageError
+from tokenmill.sample_data.archives import FEW_ITEMS, PageSource, load_sources, small
+from tokenmill.sample_data.items import _items
+from tokenmill.sample_data.pages import _members
 
 TABLE = Path(__file__).parents[2] / "configs" / "data" / "quickstart_sources.yaml"
 
 
 @pytest.fixture
 def archives():
-    return importlib.import_module("lib.quickstart_archives")
+    return importlib.import_module("tokenmill.sample_data.archives")
 
 
 @pytest.fixture
@@ -30,7 +34,7 @@ def inputs():
 
 @pytest.fixture
 def warc():
-    return importlib.import_module("lib.quickstart_warc")
+    return importlib.import_module("tokenmill.sample_data.warc")
 
 
 def page(warc, name, html=b"<p>text</p>"):
@@ -94,7 +98,7 @@ def test_a_cached_archive_is_not_downloaded_again(archives, tmp_path, monkeypatc
     (tmp_path / "thing-1.0.tar.gz").write_bytes(b"bytes")
     monkeypatch.setattr(archives, "download", pytest.fail)
     archive = archive_of(archives, tmp_path / "thing-1.0.tar.gz")
-    assert archives.obtain([archive], tmp_path) == [tmp_path / "thing-1.0.tar.gz"]
+    assert obtain([archive], tmp_path) == [tmp_path / "thing-1.0.tar.gz"]
 
 
 def test_the_size_counts_what_is_still_downloaded(archives, tmp_path):
@@ -113,7 +117,7 @@ def test_a_broken_cached_archive_is_downloaded_again(archives, tmp_path, monkeyp
     monkeypatch.setattr(
         archives, "download", lambda _, scratch: (scratch / target.name).write_bytes(b"bytes")
     )
-    archives.obtain([archive_of(archives, target)], tmp_path)
+    obtain([archive_of(archives, target)], tmp_path)
     assert target.read_bytes() == b"bytes"
     assert list(tmp_path.iterdir()) == [target]
 
@@ -124,7 +128,7 @@ def test_a_wrong_checksum_is_refused_and_nothing_is_kept(archives, tmp_path, mon
         archives, "download", lambda _, scratch: (scratch / target.name).write_bytes(b"other")
     )
     with pytest.raises(InputError, match=r"wrong checksum[\s\S]*expected: [0-9a-f]{64}[\s\S]*--input"):
-        archives.obtain([archive_of(archives, target)], tmp_path)
+        obtain([archive_of(archives, target)], tmp_path)
     assert list(tmp_path.iterdir()) == []
 
 
@@ -144,14 +148,14 @@ def test_the_answer_of_the_index_is_reported(archives, tmp_path, monkeypatch, of
         variables["PIP_FIND_LINKS"] = (tmp_path / "index").as_uri()
     monkeypatch.setattr("tokenmill.data.trained.package_index.variables", lambda: variables)
     with pytest.raises(InputError, match=message):
-        archives.obtain([archive_of(archives, tmp_path / "thing-1.0.tar.gz")], tmp_path)
+        obtain([archive_of(archives, tmp_path / "thing-1.0.tar.gz")], tmp_path)
 
 
 def test_a_full_disk_is_reported_before_the_download(archives, tmp_path, monkeypatch):
     usage = type("Usage", (), {"free": 1_000_000})
-    monkeypatch.setattr(archives.shutil, "disk_usage", lambda _: usage)
+    monkeypatch.setattr("shutil.disk_usage", lambda _: usage)
     with pytest.raises(StorageError, match="not enough free space"):
-        archives.obtain([archive_of(archives, tmp_path / "thing-1.0.tar.gz")], tmp_path)
+        obtain([archive_of(archives, tmp_path / "thing-1.0.tar.gz")], tmp_path)
 
 
 # Pages of archives
@@ -165,12 +169,12 @@ def make_tar(path, members):
             archive.addfile(info, io.BytesIO(text.encode()))
 
 
-def page_source(inputs, path, suffix, folder="docs"):
+def page_source(path, suffix, folder="docs"):
     values = {"package": "thing", "version": "1.0", "file": path.name, "sha256": "", "licence": "MIT"}
-    return inputs.PageSource(**values, folder=folder, suffix=suffix, url="https://example.org/")
+    return PageSource(**values, folder=folder, suffix=suffix, url="https://example.org/")
 
 
-def test_pages_of_a_source_archive(inputs, tmp_path):
+def test_pages_of_a_source_archive(tmp_path):
     members = {
         "docs/b.html": "<p>b</p>",
         "docs/a/index.html": "<p>a</p>",
@@ -181,20 +185,20 @@ def test_pages_of_a_source_archive(inputs, tmp_path):
         "other/c.html": "<p>c</p>",
     }
     make_tar(tmp_path / "t.tar.gz", members)
-    found = list(inputs._members(page_source(inputs, tmp_path / "t.tar.gz", ".html"), tmp_path))
+    found = list(_members(page_source(tmp_path / "t.tar.gz", ".html"), tmp_path))
     assert [(name, data) for name, _, data in found] == [
         ("a/index.html", b"<p>a</p>"),
         ("b.html", b"<p>b</p>"),
     ]
 
 
-def test_pages_of_a_wheel_and_of_rest(inputs, tmp_path):
+def test_pages_of_a_wheel_and_of_rest(tmp_path):
     with zipfile.ZipFile(tmp_path / "t.whl", "w") as wheel:
         wheel.writestr("thing/docs/a.html", "<p>a</p>")
-    found = list(inputs._members(page_source(inputs, tmp_path / "t.whl", ".html", "thing/docs"), tmp_path))
+    found = list(_members(page_source(tmp_path / "t.whl", ".html", "thing/docs"), tmp_path))
     assert [(name, data) for name, _, data in found] == [("a.html", b"<p>a</p>")]
     make_tar(tmp_path / "t.tar.gz", {"docs/topics/a.txt": "A\n=\n"})
-    found = list(inputs._members(page_source(inputs, tmp_path / "t.tar.gz", ".txt"), tmp_path))
+    found = list(_members(page_source(tmp_path / "t.tar.gz", ".txt"), tmp_path))
     assert [name for name, _, _ in found] == ["topics/a/"]
 
 
@@ -293,13 +297,13 @@ def test_what_fails_half_way_leaves_nothing(inputs, tmp_path):
 # Items and the table
 
 
-def test_items_have_the_early_signal_prompts(inputs):
+def test_items_have_the_early_signal_prompts():
     doc = {"query": "Question: Why?\nAnswer:", "choices": ["a", "b"], "gold": 1}
     lines = [
         json.dumps({"doc_id": number, "native_id": f"q{number}", "doc": doc})
         for number in (0, 0, 1, 1_000_000)
     ]
-    items = list(inputs._items("arc_easy", lines))
+    items = list(_items("arc_easy", lines))
     assert [item["id"] for item in items] == ["q0", "q1"]
     assert items[0] | {"id": ""} == {
         "id": "",
@@ -308,25 +312,25 @@ def test_items_have_the_early_signal_prompts(inputs):
         "choices": [" a", " b"],
         "gold": 1,
     }
-    (item,) = inputs._items("openbookqa", lines[:1])
+    (item,) = _items("openbookqa", lines[:1])
     assert item["query"] == "Why?"
     doc = {"goal": "Do it", "sol1": "x", "sol2": "y", "label": 1, "query": "", "choices": [], "gold": 1}
-    (item,) = inputs._items("piqa", [json.dumps({"doc_id": 0, "native_id": 0, "doc": doc})])
+    (item,) = _items("piqa", [json.dumps({"doc_id": 0, "native_id": 0, "doc": doc})])
     assert (item["query"], item["choices"], item["gold"]) == ("Question: Do it\nAnswer:", [" x", " y"], 1)
 
 
-def test_the_small_input_is_html_of_one_release_of_each_project(inputs):
-    sources = inputs.load_sources(TABLE)
-    few = inputs.small(sources)
+def test_the_small_input_is_html_of_one_release_of_each_project():
+    sources = load_sources(TABLE)
+    few = small(sources)
     assert {source.suffix for source in few.pages} == {".html"}
     names = [source.package for source in few.pages]
     assert len(set(names)) == len(names) > 5
     assert set(few.pages) < set(sources.pages)
-    assert set(few.items.tasks.values()) == {inputs.FEW_ITEMS}
+    assert set(few.items.tasks.values()) == {FEW_ITEMS}
 
 
-def test_the_table_is_read_and_checked(inputs, tmp_path):
-    sources = inputs.load_sources(TABLE)
+def test_the_table_is_read_and_checked(tmp_path):
+    sources = load_sources(TABLE)
     assert len({source.url for source in sources.pages}) == len(sources.pages)
     everything = [*sources.pages, sources.renderer, sources.language_model, sources.items]
     for archive in everything:
@@ -336,5 +340,5 @@ def test_the_table_is_read_and_checked(inputs, tmp_path):
     broken = tmp_path / "broken.yaml"
     broken.write_text(TABLE.read_text().replace("renderer:", "renderers:"))
     with pytest.raises(ConfigError, match="renderers"):
-        inputs.load_sources(broken)
+        load_sources(broken)
     assert sys.path

@@ -19,7 +19,8 @@ from pathlib import Path
 
 from bench.data_frame import Bench
 from lib.program import shared_data
-from lib.quickstart_warc import Page, response_record
+
+from tokenmill.sample_data.warc import Page, response_record
 
 PACKAGES = (
     "postgresql-doc-15",

@@ -43,7 +43,9 @@ def rows(bench: Bench) -> list[Row]:
 
 def quickstart_model(cache: Path) -> Path:
     """FastText's language model, from the quickstart's archives."""
-    from lib.quickstart_input import load_sources, prepare
+    from lib.quickstart_input import prepare
+
+    from tokenmill.sample_data.archives import load_sources
 
     return prepare(load_sources(), cache.parent, None).language_model
 

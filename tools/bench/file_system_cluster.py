@@ -12,8 +12,9 @@ import yaml
 from bench.file_system_trace import STRACE, Call, count_between, read_calls
 from lib.cluster import running_cluster
 from lib.program import TOKENMILL, TOOLS
-from lib.quickstart_warc import Page, write_file
 from lib.runs import VARIABLES, driver_environment, run_cli, wait_until, write_yaml
+
+from tokenmill.sample_data.warc import Page, write_file
 
 _NUM_SHARDS = 2100
 """Enough for all kinds of records to be folded while the job runs."""

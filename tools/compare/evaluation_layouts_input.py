@@ -13,9 +13,10 @@ from pathlib import Path
 from typing import Any
 
 from lib.program import shared_data
-from lib.quickstart_input import load_sources, prepare
+from lib.quickstart_input import prepare
 
 from tokenmill.errors import InputError
+from tokenmill.sample_data.archives import load_sources
 
 SUITE = shared_data() / "eval/suite"
 ASKS: Mapping[str, Mapping[str, Any]] = {

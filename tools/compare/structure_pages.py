@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from lib.extraction_pages import MANUALS, read_manuals
-from lib.quickstart_warc import Page, pack
+
+from tokenmill.sample_data.warc import Page, pack
 
 PAGE_BYTES = range(4_000, 150_000)
 HELDOUT = {

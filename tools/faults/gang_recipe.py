@@ -9,8 +9,10 @@ import yaml
 from faults.gang_run import Fault, GangRun, Starts, kill_rank, preempt, row
 from lib.cluster import Cluster
 from lib.program import ROOT, Row
-from lib.quickstart_input import load_sources, prepare
+from lib.quickstart_input import prepare
 from lib.runs import PROCESSES, manifest_checksums, slurm_options, write_yaml
+
+from tokenmill.sample_data.archives import load_sources
 
 STEPS, SAVE_STEPS, RANKS = 60, 10, 4
 EVERY_FILE, MAX_ITEMS = 4, 40

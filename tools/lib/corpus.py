@@ -68,7 +68,9 @@ def real_texts(cache: Path, shared: Path | None) -> list[tuple[str, str]]:
 
 def quickstart_pages(cache: Path) -> Path:
     """Folder of the quickstart's WARC files."""
-    from lib.quickstart_input import load_sources, prepare
+    from lib.quickstart_input import prepare
+
+    from tokenmill.sample_data.archives import load_sources
 
     return Path(prepare(load_sources(), cache.parent, None).crawl[0])
 

@@ -11,13 +11,14 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from lib import quickstart_child
-from lib.quickstart_input import Prepared, load_sources, prepare, small
+from lib.quickstart_input import Prepared, prepare
 from lib.quickstart_progress import RunProgress
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
 from tokenmill.native.ahead import compile_ahead, sections
 from tokenmill.operations.results import print_results
+from tokenmill.sample_data.archives import load_sources, small
 
 RECIPE = "configs/recipes/quickstart.yaml"
 SOURCES = "configs/data/quickstart_sources.yaml"
@@ -26,7 +27,7 @@ SMALL_BUDGET = "jobs.size.config.flops=3e12"
 NEXT = """
 So small a model knows words and phrases, but no facts. Next, a larger one of your own documents:
   . .venv/bin/activate
-  tokenmill run own-model --run-dir runs/mine --set inputs.documents=FOLDER
+  tokenmill run own-model --run-dir runs/mine --data FOLDER
 (with --set jobs.clean.config.reader.text_key=KEY if their texts are not under `text`)"""
 LANGUAGE_ALONE = '[{kind: language, model_path: "${inputs.language_model}"}]'
 """Blocks of the first job where there is nothing to extract."""

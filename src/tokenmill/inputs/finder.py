@@ -17,6 +17,7 @@ from tokenmill import storage
 from tokenmill.config import Place
 from tokenmill.errors import ConfigError, InputError, NetworkError
 from tokenmill.inputs.other_runs import FormatOption, find_result, refuse_mixed, result_named
+from tokenmill.listing import samples
 from tokenmill.listing.crawl import SCHEME, is_paths_file
 from tokenmill.listing.locations import list_input
 from tokenmill.listing.options import split_options
@@ -188,7 +189,7 @@ class InputFinder:
 
     def _url_unchecked(self, text: str) -> str:
         location = split_options(text)[0]
-        is_named = location.startswith(SCHEME) or is_paths_file(location)
+        is_named = location.startswith((SCHEME, samples.SCHEME)) or is_paths_file(location)
         if is_named or storage.is_web(location) or storage.is_hub(location):  # no run is there: ask no server
             return input_url(location) + text.removeprefix(location)
         with contextlib.suppress(InputError, NetworkError):

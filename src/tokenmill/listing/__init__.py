@@ -3,6 +3,7 @@
     commoncrawl://DUMP#first=10 ── options ── locations ──┬─ crawl         dumps and paths files
                                                           ├─ hub_dataset   configurations and splits
                                                           ├─ repositories  checkouts of source code
+                                                          ├─ samples       sample://NAME
                                                           └─ storage       files, folders, globs
 
 ``input_files`` gives the files their logical names, and ``cache`` keeps the listings for one command.

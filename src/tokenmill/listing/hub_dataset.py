@@ -128,7 +128,7 @@ def _choose_config(configs: Mapping[str, Mapping[str, Any]], name: str, where: s
             "the data set has several configurations, and no default",
             where=where,
             expected=", ".join(configs),
-            fix=f"name one: {where}#config={next(iter(configs))}",
+            fix=f"name one of these subsets: {where}#config={next(iter(configs))}",
         )
     return configs[name]
 

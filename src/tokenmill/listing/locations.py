@@ -15,7 +15,7 @@ from dataclasses import replace
 
 from tokenmill import paths, storage
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.listing import crawl
+from tokenmill.listing import crawl, samples
 from tokenmill.listing.cache import listings
 from tokenmill.listing.input_files import InputFile, short_names
 from tokenmill.listing.options import InputOptions, split_options
@@ -92,6 +92,8 @@ def _list(text: str) -> list[FileInfo]:
 
 
 def _stored_files(location: str, options: InputOptions) -> list[FileInfo]:
+    if location.startswith(samples.SCHEME):
+        return samples.list_sample(location)
     if options.unit and storage.is_local(location):
         return list_repositories(location)
     if not storage.is_hub(location):

@@ -22,7 +22,7 @@ from tokenmill.executors.frozen.loader import IMAGE_OPTION
 from tokenmill.executors.frozen.snapshot import site_folders
 from tokenmill.executors.sites.container import Container, HostView
 from tokenmill.executors.sites.site import Site
-from tokenmill.listing import crawl
+from tokenmill.listing import crawl, samples
 from tokenmill.listing.locations import list_input, read_pin
 from tokenmill.listing.options import split_options
 from tokenmill.run_folder import secrets
@@ -93,7 +93,8 @@ def _of_source(source: Source, run_url: str) -> Iterator[str]:
         if part.folder and storage.is_local(part.folder):
             yield storage.absolute(split_job_url(part.folder).run_url)
         for text in part.paths:
-            if not storage.is_local(text) and not text.startswith(crawl.SCHEME):  # a mirror may be a folder
+            # A mirror may be a folder, and a sample is one.
+            if not storage.is_local(text) and not text.startswith((crawl.SCHEME, samples.SCHEME)):
                 continue
             files = read_pin(run_url, text) or list_input(text)
             fixed = _fixed_part(storage.absolute(split_options(text)[0])) if storage.is_local(text) else ""

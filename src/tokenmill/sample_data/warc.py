@@ -16,6 +16,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from urllib.parse import quote
 
+__all__: list[str] = []
+
 
 @dataclass(frozen=True, kw_only=True)
 class Page:

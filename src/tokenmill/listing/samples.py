@@ -1,0 +1,77 @@
+"""``sample://NAME``: data for a first run, written into the user's cache when it is first listed.
+
+Jobs keep the name, so their identities depend neither on the installation nor on the cache. A run pins the
+listing, as that of any URL, and its tasks read the pinned files.
+"""
+
+import pkgutil
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+
+from tokenmill import paths, storage, values
+from tokenmill.errors import StorageError
+from tokenmill.native.folders import user_cache
+
+__all__: list[str] = []
+
+SCHEME = "sample://"
+WRITERS = {
+    "chat": "tokenmill.sample_data.rows:write_chat",
+    "preferences": "tokenmill.sample_data.rows:write_preferences",
+    "maths": "tokenmill.sample_data.rows:write_maths",
+    "pages": "tokenmill.sample_data.pages:write_sample",
+    "items": "tokenmill.sample_data.items:write_sample",
+}
+"""The function that fills the folder of each sample. Like a job's entry, it is known here only by its name.
+
+The content of a released sample must not change, since its name stands for it in identities.
+"""
+
+
+def locate_cache() -> Path:
+    """Return the folder that holds the samples, and the downloads that they are made from."""
+    return user_cache() / "samples"
+
+
+def list_sample(location: str) -> list[storage.FileInfo]:
+    """Return the data files of ``sample://NAME``, which are written first if the cache lacks them.
+
+    Raises:
+        ConfigError: there is no such sample.
+        InputError: a download fails.
+        StorageError: the cache cannot be written.
+    """
+    name = location.removeprefix(SCHEME).rstrip("/")
+    if name not in WRITERS:
+        raise values.unknown("sample", name, WRITERS, location)
+    folder = locate_cache() / name
+    try:
+        if not folder.exists():
+            fill_once(folder, pkgutil.resolve_name(WRITERS[name]))
+    except OSError as error:
+        raise StorageError(
+            f"{location} cannot be written into the cache",
+            where=str(folder),
+            got=error.strerror or str(error),
+            fix="export XDG_CACHE_HOME=FOLDER, with a folder that you can write and the nodes can read",
+        ) from error
+    files = [file for file in storage.list_files(str(folder)) if not paths.is_description(file.url)]
+    if not files:  # a scratch file system purges old files and leaves their folders
+        fix = "remove this folder, and give the same command again"
+        raise StorageError(f"the files of {location} are gone from the cache", where=str(folder), fix=fix)
+    return files
+
+
+def fill_once(folder: Path, fill: Callable[[Path], None]) -> None:
+    """Create a folder with the files that ``fill`` writes; it appears only when it is complete."""
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix=f".{folder.name}-", dir=folder.parent) as scratch:
+        made = Path(scratch) / "made"
+        made.mkdir()
+        fill(made)
+        try:
+            made.rename(folder)
+        except OSError:
+            if not folder.is_dir():  # else another process has made the same files meanwhile
+                raise
