@@ -141,7 +141,7 @@ class SequenceClassifier:
                 "a head cannot be fitted to this model",
                 expected="an encoder, such as BERT, RoBERTa or DeBERTa",
                 got=self._model.config.model_type,
-                fix="--set inputs.encoder=Snowflake/snowflake-arctic-embed-m",
+                fix="--encoder Snowflake/snowflake-arctic-embed-m",
             )
         return layer
 

@@ -15,6 +15,7 @@ from tokenmill.cli import app
 from tokenmill.inference.quantization import kept_answers
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.huggingface.convert import HfModel
+from tokenmill.recipes import load_recipe
 from tokenmill.tokens.tokenizer import train
 
 
@@ -111,7 +112,7 @@ def test_commands_name_the_job_and_warn_of_a_base_model(made, tmp_path):
     assert f"weights: the job sft of {made}/full" in finished
     assert "warning" not in finished
     assert "weights: the job sft of" in invoke("export", made / "full", tmp_path / "a")
-    assert f"--set inputs.adapter={made}/lora:sft.adapter" in generate(made / "lora", "--quiet")
+    assert f"--adapter {made}/lora:sft.adapter" in generate(made / "lora", "--quiet")
     shutil.copytree(made / "full", tmp_path / "run", symlinks=True)
     next(tmp_path.glob("run/jobs/sft-*/manifest.json")).unlink()
     assert "only the untrained model" in invoke("generate", tmp_path / "run", "the", code=1)
@@ -138,7 +139,7 @@ def test_an_adapter_comes_with_its_tokenizer(made, tmp_path):
 def test_a_run_with_only_an_adapter_advises_to_export_or_merge_that(made):
     said = (made / "lora.log").read_text()
     assert f"tokenmill export {made}/lora FOLDER --format adapter" in said
-    assert f"model={made}/lora:import-model.checkpoint --set inputs.adapter={made}/lora:sft.adapter" in said
+    assert f"--model {made}/lora:import-model.checkpoint --adapter {made}/lora:sft.adapter" in said
     assert f"chat {made}/lora" not in said
 
 
@@ -147,14 +148,15 @@ def plan_sft(made, *settings, code=1):
     return invoke("plan", "sft", "--run-dir", made / "next", "--executor", "local", *options, code=code)
 
 
-def test_a_run_given_as_a_model_is_answered_with_its_checkpoint(made):
+def test_a_run_given_as_a_model_means_its_checkpoint(made):
     fitting = [f"inputs.model={made}/full:sft.checkpoint", f"inputs.tokenizer={made}/full:examples.tokenizer"]
-    assert f"fix: --set {fitting[0]} --set {fitting[1]}" in plan_sft(made, f"inputs.model={made}/full")
-    assert f"fix: --set {fitting[0]}" in plan_sft(made, f"inputs.model={made}/full:sft")
+    assert f"fix: --model {made}/full:sft.checkpoint" in plan_sft(made, f"inputs.model={made}/full:sft")
     assert "only an adapter: tokenmill run merge-adapter" in plan_sft(made, f"inputs.model={made}/lora")
     said = invoke("plan", "chat", "--run-dir", made / "next", f"--set=inputs.model={made}/full", code=1)
-    assert f"tokenmill export {made}/full FOLDER; then --set inputs.model=FOLDER" in said
-    plan_sft(made, *fitting, "jobs.examples.config.chat_template=plain", code=0)
+    assert f"tokenmill export {made}/full FOLDER; then --model FOLDER" in said
+    plan_sft(made, f"inputs.model={made}/full", "jobs.examples.config.chat_template=plain", code=0)
+    rows = "inputs.preferences=sample://preferences"
+    assert load_recipe("dpo", [rows, f"inputs.model={made}/full"]) == load_recipe("dpo", [rows, *fitting])
 
 
 def test_a_plan_refuses_a_pointer_that_it_would_read_and_an_unknown_family(made, tmp_path):

@@ -285,9 +285,9 @@ def test_an_adapter_as_the_model_gets_the_command_that_merges_it(command, run, h
     Path("tuned").mkdir()
     for name, data in adapter_files(files).items():
         Path("tuned", name).write_bytes(data)
-    fix = "tokenmill run merge-adapter --run-dir runs/merged --set inputs.model=team/small"
+    fix = "tokenmill run merge-adapter --run-dir runs/merged --model team/small"
     for adapter in ("tuned", "team/lora"):
-        assert f"{fix} --set inputs.adapter={adapter};" in run(command, adapter, code=1)
+        assert f"{fix} --adapter {adapter};" in run(command, adapter, code=1)
     assert transferred(hub, "team/lora") == ["adapter_config.json"]
 
 

@@ -120,10 +120,10 @@ def test_a_path_with_such_a_name_stays_a_path(earlier: Path, second: str) -> Non
 @pytest.mark.parametrize(
     ("given", "parts"),
     [
-        ("runs/b:upper.lines", ["no run in runs/b", "--set inputs.text=runs/a:upper.lines"]),
-        ("runs/a:uper.lines", ["no job 'uper'", "--set inputs.text=runs/a:upper.lines"]),
+        ("runs/b:upper.lines", ["no run in runs/b", "--text runs/a:upper.lines"]),
+        ("runs/a:uper.lines", ["no job 'uper'", "--text runs/a:upper.lines"]),
         ("runs/a:upper.line", ["no job 'upper' that wrote to a port 'line'", "expected: upper.lines"]),
-        ("runs/a:upper", ["port is missing", "--set inputs.text=runs/a:upper.lines"]),
+        ("runs/a:upper", ["port is missing", "--text runs/a:upper.lines"]),
         ("[a.txt, 'runs/a:upper']", ["--set 'inputs.text=[a.txt, runs/a:upper.lines]'"]),
         ("runs/a", ["results and records of all its jobs", "runs/a:upper.lines"]),
         ("runs/a/jobs", ["results and records of all its jobs", "runs/a:upper.lines"]),
@@ -143,7 +143,7 @@ def test_mistakes_name_what_can_be_typed(
     assert all(part in str(caught.value) for part in parts), str(caught.value)
     if "*" in given:
         assert all(str(folder) in caught.value.got for folder in earlier.glob("jobs/*"))
-        assert "--set inputs.text=runs/a:upper.lines for the current result" in caught.value.fix
+        assert "--text runs/a:upper.lines for the current result" in caught.value.fix
 
 
 def test_a_job_must_be_complete(text_folder: Path, tmp_path: Path, second: str) -> None:
@@ -214,4 +214,4 @@ def test_a_run_on_an_object_store_has_results_but_no_links(
     for given, words in (("jobs/upper-*/data/lines/*", "are mixed"), ("", "results and records")):
         with pytest.raises(InputError, match=words) as caught:
             recipes.load_recipe(second, [f"inputs.text={storage.join(run, given)}"])
-        assert f"--set inputs.text={run}:upper.lines" in caught.value.fix
+        assert f"--text {run}:upper.lines" in caught.value.fix

@@ -17,6 +17,7 @@ from tokenmill import config, recipes, storage
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inputs.finder import HOME, use_input_home
 from tokenmill.recipes.draft import is_shipped
+from tokenmill.recipes.given_paths import expand_override_paths, pin_paths
 from tokenmill.recipes.upgrades import load_for_run
 from tokenmill.run_folder.files.paths import find_run, is_run, locate_run_file
 from tokenmill.run_folder.files.places import Relocator
@@ -48,7 +49,9 @@ class SavedCommand:
 def describe_command(recipe: str, overrides: Sequence[str]) -> SavedCommand:
     """Return what is saved of a command that is given here and now."""
     url = storage.absolute(recipes.find_recipe(recipe))
-    command = SavedCommand(recipe=Path(url).stem, overrides=tuple(overrides), working_dir=os.getcwd())
+    command = SavedCommand(
+        recipe=Path(url).stem, overrides=pin_paths(url, overrides), working_dir=os.getcwd()
+    )
     if is_shipped(url) and url == _shipped_file(command.recipe):
         return command
     return replace(command, recipe=url, text=storage.read_text(url))
@@ -136,7 +139,7 @@ def load_changed(run_dir: str, overrides: Sequence[str]) -> tuple[Recipe, str, S
     saved = read_command(run_dir)
     run_url = storage.absolute(run_dir)
     file = _find_file(saved, run_url)
-    new = recipes.full_overrides(file, overrides, after=saved.overrides)
+    new = expand_override_paths(file, recipes.full_overrides(file, overrides, after=saved.overrides))
     for note in recipes.replaced_mappings(file, overrides, after=saved.overrides):
         print(note, file=sys.stderr)
     folder = saved.working_dir if os.access(saved.working_dir, os.X_OK) else os.getcwd()

@@ -2,6 +2,9 @@
 
     finder          checks the inputs when a recipe is loaded
     other_runs      ``RUN:job.port``, the result of another run
+    run_results     the model, tokenizer or token shards that a run's folder stands for
+    shell_paths     expands ``~`` and ``$VAR``
+    data_names      decides whether ``OWNER/NAME`` is a path or a data set of the Hub
     model_names     decides whether ``OWNER/NAME`` is a path or a model of the Hub
     downloads       fetches such models for nodes without internet
     weights_origin  names the job or revision of a model

@@ -16,7 +16,9 @@ import tokenmill
 from tokenmill import storage
 from tokenmill.config import Place
 from tokenmill.errors import ConfigError, InputError, NetworkError
+from tokenmill.inputs.data_names import is_dataset_name, resolve_dataset
 from tokenmill.inputs.other_runs import FormatOption, find_result, refuse_mixed, result_named
+from tokenmill.inputs.shell_paths import expand_path
 from tokenmill.listing import samples
 from tokenmill.listing.crawl import SCHEME, is_paths_file
 from tokenmill.listing.locations import list_input
@@ -102,6 +104,15 @@ def is_bare_name(text: str) -> bool:
     return re.fullmatch(r"[\w-]+", text) is not None and not storage.exists(input_url(text))
 
 
+def format_flag(name: str, value: str) -> str:
+    """Return the flag of ``run`` that gives a recipe input a value.
+
+    >>> format_flag("robots_txt", "my records")
+    "--robots-txt 'my records'"
+    """
+    return f"--{name.replace('_', '-')} {shlex.quote(value)}"
+
+
 def _has_files(url: str) -> bool:
     return storage.exists(url) if is_paths_file(url) else bool(list_input(url))
 
@@ -143,13 +154,21 @@ def _refuse_unfetched(url: str, where: str) -> None:
 class InputFinder:
     """Resolves the inputs of a recipe, which must exist if ``is_needed``.
 
-    ``imported`` names the inputs that take only an external model.
+    ``imported`` names the inputs that take only an external model. ``fixes`` says how to give each input
+    that has a flag; messages spell the other inputs with ``--set``.
 
     Attributes:
         results: ``RUN:job.port`` -> result, for the inputs resolved so far.
     """
 
-    def __init__(self, is_needed: bool, place: Place, imported: Collection[str] = ()) -> None:
+    def __init__(
+        self,
+        is_needed: bool,
+        place: Place,
+        imported: Collection[str] = (),
+        fixes: Mapping[str, str] | None = None,
+    ) -> None:
+        self._fixes = fixes or {}
         self._imported = imported
         self.results: dict[str, Result] = {}
         self._is_needed, self._place = is_needed, place
@@ -165,22 +184,21 @@ class InputFinder:
         paths = [value] if isinstance(value, str) else value
         if not self._is_needed:
             return tuple(self._url_unchecked(text) for text in paths or ["not-given"])
+        fix = self._fixes.get(name, f"--set inputs.{name}=PATH")
         if paths is None:
-            raise ConfigError(
-                f"the input {name!r} is not given",
-                where=where,
-                fix=f"--set inputs.{name}=PATH (a file, folder, glob, or the result of a run, RUN:job.port)",
-            )
+            raise ConfigError(f"the input {name!r} is not given", where=where, fix=fix)
         if not paths:
             raise InputError(
                 f"the input {name!r} is an empty list", where=where, expected="at least one path"
             )
         if "" in paths:  # as an unset shell variable gives; it would be read as the working directory
-            raise InputError(
-                f"the input {name!r} has an empty path", where=where, fix=f"--set inputs.{name}=PATH"
-            )
+            raise InputError(f"the input {name!r} has an empty path", where=where, fix=fix)
+        # The passes of a recipe have done this already, but commands such as `fetch` come here directly.
+        paths = [resolve_dataset(expand_path(text, where), name, where, input_home()) for text in paths]
 
         def spell(old: str, new: str) -> str:
+            if isinstance(value, str) and name in self._fixes:
+                return format_flag(name, new)
             texts = [new if text == old else text for text in paths]
             listed = new if isinstance(value, str) else f"[{', '.join(texts)}]"
             return f"--set {shlex.quote(f'inputs.{name}={listed}')}"
@@ -219,12 +237,13 @@ class InputFinder:
                     got=others,
                     fix=f"{spell(location.rpartition('/')[0] + options)}, which takes all of them",
                 )
+            hub = f"; a data set on the Hub is hf://datasets/{text}" if is_dataset_name(location) else ""
             raise InputError(
                 f"the input {name!r} is {'an empty folder' if exists else 'not there'}",
                 where=where,
                 expected="a folder with at least one file that is not hidden" if exists else "",
                 got=text if exists else url,
-                fix="put files there, or name another path" if exists else "check the path",
+                fix="put files there, or name another path" if exists else f"check the path{hub}",
             )
         if not any(file.num_bytes for file in files):
             raise InputError(

@@ -29,8 +29,6 @@ __all__ = ["merge_command", "merge_command_of_run", "results_of"]
 FormatOption = Callable[[str], str]
 """Returns the command-line option that replaces the given path by another one."""
 _MAX_CANDIDATES = 5
-_INPUTS_WITH_TOKENIZER = ("model", "checkpoint")
-"""Inputs whose checkpoint needs the recipe's input ``tokenizer`` too."""
 _SIDE_PORTS = ("metrics", "adapter")
 
 
@@ -152,7 +150,7 @@ def merge_command(model: str, adapter: str, tokenizer: str = "") -> str:
     words = ["tokenmill", "run", "merge-adapter", "--run-dir", "runs/merged"]
     for name, value in {"model": model, "adapter": adapter, "tokenizer": tokenizer}.items():
         if value:
-            words += ["--set", f"inputs.{name}={value}"]
+            words += [f"--{name}", value]
     return shlex.join(words)
 
 
@@ -182,15 +180,11 @@ def _suggest_result(name: str, run: str, results: Sequence[str], spell: FormatOp
     """Return the fix for a run's folder that was given as the input ``name``."""
     wants_checkpoint = _fitting_ports(name)[0] == "checkpoint"
     if wants_checkpoint and (merge := merge_command_of_run(run, results)):
-        return f"its training wrote only an adapter: {merge}; then {spell('runs/merged:merge.checkpoint')}"
+        return f"its training wrote only an adapter: {merge}; then {spell('runs/merged')}"
     fitting = _find_fitting(name, results)
     if not fitting:
         return "name a run that has written a model" if wants_checkpoint else spell(f"{run}:JOB.PORT")
-    fix = spell(f"{run}:{fitting}")
-    tokenizer = _last_with_port(results, "tokenizer")
-    if name in _INPUTS_WITH_TOKENIZER and fitting.endswith(".checkpoint") and tokenizer:
-        fix += f" --set {shlex.quote(f'inputs.tokenizer={run}:{tokenizer}')}"
-    return fix
+    return spell(f"{run}:{fitting}")
 
 
 def _fitting_ports(name: str) -> tuple[str, ...]:

@@ -293,6 +293,11 @@ def find_model(name: str, revision: str = "") -> str:
     return _ask_briefly(lambda store: store.model_name(name, revision))
 
 
+def check_repository(url: str) -> None:
+    """Ask in one try of a few seconds whether a repository exists; raises as ``find_model``."""
+    _ask_briefly(lambda store: store._ask_commit(HubPath.of(url)))
+
+
 def _ask_briefly(question: Callable[[HubStore], str]) -> str:
     """Return the answer of one try of a few seconds; raises as ``find_model``."""
     if is_offline():

@@ -16,6 +16,7 @@ from tokenmill.config import Place
 from tokenmill.inputs.finder import InputFinder, check_files
 from tokenmill.recipes import given_tokenizer
 from tokenmill.recipes.draft import JobValues, RecipeDraft
+from tokenmill.recipes.input_hints import describe_inputs
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.ports import Ports, check_port, declare_kind, ports_of
 from tokenmill.run_folder.jobs.sizes import leave_open
@@ -44,7 +45,7 @@ def build_recipe(draft: RecipeDraft) -> Recipe:
     """
     checked = {name: _check_job(name, job, draft.place.at("jobs", name)) for name, job in draft.jobs.items()}
     _check_names(checked, draft.inputs)
-    finder = InputFinder(draft.need_inputs, draft.place, _find_imported(draft))
+    finder = InputFinder(draft.need_inputs, draft.place, _find_imported(draft), describe_inputs(draft))
     inputs = {
         # Errors name the input as the user wrote it, without the prefix that a pass gave it.
         name: finder.urls(name.removeprefix(given_tokenizer.PREFIX), value)

@@ -87,6 +87,13 @@ class RecipeDraft:
         """Return the draft with a recipe input replaced or added."""
         return replace(self, inputs={**self.inputs, name: paths})
 
+    def with_paths(self, name: str, paths: Sequence[str]) -> "RecipeDraft":
+        """Return the draft with other paths for a recipe input; one that is a single path stays so."""
+        value = self.inputs[name]
+        if tuple(paths) == paths_of(value):
+            return self
+        return self.with_input(name, paths[0] if isinstance(value, str) and len(paths) == 1 else tuple(paths))
+
     def without_input(self, name: str) -> "RecipeDraft":
         """Return the draft without a recipe input."""
         return replace(self, inputs={key: paths for key, paths in self.inputs.items() if key != name})

@@ -27,6 +27,7 @@ from tokenmill.recipes.external_models import (
     resolve_hub_names,
     with_import_memory,
 )
+from tokenmill.recipes.given_paths import expand_paths, resolve_data_names
 from tokenmill.recipes.given_tokenizer import use_given_tokenizers
 from tokenmill.recipes.keys.short import expand_overrides, preview_overrides
 from tokenmill.recipes.overrides import (
@@ -38,11 +39,13 @@ from tokenmill.recipes.overrides import (
 from tokenmill.recipes.references import resolve_input_references, resolve_job_references
 from tokenmill.recipes.robots import add_robots_jobs
 from tokenmill.recipes.run_documents import use_last_documents, warn_of_uncleaned_inputs
+from tokenmill.recipes.run_models import use_models_of_runs
 from tokenmill.recipes.samplers import add_sampler_jobs
 from tokenmill.recipes.scorers import with_scorer_workloads
 from tokenmill.recipes.sweep.gathering import without_stars
 from tokenmill.recipes.sweep.members import load_sweep
 from tokenmill.recipes.sweep.section import overrides_of_mapping, read_section
+from tokenmill.recipes.token_inputs import use_shards_of_runs
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.jobs.tracking import TrackingConfig
 from tokenmill.run_folder.secrets.declared import build_redactor
@@ -140,7 +143,12 @@ def _fetch_named_benchmarks(draft: RecipeDraft) -> RecipeDraft:
 
 
 PASSES: tuple[Callable[[RecipeDraft], RecipeDraft], ...] = (
-    # First, so that all later passes treat the jobs that these two add like those of the file.
+    # These four turn what the user typed into paths, URLs and results, before any other pass reads an input.
+    expand_paths,
+    resolve_data_names,
+    use_models_of_runs,
+    use_shards_of_runs,
+    # Early, so that all later passes treat the jobs that these two add like those of the file.
     _add_benchmark_jobs,
     add_sampler_jobs,
     # Right after them: from here on the draft has every value that the user wrote.

@@ -49,7 +49,7 @@ def _with_crawlers(draft: RecipeDraft) -> RecipeDraft:
         raise ConfigError(
             "consent.more_crawlers has no effect without the records of robots.txt",
             where=str(draft.place.at("inputs", ROBOTS_INPUT)),
-            fix="name them with --set inputs.robots_txt=WARC_FILES, or leave more_crawlers out",
+            fix="name them with --robots-txt WARC_FILES, or leave more_crawlers out",
         )
     for name, job in draft.jobs.items() if options else ():
         config = job.get("config") or {}

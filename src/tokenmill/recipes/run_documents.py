@@ -7,18 +7,17 @@
 All is read from the run's records. Its entries are not imported, since they may be someone else's code.
 """
 
-import contextlib
 import logging
 import shlex
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from tokenmill import storage
-from tokenmill.errors import InputError, NetworkError, StorageError
+from tokenmill.errors import InputError
 from tokenmill.inputs.other_runs import results_of
+from tokenmill.inputs.run_results import is_run_folder
 from tokenmill.listing.options import split_options
 from tokenmill.recipes.draft import RecipeDraft, paths_of
-from tokenmill.run_folder.files.paths import is_run, list_folder_names, parse_output
+from tokenmill.run_folder.files.paths import parse_output
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.ports import role_of_entry
 from tokenmill.run_folder.ledger import JobFolder
@@ -27,7 +26,6 @@ from tokenmill.run_folder.reading import folders_of
 __all__ = ["resolve_run_folder", "use_last_documents", "warn_of_uncleaned_inputs"]
 
 _DOCUMENTS = "documents"
-_RUN_STORES = ("s3://", "s3a://", "gs://", "gcs://", "memory://")
 _CLEANING_BLOCKS = {"pii": "PII removal", "secrets": "removal of secrets", "decontaminate": "decontamination"}
 _log = logging.getLogger("tokenmill.driver")
 
@@ -45,8 +43,7 @@ def use_last_documents(draft: RecipeDraft) -> RecipeDraft:
         paths = tuple(
             resolve_run_folder(text, str(draft.place.at("inputs", name))) for text in paths_of(value)
         )
-        if paths != paths_of(value):
-            draft = draft.with_input(name, paths[0] if isinstance(value, str) else paths)
+        draft = draft.with_paths(name, paths)
     return draft
 
 
@@ -60,7 +57,7 @@ def resolve_run_folder(text: str, where: str) -> str:
     """
     location = split_options(text)[0]
     run = location.rstrip("/")
-    if not _is_run(run):
+    if not is_run_folder(run):
         return text
     folders = folders_of(run)
     last = _find_last_documents(folders)
@@ -88,7 +85,7 @@ def warn_of_uncleaned_inputs(recipe: Recipe) -> None:
     for name, urls in recipe.inputs.items():
         outputs = filter(None, map(parse_output, urls))
         for run, writer, port in dict.fromkeys((each.run_url, each.job, each.port) for each in outputs):
-            if not _is_run(run):
+            if not is_run_folder(run):
                 continue
             folders = folders_of(run)
             jobs = {key: folder.job for key, folder in folders.items()}
@@ -190,11 +187,3 @@ def _option(value: Any, *keys: str) -> str:
     for key in keys:
         value = value.get(key) if isinstance(value, Mapping) else None
     return value if isinstance(value, str) else ""
-
-
-def _is_run(path: str) -> bool:
-    if path and "*" not in path and (storage.is_local(path) or path.startswith(_RUN_STORES)):
-        with contextlib.suppress(StorageError, NetworkError):  # the listing of the input reports it
-            has_record = is_run(path)
-            return has_record and bool(list_folder_names(path))
-    return False

@@ -88,7 +88,7 @@ def _load_with_choices(
             _log.warning(
                 "this run began without the robots.txt records of its crawl, and stays so, so that its "
                 "extraction is not repeated. To use them, choose another --run-dir, or name them with "
-                "--set inputs.robots_txt=PATH"
+                "--robots-txt PATH"
             )
     return begun.keep_trainings(recipe, choices.trainings, run_url)
 

@@ -219,7 +219,7 @@ def check_same(found: Sequence[tuple[str, Vocabulary]], *, job: str) -> None:
             if not {name, first_name} <= {"checkpoint", "tokenizer", "examples", "reference", "teacher"}:
                 fix += (
                     "; token shards are made by "
-                    "tokenmill run tokens --set inputs.documents=DOCUMENTS --set inputs.tokenizer=TOKENIZER"
+                    "tokenmill run tokens --documents DOCUMENTS --tokenizer TOKENIZER"
                 )
             else:
                 fix += "; a Hugging Face folder or a GGUF file brings its own if inputs.tokenizer is left out"

@@ -119,7 +119,7 @@ def _choose_training(
             where="replay_share",
             expected=f"tokens in the input {_GENERAL}",
             got="none",
-            fix="--set inputs.general=DOCUMENTS",
+            fix="--general DOCUMENTS",
         )
     num_tokens = config.num_tokens or math.ceil(text_tokens / (1 - share))
     batch_size = trainer.parallel.mesh(num_ranks).dp * trainer.microbatch_size
@@ -206,7 +206,7 @@ def run(config: ContinuedConfig, task: Task) -> None:
 
     stored = find_model({piece.name: piece.url for piece in task.inputs("checkpoint")})
     if stored is None or stored.kind != "checkpoint":
-        raise InputError("no checkpoint in this input", where="checkpoint", fix="--set inputs.model=MODEL")
+        raise InputError("no checkpoint in this input", where="checkpoint", fix="--model MODEL")
     try:
         trainer = _choose_training(
             config,

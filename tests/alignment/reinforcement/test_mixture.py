@@ -334,7 +334,7 @@ def test_weights_are_the_shares_of_the_rows(list_rows):
     ("members", "problems", "words"),
     [
         ([], [], "no environment is named"),
-        ([AGENT], [], "inputs.problems=FILE"),
+        ([AGENT], [], "--problems FILE"),
         ([AGENT, AGENT], [], "2 environments are called agent_programs"),
         ([SUMS], [{"prompt": "Go."}], "nothing reads the rows"),
         ([AGENT, TOOLS], [{"prompt": "Go."}], "does not name its environment"),

@@ -199,7 +199,7 @@ def test_another_recipe_points_to_code(project, whole):
     commit(project)
     with pytest.raises(InputError) as caught:
         list(read_documents(whole(project / "pyproject.toml")))
-    assert f"tokenmill run code --set inputs.code={project};" in caught.value.fix
+    assert f"tokenmill run code --code {project};" in caught.value.fix
 
 
 V1 = {"content": CODE, "lang": "Python", "max_stars_repo_name": "team/tool", "max_stars_repo_path": "a.py"}

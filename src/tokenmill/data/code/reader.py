@@ -34,11 +34,7 @@ def suggest_recipe(url: str) -> str:
     """Return the start of a fix for a file that no other format reads, if it is in a git checkout."""
     parents = storage.local_path(url).parents if storage.is_local(url) else ()
     root = next((str(folder) for folder in parents if is_checkout(str(folder))), "")
-    return (
-        f"to read the git checkout as code: tokenmill run code --set inputs.code={root}; else "
-        if root
-        else ""
-    )
+    return f"to read the git checkout as code: tokenmill run code --code {root}; else " if root else ""
 
 
 def read_code(file: BinaryIO, source: ReadContext) -> Iterator[Document]:

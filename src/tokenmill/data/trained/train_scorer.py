@@ -180,7 +180,7 @@ def _check_ratings(training: Sequence[_Rated], heldout: Sequence[_Rated], job: s
             where=job,
             expected="two different whole ratings at least",
             got=f"{len(training)} times {round(training[0].rating)}",
-            fix="say what sets the scores apart, in --set inputs.rubric=FILE; or rate with a larger model",
+            fix="say what sets the scores apart, in --rubric FILE; or rate with a larger model",
         )
 
 
@@ -214,7 +214,7 @@ def _check_encoder_language(folder: Path, rated: Sequence[_Rated]) -> None:
             where="inputs.model",
             expected=language,
             got=", ".join(known),
-            fix="take a multilingual one: --set inputs.encoder=FacebookAI/xlm-roberta-base",
+            fix="take a multilingual one: --encoder FacebookAI/xlm-roberta-base",
         )
 
 

@@ -66,7 +66,7 @@ def _describe_gaps(counters: _Counters) -> list[str]:
     if count := int(counters.get("robots_txt/no_record", 0)):
         gaps.append(f"The records have no robots.txt for the sites of {counted(count, 'document')}.")
     if "robots_txt/documents_in" not in counters:
-        fix = "--set inputs.robots_txt=commoncrawl://DUMP/robotstxt, or other WARC files with its records"
+        fix = "--robots-txt commoncrawl://DUMP/robotstxt, or other WARC files with its records"
         if count := int(counters.get("consent/kept_without_robots_txt", 0)):
             gaps.append(f"robots.txt was not consulted for {counted(count, 'kept document')}: {fix}.")
         elif "read/consent/pages" in counters:

@@ -29,7 +29,7 @@ _REASONS = {
     "no_rules": ("it has no opt-out, directive or licence to check", "Set the block's option opt_outs."),
     "no_evaluation_sets": (
         "no evaluation sets are given",
-        "Benchmark items may be in the data; in the shipped recipes, --set inputs.evaluation_sets=NAME.",
+        "Benchmark items may be in the data; in the shipped recipes, --evaluation-sets NAME.",
     ),
     "no_ngrams": ("no evaluation item is long enough to be found", "Lower ngram_words of the index."),
 }

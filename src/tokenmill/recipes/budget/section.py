@@ -22,6 +22,7 @@ from tokenmill.recipes.budget.config import BudgetConfig
 from tokenmill.recipes.budget.split import StageSizes, split_budget
 from tokenmill.recipes.budget.text import Reading, TextAmount, amount_of, reading_of, rounded
 from tokenmill.recipes.draft import JobValues, RecipeDraft, paths_of
+from tokenmill.recipes.input_hints import describe_inputs
 from tokenmill.run_folder.graph import source_of
 from tokenmill.run_folder.jobs.budget import BudgetSplit, BudgetStage
 from tokenmill.run_folder.jobs.job import Recipe
@@ -81,7 +82,7 @@ def apply_budget(draft: RecipeDraft) -> RecipeDraft:
     roles = {name: _role(draft, name) for name in draft.jobs}
     first = _only_job(roles, "read", place)
     size = _only_job(roles, "size", place)
-    files, urls = _listed(draft.inputs.get(_DOCUMENTS), place) if draft.need_inputs else ({}, {})
+    files, urls = _listed(draft) if draft.need_inputs else ({}, {})
     reads_dumps = reads_wiki_dumps({"reader": {}, **(draft.jobs[first].get("config") or {})})
     text = _ENOUGH_TEXT
     if files:
@@ -198,11 +199,10 @@ def _without_preferences(draft: RecipeDraft) -> RecipeDraft:
     return replace(draft, jobs=kept)
 
 
-def _listed(
-    value: str | Sequence[str] | None, place: Place
-) -> tuple[dict[str, list[InputFile]], dict[str, str]]:
+def _listed(draft: RecipeDraft) -> tuple[dict[str, list[InputFile]], dict[str, str]]:
     """Return the files of each path of the documents, and the URLs of the paths that name no run's result."""
-    finder = InputFinder(True, place)
+    value = draft.inputs.get(_DOCUMENTS)
+    finder = InputFinder(True, draft.place, fixes=describe_inputs(draft))
     urls = finder.urls(_DOCUMENTS, value)
     paths = dict(zip(paths_of(value), urls, strict=True))
     files = {}
@@ -368,11 +368,9 @@ class _Sizes:
         total = sum(stage.seconds for stage in stages)
         epochs = self._training.consumed_tokens(self._training.num_steps) / max(1, split.text_tokens)
         if all(stage.name != "DPO" for stage in stages):
-            found.append(
-                f"no preferences, so no DPO: the model is that of SFT; --set inputs.{_PREFERENCES}=ROWS"
-            )
+            found.append(f"no preferences, so no DPO: the model is that of SFT; --{_PREFERENCES} ROWS")
         if not self._num_benchmarks:
-            found.append(f"no benchmarks, so only held-out text is scored; --set inputs.{_ITEMS}=high-signal")
+            found.append(f"no benchmarks, so only held-out text is scored; --{_ITEMS} high-signal")
         if total > 1.1 * budget.seconds:
             found.append(
                 f"the budget is too small: the run takes about {units.duration(total)}, most of it to start "

@@ -162,7 +162,7 @@ def _read_run(text: str, draft: RecipeDraft) -> _EarlierRun:
             where=where,
             expected="the folder of a finished run",
             got=url if text else "an empty path",
-            fix=f"--set inputs.{INPUT}=RUN, with the folder that was given as --run-dir",
+            fix=f"--{INPUT} RUN, with the folder that was given as --run-dir",
         )
     folders = folders_of(url)
     signing = [folder for folder in folders.values() if folder.job.kind.role == "minhash"]

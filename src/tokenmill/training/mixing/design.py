@@ -127,7 +127,7 @@ def _targets(config: SwarmDesignConfig, task: Task, texts: Sequence[str], sha256
     """Names of all targets, texts first; with benchmarks also the unit, and each one's factor to it."""
     answers = read_answers(task)
     if not texts and not answers:
-        fix = "--set inputs.targets=VALIDATION_DOCUMENTS, or --set inputs.items=high-signal"
+        fix = "--targets VALIDATION_DOCUMENTS, or --items high-signal"
         raise InputError("there is no target", where=task.job.name, expected="texts or benchmarks", fix=fix)
     if not answers:
         return {"targets": texts}

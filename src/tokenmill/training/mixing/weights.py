@@ -61,7 +61,7 @@ def weighted(config: TrainerConfig, task: Task) -> Iterator[TrainerConfig]:
             where=pieces[0].url,
             expected=", ".join(sorted(stored.weights)),
             got=", ".join(sorted(inputs)),
-            fix="give token shards in a folder for each source: --set inputs.tokens=RUN:tokens.train",
+            fix="give token shards in a folder for each source: --tokens RUN:tokens.train",
         )
     config = replace(config, mixture={inputs[name]: weight for name, weight in stored.weights.items()})
     with folders_as_inputs(task, divided):

@@ -286,7 +286,7 @@ def _check_tokenizer(
         check_same([("checkpoint", start.tokenizer), found[0]], job=job)
     return (
         f"the input {name} is of another tokenizer than the model that the training starts from: {ours}, "
-        f"not {start.tokenizer}; to tokenize with the model's: tokenmill run tokens --set inputs.tokenizer=…",
+        f"not {start.tokenizer}; to tokenize with the model's: tokenmill run tokens --tokenizer …",
     )
 
 
@@ -297,7 +297,7 @@ def _check_vocabulary(config: TrainerConfig, ours: Vocabulary, start: KnownModel
     if wanted in (0, ours.size) or (is_padded if wanted > ours.size else ours.may_shrink):
         return
     option = f"{prefix}.model.vocab_size" if config.model else f"{prefix}.vocab_size"
-    other = f"make shards of {wanted} ids: tokenmill run tokens --set inputs.tokenizer=TOKENIZER"
+    other = f"make shards of {wanted} ids: tokenmill run tokens --tokenizer TOKENIZER"
     if ours.trainer:
         other = f"train a tokenizer of that size: --set jobs.{ours.trainer}.config.vocab_size={wanted}"
     raise ConfigError(

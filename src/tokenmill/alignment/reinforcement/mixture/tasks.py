@@ -64,9 +64,7 @@ def _check_environments(config: EnvironmentTasksConfig, *, has_input: bool) -> N
             fix="--set 'environments=[{kind: reasoning_gym, dataset: chain_sum}]'",
         )
     if config.custom_names and not has_input:
-        raise ConfigError(
-            f"the environment {config.custom_names[0]} has no rows", fix=f"--set inputs.{_INPUT}=FILE"
-        )
+        raise ConfigError(f"the environment {config.custom_names[0]} has no rows", fix=f"--{_INPUT} FILE")
     if has_input and not config.custom_names:
         raise ConfigError(
             "nothing reads the rows, since these environments bring their own tasks",

@@ -1,0 +1,84 @@
+"""Data sets by name: ``OWNER/NAME`` is a path if there may be one, else a data set of the Hub."""
+
+import os
+import re
+from pathlib import Path
+from urllib.parse import unquote
+
+from tokenmill import storage
+from tokenmill.errors import InputError, MissingExtraError, NetworkError
+from tokenmill.listing.options import split_options
+
+__all__: list[str] = []
+
+_WORD = r"[A-Za-z0-9_][A-Za-z0-9_.-]*"
+_NAME = re.compile(rf"[A-Za-z0-9][\w-]*/{_WORD}(?:@{_WORD})?", re.ASCII)
+_FILE = re.compile(
+    r"\.(jsonl?|ndjson|csv|tsv|parquet|arrow|txt|md|pdf|xlsx|warc|gz|zst|bz2|xz|zip|tar|yaml)$"
+)
+_ADDRESS = re.compile(
+    rf"(?:https?://)?(?:www\.)?(?:hf|huggingface)\.co/datasets/(?P<name>{_WORD}/{_WORD})"
+    r"(?:/(?:tree|blob)/(?P<revision>[^/?#]+)(?P<path>/[^?#]+?)?"
+    r"|/viewer(?:/(?P<config>[^/?#]+)(?:/(?P<split>[^/?#]+))?)?)?/?(?:[?#].*)?"
+)
+"""The page of a data set, of one of its folders or files, or of its viewer. A download link does not match,
+since it is read as a file on the web."""
+
+
+def is_dataset_name(text: str) -> bool:
+    """Return whether a text has the form ``OWNER/NAME``, without the ending of a file.
+
+    >>> is_dataset_name("trl-lib/Capybara"), is_dataset_name("data/train.jsonl"), is_dataset_name("./data")
+    (True, False, False)
+    """
+    return bool(_NAME.fullmatch(text)) and not _FILE.search(text)
+
+
+def resolve_dataset(text: str, name: str, where: str, home: Path) -> str:
+    """Return ``hf://datasets/…`` for the name or the page of a data set, and any other text as it is.
+
+    If ``OWNER`` is a local folder, the text is a path and the Hub is not asked. So a typo such as
+    ``data/trian`` never reads a stranger's data.
+
+    Args:
+        text: as the user typed it; options after a ``#`` are kept.
+        name: the input of the recipe.
+        where: the place of the error.
+        home: the installation, in which relative paths are searched too.
+
+    Raises:
+        InputError: the name is neither a path nor on the Hub.
+    """
+    location = split_options(text)[0]
+    options = text.removeprefix(location)
+    page = _ADDRESS.fullmatch(location)
+    if page and not os.path.lexists(location):
+        return _convert_address(page) + options
+    if not is_dataset_name(location) or os.path.lexists(location.partition("/")[0]):
+        return text
+    if os.path.exists(home / location):
+        return text
+    from tokenmill.object_store import hub  # deferred: it needs fsspec and urllib
+
+    url = f"hf://datasets/{location}"
+    try:
+        hub.check_repository(url)
+    except (InputError, MissingExtraError, NetworkError) as error:
+        answer = error.got if isinstance(error, NetworkError) else f"answers: {error.what}"
+        if isinstance(error, MissingExtraError):
+            answer = "was not asked: huggingface-hub is not installed"
+        advice = error.fix or f"first on a machine with internet: tokenmill fetch {url}{options} FOLDER"
+        raise InputError(
+            f"the input {name!r} is not there",
+            where=where,
+            expected=f"the path {storage.absolute(location)}, or a data set on the Hugging Face Hub",
+            got=f"no such path, and the Hub {answer}",
+            fix=f"check the path; for the Hub, {advice}",
+        ) from None
+    return url + options
+
+
+def _convert_address(page: re.Match[str]) -> str:
+    revision = "" if page["revision"] in (None, "main") else f"@{page['revision']}"
+    options = "".join(f"#{key}={unquote(page[key])}" for key in ("config", "split") if page[key])
+    return f"hf://datasets/{page['name']}{revision}{unquote(page['path'] or '')}{options}"

@@ -1,0 +1,168 @@
+"""The result that a run's folder stands for: its model, its tokenizer or its token shards.
+
+    tokenizer ─▶ tokens ─▶ merge ─▶ train ─▶ examples ─▶ sft
+                   │         │                  │         └── the model: the last that the run makes
+                   │         │                  └── the tokenizer: the nearest before that model
+                   │         └── the token shards: the last that the run makes
+                   └── the held-out shards: the nearest before those
+
+All is read from the run's records, and no entry is imported. A job need not be complete to be chosen: an
+unfinished run must be refused, and not be read at an earlier job.
+"""
+
+import contextlib
+import shlex
+from collections.abc import Mapping, Sequence
+
+from tokenmill import storage
+from tokenmill.errors import InputError, NetworkError, StorageError
+from tokenmill.inputs.other_runs import merge_command_of_run, results_of
+from tokenmill.listing.options import split_options
+from tokenmill.run_folder.files.paths import (
+    is_job,
+    is_run,
+    list_folder_names,
+    parse_job_path,
+    parse_result_name,
+)
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.lineage import list_ancestors
+from tokenmill.run_folder.originals import find_inherited_tokenizer
+from tokenmill.run_folder.reading import folders_of, refuse_swept
+
+__all__: list[str] = []
+
+_RUN_STORES = ("s3://", "s3a://", "gs://", "gcs://", "memory://")
+_SHARD_ROLES = ("tokens", "tokens_merge", "tokens_import", "")
+"""The roles of jobs that may write token shards. An index or an export has tokens in another format."""
+
+
+def is_run_folder(path: str) -> bool:
+    """Return whether an input is the folder of a run; no web server is asked."""
+    if path and "*" not in path and (storage.is_local(path) or path.startswith(_RUN_STORES)):
+        with contextlib.suppress(StorageError, NetworkError):  # the listing of the input reports it
+            return is_run(path) and bool(list_folder_names(path))
+    return False
+
+
+def open_result(text: str) -> tuple[JobFolder, str] | None:
+    """Return the job and the port of ``RUN:job.port``; None for any other text."""
+    named = parse_result_name(split_options(text)[0])
+    if named is None or not is_run_folder(named.run_url):
+        return None
+    folder = folders_of(storage.absolute(named.run_url)).get(named.job)
+    return (folder, named.port) if folder else None
+
+
+def find_weights(run: str, ports: Sequence[str], where: str) -> str:
+    """Return ``RUN:job.port`` of a run's last weights, at the first of ``ports`` that their job has.
+
+    It is empty if there are none, or if a whole model is wanted and the last training wrote only an adapter.
+
+    Raises:
+        InputError: the run ends in several models.
+    """
+    folders = folders_of(run)
+    if "checkpoint" in ports and merge_command_of_run(run, results_of(folders.values())):
+        return ""
+    found = _find_writers(folders, ports, "weights")
+    trained = {name: port for name, port in found.items() if folders[name].job.kind.role != "import"}
+    return _choose_last(run, trained or found, "models", where)
+
+
+def find_shards(run: str, where: str) -> str:
+    """Return ``RUN:job.port`` of a run's last token shards for training; empty if there are none.
+
+    Raises:
+        InputError: the run ends in several sets of them.
+    """
+    folders = {name: each for name, each in folders_of(run).items() if each.job.kind.role in _SHARD_ROLES}
+    found = _find_writers(folders, ("train", "tokens"), "tokens")
+    return _choose_last(run, found, "sets of token shards", where)
+
+
+def find_heldout(shards: str) -> list[str]:
+    """Return the held-out shards that were set aside from the token shards ``RUN:job.port``."""
+    result = open_result(shards)
+    pending = [result[0]] if result and result[1] != "heldout" else []
+    found = []
+    for folder in pending:
+        if "heldout" in _list_ports(folder):
+            found.append(_name_result(folder, "heldout"))
+        else:
+            parts = [part for source in folder.sources.values() for part in source.results]
+            parents = [(JobFolder(part.folder), part.port) for part in parts if is_job(part.folder)]
+            pending += [each for each, port in parents if each.job.kind.find_content(port) == "tokens"]
+    return list(filter(None, dict.fromkeys(found)))
+
+
+def find_tokenizer_of_run(run: str, where: str) -> str:
+    """Return the last tokenizer that a run has made, or else the one that it has read; empty if none.
+
+    Raises:
+        InputError: the run ends in several tokenizers.
+    """
+    folders = folders_of(run)
+    with contextlib.suppress(InputError):  # several models may still share one tokenizer
+        if tokenizer := find_tokenizer(find_weights(run, ("checkpoint",), where)):
+            return tokenizer
+    made = _choose_last(run, _find_writers(folders, ("tokenizer",), "tokenizer"), "tokenizers", where)
+    return made or find_tokenizer(f"{run}:{list(folders)[-1]}")
+
+
+def find_tokenizer(model: str) -> str:
+    """Return the tokenizer of the model ``RUN:job.port`` as an input; empty if the records name none."""
+    result = open_result(model)
+    path = find_inherited_tokenizer(result[0]) if result else ""
+    writer = parse_job_path(path)
+    if writer is None or not is_job(writer.job_url):
+        return path
+    return _name_result(JobFolder(writer.job_url), writer.port) or path
+
+
+def _name_result(folder: JobFolder, port: str) -> str:
+    """Return ``RUN:job.port``; empty if the run has replaced this job, so that the name means other files."""
+    text = f"{folder.run_url}:{folder.job.name}.{port}"
+    current = open_result(text)
+    return text if current and current[0].folder_name == folder.folder_name else ""
+
+
+def _list_ports(folder: JobFolder) -> list[str]:
+    """Return the ports that a job has written, or those that it will write."""
+    if folder.manifest() is not None:
+        return [result.partition(".")[2] for result in results_of([folder])]
+    kind = folder.job.kind
+    if kind.contents:
+        return list(kind.contents)
+    # The job has recorded no ports, so its role says what it may write.
+    return ["checkpoint"] if kind.is_training or not kind.role else ["tokens"]
+
+
+def _find_writers(folders: Mapping[str, JobFolder], ports: Sequence[str], content: str) -> dict[str, str]:
+    """Return the first of some ports that each job has with this content, by the job's name."""
+    found: dict[str, str] = {}
+    for name, folder in folders.items():
+        present = _list_ports(folder)
+        if folder.job.kind.is_training and "adapter" in present and folder.manifest() is None:
+            present.append("checkpoint")  # or the untrained model would pass for the run's result
+        for port in ports:
+            if port in present and folder.job.kind.find_content(port) in (content, "unknown"):
+                found.setdefault(name, port)
+    return found
+
+
+def _choose_last(run: str, ports: Mapping[str, str], what: str, where: str) -> str:
+    """Return the result of the one among some jobs from which none of the others descends."""
+    folders = folders_of(run)
+    earlier = {each.folder_name for each in list_ancestors(folders[name] for name in ports)}
+    last = [name for name in ports if folders[name].folder_name not in earlier]
+    results = [f"{run}:{name}.{ports[name]}" for name in last]
+    if len(results) > 1:
+        refuse_swept(run, last[-1], ports[last[-1]])
+        raise InputError(
+            f"the run ends in several {what}",
+            where=where,
+            got=run,
+            fix=f"in its place name one of: {', '.join(map(shlex.quote, results))}",
+        )
+    return results[0] if results else ""

@@ -1,0 +1,125 @@
+"""Paths as users type them: with ``~`` or ``$VAR``, or as the name of a data set on the Hub."""
+
+import contextlib
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from tokenmill import config
+from tokenmill.config import Override, Place
+from tokenmill.errors import InputError
+from tokenmill.inputs.data_names import resolve_dataset
+from tokenmill.inputs.downloads import NAMED_INPUTS
+from tokenmill.inputs.finder import input_home
+from tokenmill.inputs.shell_paths import expand_path
+from tokenmill.listing import samples
+from tokenmill.recipes.draft import Jobs, RecipeDraft, paths_of
+from tokenmill.recipes.external_models import import_encoders
+from tokenmill.recipes.given_tokenizer import replacing_inputs
+from tokenmill.run_folder.jobs.ports import is_built_in
+
+__all__: list[str] = []
+
+_FOLDER_OPTIONS = ("folder", "weights_folder")
+"""The options of built-in entries that hold a path, besides all that end in ``_path``."""
+
+
+def expand_paths(draft: RecipeDraft) -> RecipeDraft:
+    """Expand ``~`` and variables in the inputs, and in the options that hold paths.
+
+    Raises:
+        InputError: the inputs must exist, and a variable is not set.
+    """
+    try:
+        sections = {
+            key: _expand(getattr(draft, key), (key,), draft.jobs, draft.place.at(key))
+            for key in ("inputs", "jobs", "benchmarks", "new_tokens")
+        }
+        pending = tuple(_expand_override(each, draft.jobs) for each in draft.pending_overrides)
+    except InputError:
+        if draft.need_inputs:
+            raise
+        return draft
+    return replace(draft, pending_overrides=pending, **sections)
+
+
+def pin_paths(url: str, overrides: Sequence[str]) -> tuple[Override, ...]:
+    """Return the full overrides of a recipe file so that they give the same paths in any later shell.
+
+    An input with a variable that the file gives, and no override names, gets an override of its own.
+
+    Raises:
+        InputError: a variable in an override is not set.
+    """
+    file = config.load_yaml(url).mapping
+    inputs = file["inputs"] if isinstance(file.get("inputs"), Mapping) else {}
+    parsed = config.parse_overrides(overrides)
+    named = {each.key.removeprefix("sweep.") for each in parsed}
+    added = []
+    for name, value in inputs.items():
+        if named.isdisjoint({"inputs", f"inputs.{name}"}):
+            with contextlib.suppress(InputError):  # loading reports it, with the line of the file
+                expanded = _expand(value, ("inputs", name), {}, Place(url))
+                added += [Override.from_value(f"inputs.{name}", expanded)] if expanded != value else []
+    return (*added, *expand_override_paths(url, parsed))
+
+
+def expand_override_paths(url: str, overrides: Sequence[Override]) -> list[Override]:
+    """Return the full overrides of a recipe file with their paths expanded; raises as ``pin_paths``."""
+    jobs = config.load_yaml(url).mapping.get("jobs")
+    return [_expand_override(each, jobs if isinstance(jobs, Mapping) else {}) for each in overrides]
+
+
+def _expand_override(override: Override, jobs: Jobs) -> Override:
+    keys = override.path[1:] if override.path[0] == "sweep" else override.path
+    value = _expand(override.value, keys, jobs, Place(override.origin))
+    if value == override.value:
+        return override
+    return Override.from_value(override.key, value).with_merge(override.is_merge)
+
+
+def _expand(value: Any, keys: config.Path, jobs: Jobs, place: Place) -> Any:
+    """Return the value at some keys of a recipe with its paths expanded."""
+    if isinstance(value, Mapping):
+        return {key: _expand(item, (*keys, str(key)), jobs, place.at(key)) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return type(value)(_expand(item, keys, jobs, place.at(index)) for index, item in enumerate(value))
+    if isinstance(value, str) and keys and _needs_expansion(value, keys, jobs):
+        return expand_path(value, str(place))
+    return value
+
+
+def _needs_expansion(text: str, keys: config.Path, jobs: Jobs) -> bool:
+    if keys[0] == "inputs" or keys == ("benchmarks", "tasks"):
+        return True
+    if "options" in keys:  # they go to the user's own code, which may mean the variables of its node
+        return False
+    if keys[0] == "jobs" and keys[-1] in _FOLDER_OPTIONS:
+        job = jobs.get(keys[1])
+        # Entries expand the tilde of `folder` themselves, and finished jobs have it in their identities.
+        is_left = keys[-1] == "folder" and "$" not in text
+        return not is_left and isinstance(job, Mapping) and is_built_in(str(job.get("entry")))
+    return keys[-1].endswith("_path")
+
+
+def resolve_data_names(draft: RecipeDraft) -> RecipeDraft:
+    """Replace the name or the page of each data set on the Hub, among the recipe's inputs, by its URL.
+
+    Raises:
+        InputError: a name is neither a path nor on the Hub, or a sample is given as a model.
+    """
+    if not draft.need_inputs:
+        return draft
+    wired = import_encoders(draft)  # only then is the model of a block read as a model
+    models = {source for key in NAMED_INPUTS for source in wired.sources_of(key)}
+    models.update(replacing_inputs(draft.jobs, draft.inputs))
+    read = {str(source) for job in draft.jobs for source in draft.inputs_of(job).values()}
+    for name, value in draft.inputs.items():
+        where = str(draft.place.at("inputs", name))
+        if name in models and any(text.startswith(samples.SCHEME) for text in paths_of(value)):
+            fix = "name a model on the Hub, such as HuggingFaceTB/SmolLM2-135M-Instruct"
+            raise InputError("a sample is data, not a model or a tokenizer", where=where, fix=fix)
+        if name in read - models:
+            urls = [resolve_dataset(text, name, where, input_home()) for text in paths_of(value)]
+            draft = draft.with_paths(name, urls)
+    return draft

@@ -1,0 +1,141 @@
+"""Token shards as inputs of a pretraining: a run's folder gives them, with held-out shards and vocabulary."""
+
+import logging
+import re
+import shlex
+from collections.abc import Mapping
+
+from tokenmill import paths
+from tokenmill.errors import InputError
+from tokenmill.inputs.finder import format_flag, input_url
+from tokenmill.inputs.run_results import find_heldout, find_shards, is_run_folder, open_result
+from tokenmill.listing.locations import list_input
+from tokenmill.listing.options import split_options
+from tokenmill.recipes.draft import RecipeDraft, is_shipped, paths_of
+from tokenmill.recipes.overrides import find_job_overrides
+from tokenmill.run_folder.files.marks import refuse_released
+from tokenmill.run_folder.jobs.sources import files_of_port
+from tokenmill.run_folder.reading import folders_of
+
+__all__: list[str] = []
+
+_DOCUMENT_FILE = re.compile(
+    r"\.(jsonl?|ndjson|csv|tsv|parquet|arrow|txt|md|pdf|html?|xlsx|warc|wet)(\.(gz|zst|bz2|xz))?$"
+)
+_log = logging.getLogger("tokenmill.driver")
+
+
+def use_shards_of_runs(draft: RecipeDraft) -> RecipeDraft:
+    """Replace each run's folder that is read as token shards by those, and fill in what follows from them.
+
+    Raises:
+        InputError: a run ends in several sets of shards, or documents are given in their place.
+    """
+    for job in draft.jobs if draft.need_inputs else ():
+        inputs = draft.inputs_of(job)
+        if "documents" in inputs:  # it tokenizes while it trains
+            continue
+        names = _list_token_sources(draft, job)
+        for name in names:
+            draft = _resolve(draft, job, name, is_heldout=False)
+        shards = [text for name in names for text in paths_of(draft.inputs[name])]
+        heldout = str(inputs.get("heldout"))
+        if draft.inputs.get(heldout, "") is None:
+            found = list(map(find_heldout, shards))
+            if found and all(found):
+                draft = draft.with_input(heldout, tuple(dict.fromkeys(one for each in found for one in each)))
+        elif heldout in draft.inputs:
+            draft = _resolve(draft, job, heldout, is_heldout=True)
+        if shards:
+            draft = _fit_vocabulary(draft, job, shards[0])
+    return draft
+
+
+def _list_token_sources(draft: RecipeDraft, job: str) -> list[str]:
+    """Return the recipe inputs that a job reads as token shards for training."""
+    config = draft.jobs[job].get("config")
+    mixture = config.get("mixture") if isinstance(config, Mapping) else None
+    keys = ["tokens"]
+    if isinstance(mixture, Mapping) and draft.role_of(job) == "pretraining":
+        keys += mixture
+    sources = (str(source) for key, source in draft.inputs_of(job).items() if key in keys)
+    return [source for source in sources if source in draft.inputs]
+
+
+def _resolve(draft: RecipeDraft, job: str, name: str, *, is_heldout: bool) -> RecipeDraft:
+    where = str(draft.place.at("inputs", name))
+    texts = []
+    for text in paths_of(draft.inputs[name]):
+        location = split_options(text)[0]
+        run = location.rstrip("/")
+        shards = find_shards(run, where) if is_run_folder(run) else ""
+        if shards:
+            found = find_heldout(shards) if is_heldout else [shards]
+            texts += [each + text.removeprefix(location) for each in found] or [text]
+            continue
+        if text and not is_heldout and draft.is_built_in_for(job, "pretraining"):
+            _refuse_documents(draft, job, name, text)
+        texts.append(text)
+    return draft.with_paths(name, texts)
+
+
+def _refuse_documents(draft: RecipeDraft, job: str, name: str, text: str) -> None:
+    """Refuse documents in place of token shards, with the commands that tokenize them and train."""
+    first = "tokens --documents"
+    if result := open_result(text):
+        has_documents = result[0].job.kind.find_content(result[1]) == "documents"
+    elif is_run_folder(text):
+        has_documents = any(
+            "documents" in each.job.kind.contents.values() for each in folders_of(text).values()
+        )
+    else:
+        urls = [paths.plain_url(file.url) for file in list_input(input_url(text))]
+        endings = [_DOCUMENT_FILE.search(url) for url in urls if not paths.is_description(url)]
+        has_documents = bool(endings) and all(endings)
+        if any(ending and ending[1] == "warc" for ending in endings):
+            first = "web --crawl"
+    if not has_documents:
+        return
+    tokenize = f"tokenmill run {first} {shlex.quote(text)} --run-dir runs/tokens"
+    if "checkpoint" in draft.inputs_of(job):
+        tokenize += " --tokenizer MODEL"
+    recipe = draft.name if is_shipped(draft.place.source) else shlex.quote(draft.place.source)
+    raise InputError(
+        f"the input {name!r} takes token shards, not documents",
+        where=str(draft.place.at("inputs", name)),
+        got=text,
+        fix=f"{tokenize}; then tokenmill run {recipe} {format_flag(name, 'runs/tokens')}",
+    )
+
+
+def _fit_vocabulary(draft: RecipeDraft, job: str, shards: str) -> RecipeDraft:
+    """Let the preset of a shipped recipe take the vocabulary of a run's shards, unless the user set one."""
+    config = draft.jobs[job].get("config")
+    wanted = config.get("vocab_size") if isinstance(config, Mapping) else 0
+    is_set = any("vocab_size" in keys for keys, _ in find_job_overrides(draft, job))
+    if not wanted or is_set or not is_shipped(draft.place.source) or "checkpoint" in draft.inputs_of(job):
+        return draft
+    size = _read_vocab_size(shards)
+    if size in (0, wanted):
+        return draft
+    _log.warning(
+        "job %s: the model gets the vocabulary of the token shards, %d tokens, in place of the recipe's %s",
+        *(job, size, wanted),
+    )
+    return draft.with_job(job, {**draft.jobs[job], "config": {**draft.jobs[job]["config"], "vocab_size": 0}})
+
+
+def _read_vocab_size(shards: str) -> int:
+    """Return the vocabulary size of ``RUN:job.port``; 0 for other inputs, which the plan checks later."""
+    result = open_result(shards)
+    if result is None:
+        return 0
+    folder, port = result
+    manifest = folder.manifest()
+    if manifest is None or folder.job.kind.find_content(port) != "tokens":
+        return 0
+    from tokenmill.tokens.shards import read_vocab_size  # deferred: it imports numpy
+
+    refuse_released(folder.url, port, shards)
+    files = files_of_port(manifest, "", folder.at)
+    return read_vocab_size([file.url for file in files if file.name.startswith(f"{port}/")])

@@ -1,0 +1,131 @@
+"""Inputs and options with ``~``, ``$VAR``, or the name of a data set on the Hub."""
+
+from pathlib import Path
+
+import pytest
+
+import tokenmill
+from tokenmill.api.saved_command import load_changed, read_command
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.inputs.data_names import resolve_dataset
+from tokenmill.inputs.shell_paths import expand_path
+from tokenmill.recipes import load_recipe
+
+RECIPE = """\
+name: read
+inputs: {documents: $DATA/a.jsonl}
+jobs:
+  read: {entry: tokenmill.data.pipeline.run, inputs: {source: documents}}
+"""
+ROW = b'{"text": "one"}\n'
+
+
+@pytest.fixture(autouse=True)
+def data(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("DATA", str(tmp_path / "data"))
+    monkeypatch.delenv("UNSET", raising=False)
+    Path("read.yaml").write_text(RECIPE)
+    Path("data").mkdir()
+    Path("data/a.jsonl").write_bytes(ROW)
+    return tmp_path / "data"
+
+
+def load(text):
+    return load_recipe("read.yaml", [f"inputs.documents={text}"])
+
+
+@pytest.mark.parametrize("text", ["$DATA/a.jsonl", "${DATA}/a.jsonl", "~/data/a.jsonl", "[$DATA/a.jsonl]"])
+def test_every_spelling_gives_the_same_recipe(text):
+    assert load(text) == load("data/a.jsonl") == load_recipe("read.yaml")
+
+
+@pytest.mark.parametrize("text", ["$DATA.jsonl", "$DATA*", "$UNSET/b.jsonl", "$UNSET#first=1"])
+def test_a_dollar_in_an_existing_name_stays(text, data):
+    (data / "$UNSET").mkdir()
+    for name in ("$DATA.jsonl", "$UNSET/b.jsonl"):
+        (data / name).write_bytes(ROW)
+    assert load(f"$DATA/{text}").inputs["documents"] == (f"{data}/{text}",)
+
+
+@pytest.mark.parametrize(("text", "fix"), [("$UNSET/a", "export UNSET="), ("~no-one/a", "write ~/no-one/a")])
+def test_what_cannot_be_expanded_is_refused(text, fix):
+    with pytest.raises(InputError, match=fix):
+        load(text)
+
+
+def test_a_bucket_is_expanded_and_a_web_address_is_not(monkeypatch):
+    monkeypatch.setenv("NAME", "mine")
+    assert expand_path("memory://$NAME/$NAME", "") == "memory://mine/mine"
+    assert expand_path("http://127.0.0.1/a?key=$NAME", "") == "http://127.0.0.1/a?key=$NAME"
+
+
+def test_only_options_that_hold_paths_are_expanded(data):
+    options = "{reader: {text_key: $DATA}, blocks: [{kind: toxic_words, list_path: ~/data/a.jsonl}]}"
+    [job] = load_recipe("read.yaml", [f"jobs.read.config={options}"], need_inputs=False).jobs
+    assert job.config["reader"]["text_key"] == "$DATA"
+    assert job.config["blocks"][0]["list_path"] == f"{data}/a.jsonl"
+    jobs = load_recipe("publish", ["jobs.publish.config.folder=$DATA/out"], need_inputs=False).jobs
+    assert {job.config["folder"] for job in jobs[-3:]} == {f"{data}/out"}
+
+
+@pytest.mark.parametrize(
+    "overrides", [[], ["documents=$DATA/a.jsonl"], ["inputs+={documents: [$DATA/a.jsonl]}"]]
+)
+def test_a_saved_command_needs_no_variable(overrides, data, monkeypatch):
+    tokenmill.run("read.yaml", "run", overrides, executor="local", quiet=True)
+    monkeypatch.delenv("DATA")
+    assert "$" not in "".join(read_command("run").overrides)
+    recipe, _, _ = load_changed("run", ["jobs.read.resources.tasks=2"])
+    assert recipe.inputs["documents"] == (f"{data}/a.jsonl",)
+
+
+def test_a_name_and_a_page_give_the_recipe_of_the_url(hub):
+    hub.commit("datasets/team/rows", {"train.jsonl": ROW})
+    assert load("team/rows#split=train") == load("hf://datasets/team/rows#split=train")
+    assert load("hf.co/datasets/team/rows") == load("team/rows") == load("hf://datasets/team/rows")
+    assert [each.text for each in tokenmill.read_documents("team/rows")] == ["one"]
+
+
+@pytest.mark.parametrize(
+    ("page", "ending"),
+    [
+        ("/?row=3", ""),
+        ("/tree/main", ""),
+        ("/tree/v2/sample/10BT/", "@v2/sample/10BT"),
+        ("/blob/main/a%20b.jsonl", "/a b.jsonl"),
+        ("/viewer/main/test?p=2#first=1", "#config=main#split=test#first=1"),
+        ("/resolve/main/a.jsonl", None),
+    ],
+)
+def test_addresses_from_a_browser(page, ending, tmp_path):
+    text = f"https://huggingface.co/datasets/team/rows{page}"
+    expected = text if ending is None else f"hf://datasets/team/rows{ending}"
+    assert resolve_dataset(text, "rows", "", tmp_path) == expected
+
+
+def test_a_subset_must_be_chosen(hub):
+    card = b"---\nconfigs: [{config_name: main}, {config_name: socratic}]\n---\n"
+    hub.commit("datasets/team/sums", {"README.md": card, "train.jsonl": ROW})
+    with pytest.raises(
+        ConfigError, match=r"(?s)main, socratic.*subsets: hf://datasets/team/sums#config=main"
+    ):
+        load("team/sums")
+    assert load("team/sums#config=main")
+
+
+@pytest.mark.parametrize("text", ["data/trian", "dta/train.jsonl", "./dta/train", "dta/en/train"])
+def test_the_hub_is_not_asked_for_what_looks_like_a_path(text, hub):
+    hub.commit("datasets/data/trian", {"train.jsonl": ROW})
+    with pytest.raises(InputError, match=r"(?s)is not there.*check the path"):
+        load(text)
+    assert not hub.requests
+
+
+@pytest.mark.parametrize(("is_offline", "answer"), [(False, "no such data set"), (True, "HF_HUB_OFFLINE")])
+def test_a_name_that_is_nowhere_gets_the_error_of_a_path(is_offline, answer, hub, monkeypatch, waits):
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", is_offline)
+    with pytest.raises(InputError, match=rf"(?s)is not there.*/dta/train.*{answer}.*check the path"):
+        load("dta/train")
+    assert not waits

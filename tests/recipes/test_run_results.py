@@ -1,0 +1,122 @@
+"""A run's folder where a model, a tokenizer or token shards are read."""
+
+import json
+
+import pytest
+
+import tokenmill
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.recipes import load_recipe
+from tokenmill.run_folder.graph import lay_out, write_run
+
+pytestmark = pytest.mark.not_quick
+TRAINING = """\
+name: tiny
+inputs: {tokens: null, heldout: null}
+jobs:
+  learn:
+    entry: tokenmill.training.trainer.run
+    inputs: {tokens: tokens, heldout: heldout}
+    layout: gang
+    resources: {tasks: 1}
+    config:
+      model: {vocab_size: 280, hidden_size: 16, num_layers: 1, num_heads: 2, num_kv_heads: 2, head_dim: 8, ffn_size: 32}
+      seq_len: 16
+      batch_size: 2
+      microbatch_size: 2
+      num_steps: 2
+      schedule: {warmup_steps: 0}
+      keep_checkpoints_every_steps: 1
+"""
+
+
+@pytest.fixture(scope="module")
+def runs(tmp_path_factory):
+    """A run that tokenizes, and another that trains on its folder."""
+    folder = tmp_path_factory.mktemp("runs")
+    rows = ({"text": f"The quick brown fox number {index} jumps over the lazy dog."} for index in range(60))
+    (folder / "a.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    (folder / "tiny.yaml").write_text(TRAINING)
+    settings = [f"documents={folder}/a.jsonl", "tokenizer.vocab_size=280", "heldout_share=0.2"]
+    tokenmill.run("tokens", folder / "data", settings, executor="local", quiet=True)
+    tokenmill.run(
+        folder / "tiny.yaml", folder / "base", [f"tokens={folder}/data"], executor="local", quiet=True
+    )
+    return folder
+
+
+@pytest.fixture(autouse=True)
+def _in_folder(runs, monkeypatch):
+    monkeypatch.chdir(runs)
+
+
+def load(line):
+    name, *overrides = line.split()
+    return load_recipe(name, overrides)
+
+
+SHARDS = "tokens=data:merge.tokens heldout=data:tokens.heldout vocab_size=0"
+TOKENIZER = "tokenizer=data:tokenizer.tokenizer"
+
+
+@pytest.mark.parametrize(
+    ("recipe", "short", "full"),
+    [
+        ("llama-1.2b", "tokens=data/", SHARDS),
+        ("llama-1.2b", "tokens=data heldout=data", SHARDS),
+        ("llama-1.2b", "tokens=data:merge.tokens", SHARDS),
+        ("tokens documents=a.jsonl", "tokenizer=data", TOKENIZER),
+        ("tokens documents=a.jsonl", "tokenizer=base", TOKENIZER),
+        ("export", "model=base", f"model=base:learn.checkpoint {TOKENIZER}"),
+        ("export", "model=base:learn.checkpoint", f"model=base:learn.checkpoint {TOKENIZER}"),
+        ("evaluate items=a.jsonl", "model=base", f"model=base:learn.checkpoints {TOKENIZER}"),
+    ],
+)
+def test_a_folder_gives_the_recipe_of_its_results(recipe, short, full):
+    assert load(f"{recipe} {short}") == load(f"{recipe} {full}")
+
+
+def test_a_preset_is_planned_with_the_vocabulary_of_the_shards_unless_one_is_set(caplog):
+    options = {"executor": "slurm", "site": "example", "quiet": True}
+    load("llama-1.2b tokens=data")
+    assert "280 tokens, in place of the recipe's 128256" in caplog.text
+    tokenmill.plan("llama-1.2b", "large", ["tokens=data"], **options)
+    with pytest.raises(ConfigError, match="vocab_size=0 fits the model"):
+        tokenmill.plan("llama-1.2b", "large", ["tokens=data", "vocab_size=128256"], **options)
+
+
+def test_every_source_of_a_mixture_may_be_a_run(runs):
+    inputs = load("smollm3 web=data code=data maths=data").inputs
+    assert inputs["maths"] == (f"{runs}/data:merge.tokens",)
+    assert inputs["heldout"] == (f"{runs}/data:tokens.heldout",)
+
+
+def test_documents_in_place_of_shards_get_both_commands():
+    with pytest.raises(InputError, match="takes token shards") as caught:
+        load("llama-1.2b tokens=a.jsonl")
+    assert caught.value.fix.split("; then ") == [
+        "tokenmill run tokens --documents a.jsonl --run-dir runs/tokens",
+        "tokenmill run llama-1.2b --tokens runs/tokens",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("name", "reader", "message"),
+    [
+        ("chat-model", "export model", "the job 'sft' is not complete"),
+        ("ablation", "export model", "ends in several models"),
+        ("tokens", "llama-1.2b tokens", "the job 'merge' is not complete"),
+        ("web", "llama-1.2b tokens", "the job 'tokens' is not complete"),
+        ("consent", "llama-1.2b tokens", "takes token shards"),
+    ],
+)
+def test_a_run_without_one_finished_result_is_refused(name, reader, message, tmp_path):
+    recipe = load_recipe(name, need_inputs=False)
+    write_run(recipe, str(tmp_path), lay_out(recipe, str(tmp_path)))
+    with pytest.raises(InputError, match=message):
+        load(f"{reader}={tmp_path}")
+
+
+def test_a_run_without_a_model_is_refused():
+    with pytest.raises(InputError, match="name a run that has written a model"):
+        load("export model=data")
