@@ -133,8 +133,8 @@ def test_models_and_tokenizers_of_recipes(hub: Any) -> None:
         assert found == recipes.load_recipe(recipe, [f"inputs.{name}=hf://team/llama", *others])
         with pytest.raises(InputError, match=rf"'{name}' is not there(.|\n)*team/lama on the Hugging"):
             recipes.load_recipe(recipe, [f"inputs.{name}=team/lama", *others])
-    hub.requests.clear()
-    with pytest.raises(InputError, match="'documents' is not there"):
+    with pytest.raises(InputError, match=r"(?s)'documents' is not there.*no such data set"):
         recipes.load_recipe("tokens", ["inputs.documents=team/llama"])
+    hub.requests.clear()
     recipes.load_recipe("pretrained", ["inputs.model=team/llama"], need_inputs=False)
     assert not hub.requests

@@ -64,7 +64,7 @@ def test_what_is_left_out_is_named(hub, caplog):
     [
         (FILES, CARD, "#config=enn", ConfigError, "did you mean 'en'"),
         (FILES, CARD, "#split=tests", ConfigError, "did you mean 'test'"),
-        (FILES, CARD.replace("default: true", ""), "", ConfigError, f"name one: {NAME}#config=en"),
+        (FILES, CARD.replace("default: true", ""), "", ConfigError, f"subsets: {NAME}#config=en"),
         (FILES, CARD, "/en#split=test", ConfigError, "name the data set alone"),
         (FILES, CARD.replace("./en/more/**", "en/b.csv"), "", FormatError, "no file matches en/b.csv"),
         (FILES, CARD.replace("held.csv", "no*"), "#split=train+test", FormatError, "no file matches en/no"),

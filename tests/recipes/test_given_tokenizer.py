@@ -152,7 +152,7 @@ TRAIN, WRITE = "tokenmill.training.trainer.run", "tokenmill.inference.writing.ru
         (TRAIN, {"tokens": "of-model.train", "heldout": "own"}, {}, ""),
         (TRAIN, {"tokens": "own", "heldout": "same-size"}, {}, "refused.*input heldout.*abababab"),
         (TRAIN, {"tokens": "made.train", "heldout": "own"}, {}, "refused.*job new trains"),
-        (TRAIN, {"tokens": "text"}, {}, "refused.*not a token shard"),
+        (TRAIN, {"tokens": "text"}, {}, "refused.*takes token shards"),
         (TRAIN, {"tokens": "own", "checkpoint": "saved"}, {"start": "state"}, ""),
         (TRAIN, {"tokens": "same-size", "checkpoint": "saved"}, {"start": "state"}, "refused.*abababab"),
         (TRAIN, {"tokens": "same-size", "checkpoint": "saved"}, {}, "last: the input tokens is of another"),

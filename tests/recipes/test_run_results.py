@@ -20,7 +20,8 @@ jobs:
     layout: gang
     resources: {tasks: 1}
     config:
-      model: {vocab_size: 280, hidden_size: 16, num_layers: 1, num_heads: 2, num_kv_heads: 2, head_dim: 8, ffn_size: 32}
+      model: {vocab_size: 280, hidden_size: 16, num_layers: 1, num_heads: 2, num_kv_heads: 2, head_dim: 8,
+        intermediate_size: 32}
       seq_len: 16
       batch_size: 2
       microbatch_size: 2
@@ -55,7 +56,7 @@ def load(line):
     return load_recipe(name, overrides)
 
 
-SHARDS = "tokens=data:merge.tokens heldout=data:tokens.heldout vocab_size=0"
+SHARDS = "tokens=data:merge.tokens heldout=data:tokens.heldout jobs.train.config.vocab_size=0"
 TOKENIZER = "tokenizer=data:tokenizer.tokenizer"
 
 
@@ -82,7 +83,9 @@ def test_a_preset_is_planned_with_the_vocabulary_of_the_shards_unless_one_is_set
     assert "280 tokens, in place of the recipe's 128256" in caplog.text
     tokenmill.plan("llama-1.2b", "large", ["tokens=data"], **options)
     with pytest.raises(ConfigError, match="vocab_size=0 fits the model"):
-        tokenmill.plan("llama-1.2b", "large", ["tokens=data", "vocab_size=128256"], **options)
+        tokenmill.plan(
+            "llama-1.2b", "large", ["tokens=data", "jobs.train.config.vocab_size=128256"], **options
+        )
 
 
 def test_every_source_of_a_mixture_may_be_a_run(runs):
@@ -103,7 +106,7 @@ def test_documents_in_place_of_shards_get_both_commands():
 @pytest.mark.parametrize(
     ("name", "reader", "message"),
     [
-        ("chat-model", "export model", "the job 'sft' is not complete"),
+        ("chat-model", "export model", "the job 'dpo' is not complete"),
         ("ablation", "export model", "ends in several models"),
         ("tokens", "llama-1.2b tokens", "the job 'merge' is not complete"),
         ("web", "llama-1.2b tokens", "the job 'tokens' is not complete"),

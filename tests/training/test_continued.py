@@ -222,7 +222,7 @@ def test_the_check_assumes_a_text_that_is_long_enough_for_the_warm_up(monkeypatc
 
 
 def test_replay_needs_general_text(given, tmp_path):
-    with pytest.raises(InputError, match=r"inputs\.general"):
+    with pytest.raises(InputError, match="--general DOCUMENTS"):
         trained_by_recipe(tmp_path / "job", given, "replay_share=0.1")
 
 

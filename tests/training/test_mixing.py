@@ -187,7 +187,7 @@ def test_sources_stay_apart_when_they_are_tokenized(tmp_path, values):
 def test_a_design_needs_a_target(tmp_path, shards):
     task = new_task(tmp_path)
     task.shard.inputs["tokens"] = task_with(tmp_path, shards).inputs("tokens")
-    with pytest.raises(InputError, match=r"inputs\.items="):
+    with pytest.raises(InputError, match="--items high-signal"):
         design.run(design.SwarmDesignConfig(flops=1e8), task)
 
 

@@ -84,21 +84,19 @@ def _expand(value: Any, keys: config.Path, jobs: Jobs, place: Place) -> Any:
         return {key: _expand(item, (*keys, str(key)), jobs, place.at(key)) for key, item in value.items()}
     if isinstance(value, list | tuple):
         return type(value)(_expand(item, keys, jobs, place.at(index)) for index, item in enumerate(value))
-    if isinstance(value, str) and keys and _needs_expansion(value, keys, jobs):
+    if isinstance(value, str) and keys and _holds_path(keys, jobs):
         return expand_path(value, str(place))
     return value
 
 
-def _needs_expansion(text: str, keys: config.Path, jobs: Jobs) -> bool:
+def _holds_path(keys: config.Path, jobs: Jobs) -> bool:
     if keys[0] == "inputs" or keys == ("benchmarks", "tasks"):
         return True
     if "options" in keys:  # they go to the user's own code, which may mean the variables of its node
         return False
     if keys[0] == "jobs" and keys[-1] in _FOLDER_OPTIONS:
         job = jobs.get(keys[1])
-        # Entries expand the tilde of `folder` themselves, and finished jobs have it in their identities.
-        is_left = keys[-1] == "folder" and "$" not in text
-        return not is_left and isinstance(job, Mapping) and is_built_in(str(job.get("entry")))
+        return isinstance(job, Mapping) and is_built_in(str(job.get("entry")))
     return keys[-1].endswith("_path")
 
 

@@ -78,7 +78,7 @@ class _Server:
         argv += ["--host", everywhere, "--port", "0", "--port-file", self._port_url, *config.words]
         self._process = subprocess.Popen(
             ["/bin/sh", "-c", _IGNORING_USR1, "serve", *argv],
-            cwd=storage.absolute(config.folder),
+            cwd=config.folder,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
