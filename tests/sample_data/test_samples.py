@@ -8,13 +8,14 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import yaml
 
 import tokenmill
 from tokenmill import storage
 from tokenmill.backends.slurm.scripts.mounts import _of_source
 from tokenmill.errors import ConfigError, InputError, StorageError
 from tokenmill.listing.locations import files_of_paths, list_input
-from tokenmill.recipes import load_recipe
+from tokenmill.recipes import find_recipe, load_recipe
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.sample_data.archives import load_sources, small
@@ -60,7 +61,7 @@ def index(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(
     ("name", "digest"),
-    [("chat", "9ae4676f938dbe42"), ("preferences", "ac29a22ee4541f83"), ("maths", "1f453325f4945b8e")],
+    [("chat", "7e00ba1562b90711"), ("preferences", "3a69ac918373b3e8"), ("maths", "1f453325f4945b8e")],
 )
 def test_rows_never_change_and_are_called_generated(name, digest, cache):
     [file] = list_input(f"sample://{name}")
@@ -137,3 +138,30 @@ def test_a_missing_input_names_its_flag_and_a_sample(name, given, ending):
     Path("file").write_text("x")
     with pytest.raises(ConfigError, match=f"{ending}$"):
         load_recipe(name, [f"inputs.{key}=file" for key in given.split()])
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize(
+    ("name", "sample", "num_rows"),
+    [
+        ("sft", "chat", 68),
+        ("distill", "chat", 68),
+        ("dpo", "preferences", 68),
+        ("verifiable-rewards", "maths", 400),
+    ],
+)
+def test_its_recipe_reads_every_row_and_holds_out_enough(name, sample, num_rows):
+    job = yaml.safe_load(Path(find_recipe(name)).read_text())["jobs"]["examples"]
+    job["inputs"] = {"rows": "rows", "tokenizer": "tokenizer.tokenizer"}
+    job["config"]["chat_template"] = "plain"
+    tokenizer = {"entry": "tokenmill.data.tokenize.run_train", "inputs": {"documents": "text"}}
+    tokenizer |= {"config": {"vocab_size": 260}, "sharding": {"mode": "whole"}}
+    Path("text.txt").write_text("Two teas and three coffees, please. " * 20)
+    inputs = {"rows": f"sample://{sample}", "text": "text.txt"}
+    recipe = {"name": "rows", "inputs": inputs, "jobs": {"tokenizer": tokenizer, "examples": job}}
+    Path("rows.yaml").write_text(json.dumps(recipe))
+    tokenmill.run("rows.yaml", "run", executor="local", quiet=True)
+    files = sorted(Path("run/latest/examples/examples").iterdir())
+    num_heldout, num_trained = (len(file.read_bytes().splitlines()) - 1 for file in files)  # one is a header
+    assert num_heldout >= 12
+    assert num_heldout + num_trained == num_rows

@@ -12,9 +12,12 @@ from typing import Any
 
 __all__: list[str] = []
 
-NUM_ORDERS = 60
+NUM_TRAINED = 56
 """Few enough that a model of 135 million parameters trains on them in minutes on a CPU."""
+NUM_HELDOUT = 12
+"""Enough for a verdict on the training, which the usual share of so few rows would not be."""
 NUM_PROBLEMS = 400
+_HELDOUT_SHARE = 0.05
 _NAMES = ("Anna", "Ben", "Chen", "Dora", "Emil", "Fatima", "Hugo", "Ivan", "Julia", "Kofi", "Lena", "Omar")
 _ITEMS = ("tea", "coffee", "bagel", "salad", "muffin", "soup", "lemonade", "waffle", "cookie", "pizza")
 _COUNTS = ("one", "two", "three", "four", "five", "six")
@@ -40,7 +43,7 @@ def write_chat(folder: Path) -> None:
     """Write conversations in which the assistant answers an order with JSON."""
     rows = (
         {"messages": [{"role": "user", "content": order}, {"role": "assistant", "content": as_json}]}
-        for order, as_json, _ in _list_orders()[:NUM_ORDERS]
+        for order, as_json, _ in _choose_orders(0)
     )
     _write_rows(folder / "chat.jsonl", rows)
 
@@ -53,7 +56,7 @@ def write_preferences(folder: Path) -> None:
             "chosen": [{"role": "assistant", "content": as_json}],
             "rejected": [{"role": "assistant", "content": as_prose}],
         }
-        for order, as_json, as_prose in _list_orders()[NUM_ORDERS : 2 * NUM_ORDERS]
+        for order, as_json, as_prose in _choose_orders(1)
     )
     _write_rows(folder / "preferences.jsonl", rows)
 
@@ -65,6 +68,17 @@ def write_maths(folder: Path) -> None:
         for (text, sign), first, second in itertools.product(_PROBLEMS, range(12, 40), range(2, 12))
     )
     _write_rows(folder / "maths.jsonl", sorted(rows, key=_digest)[:NUM_PROBLEMS])
+
+
+def _choose_orders(part: int) -> list[tuple[str, str, str]]:
+    """Return the orders of one sample; no two parts share any."""
+    trained: list[tuple[str, str, str]] = []
+    heldout: list[tuple[str, str, str]] = []
+    for order in _list_orders():
+        # The default rule of `alignment.prepare`. It is repeated here, since a sample must never change.
+        rank = int.from_bytes(hashlib.sha256(order[0].encode()).digest()[:8], "big")
+        (heldout if rank < _HELDOUT_SHARE * 2**64 else trained).append(order)
+    return trained[part * NUM_TRAINED :][:NUM_TRAINED] + heldout[part * NUM_HELDOUT :][:NUM_HELDOUT]
 
 
 def _list_orders() -> list[tuple[str, str, str]]:
