@@ -20,8 +20,9 @@ from tokenmill.run_folder.reading import folders_of
 __all__: list[str] = []
 
 _DOCUMENT_FILE = re.compile(
-    r"\.(jsonl?|ndjson|csv|tsv|parquet|arrow|txt|md|pdf|html?|xlsx|warc|wet)(\.(gz|zst|bz2|xz))?$"
+    r"\.(jsonl|json(?=\.)|ndjson|csv|tsv|parquet|arrow|txt|md|pdf|html?|xlsx|warc|wet)(\.(gz|zst|bz2|xz))?$"
 )
+"""A plain ``.json`` does not count, since it may be the tokenizer that is given beside foreign shards."""
 _log = logging.getLogger("tokenmill.driver")
 
 
@@ -73,7 +74,8 @@ def _resolve(draft: RecipeDraft, job: str, name: str, *, is_heldout: bool) -> Re
             found = find_heldout(shards) if is_heldout else [shards]
             texts += [each + text.removeprefix(location) for each in found] or [text]
             continue
-        if text and not is_heldout and draft.is_built_in_for(job, "pretraining"):
+        # Only the first path is judged, since notes and tokenizer files may follow foreign shards.
+        if text and not texts and not is_heldout and draft.is_built_in_for(job, "pretraining"):
             _refuse_documents(draft, job, name, text)
         texts.append(text)
     return draft.with_paths(name, texts)
