@@ -2,7 +2,7 @@
 # your cluster, and delete what you do not need: every key has a default. `tokenmill site --probe NAME` writes a first
 # one (docs/your-cluster.md). `tokenmill schema site --comment` prints a first line with which editors check the keys.
 #
-#   tokenmill plan quickstart --run-dir /scratch/me/quickstart --executor slurm --site example ...
+#   tokenmill plan quickstart --run-dir /scratch/me/quickstart --site example ...
 
 partition: cpu            # where jobs without GPUs run; the cluster's default if left out
 gpu_partition: gpu        # where jobs with GPUs run; `partition` if left out

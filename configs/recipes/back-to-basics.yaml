@@ -10,7 +10,7 @@
 name: back-to-basics
 
 inputs:
-  model: null          # a Hugging Face folder, a GGUF file, a checkpoint or RUN:job.checkpoint
+  model: null          # OWNER/NAME on the Hub, a run, a Hugging Face folder, a GGUF file or a checkpoint
   tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
   conversations: null  # rows with messages, or with prompt and completion
   preferences: null    # rows with prompt, chosen and rejected; the policy answers their prompts

@@ -10,7 +10,7 @@ name: batch
 
 inputs:
   documents: null  # rows with a text: a path, a glob or a list
-  model: null      # a Hugging Face folder, a GGUF file, or a checkpoint
+  model: null      # OWNER/NAME on the Hub, a run, a Hugging Face folder, a GGUF file or a checkpoint
   tokenizer: null  # only for a checkpoint: its tokenizer.json; other models bring theirs
 
 options:

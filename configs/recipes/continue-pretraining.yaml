@@ -11,7 +11,7 @@
 name: continue-pretraining
 
 inputs:
-  model: null      # OWNER/NAME on the Hub, a Hugging Face folder, a GGUF file, a checkpoint or RUN:job.checkpoint
+  model: null      # OWNER/NAME on the Hub, a run, a Hugging Face folder, a GGUF file or a checkpoint
   tokenizer: null  # only for a checkpoint: RUN:job.tokenizer
   documents: null  # the new text
   general: []      # general text, like that of the model's pretraining

@@ -9,7 +9,7 @@
 name: distill
 
 inputs:
-  model: null          # a Hugging Face folder, a GGUF file, a checkpoint or RUN:job.checkpoint
+  model: null          # OWNER/NAME on the Hub, a run, a Hugging Face folder, a GGUF file or a checkpoint
   teacher: null        # the same
   tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
   prompts: null        # rows with prompt, question or messages

@@ -2,7 +2,7 @@
 #
 # Trains a model on preference pairs (Rafailov et al. 2023, arXiv 2305.18290; docs/alignment.md).
 #
-#     tokenmill run dpo --data ROWS --model runs/sft:sft.checkpoint --tokenizer runs/sft:examples.tokenizer
+#     tokenmill run dpo --data ROWS --model runs/sft
 #
 # - On GPUs: --gpus 8
 # - KTO: --loss-type kto --set jobs.examples.config.kind=labelled
@@ -10,9 +10,9 @@
 name: dpo
 
 inputs:
-  model: null          # a Hugging Face folder, a GGUF file, a checkpoint or RUN:job.checkpoint
+  model: null          # OWNER/NAME on the Hub, a run, a Hugging Face folder, a GGUF file or a checkpoint
   tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
-  preferences: null    # rows with prompt, chosen and rejected
+  preferences: null    # rows with prompt, chosen and rejected; try sample://preferences
 
 options: [beta, loss-type, lr, epochs, steps, batch-size, max-length, lora, lora-rank, qlora, suite, report-to]
 
@@ -34,7 +34,7 @@ jobs:
     inputs: {checkpoint: model, tokenizer: examples.tokenizer, examples: reference.examples}
     config: {loss: sigmoid, beta: 0.1, batch_size: auto, num_epochs: auto, learning_rate: auto}
     layout: gang
-    resources: {tasks: 1, memory_bytes: 6_000_000_000}
+    resources: {tasks: 1, memory_bytes: 8_000_000_000}
 
 benchmarks:  # docs/evaluation.md
   suite: ""  # none

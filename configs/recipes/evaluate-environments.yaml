@@ -7,7 +7,7 @@
 name: evaluate-environments
 
 inputs:
-  model: null          # a Hugging Face folder, a GGUF file, a checkpoint or RUN:job.checkpoint
+  model: null          # OWNER/NAME on the Hub, a run, a Hugging Face folder, a GGUF file or a checkpoint
   tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
   problems: []         # only for the kinds agent and tools: rows with prompt or question
 

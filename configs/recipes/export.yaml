@@ -2,7 +2,7 @@
 #
 # `tokenmill export MODEL FOLDER` as a job, for a model that is too large for a login node (docs/export.md).
 #
-#     tokenmill run export --model runs/sft:sft.checkpoint --tokenizer runs/sft:examples.tokenizer
+#     tokenmill run export --model runs/sft
 #
 # - A file for llama.cpp: --set 'jobs.export.config+={format: gguf, dtype: q8_0}'
 name: export

@@ -5,14 +5,14 @@
 # are those of Olmo 3 32B; warm-up and decay are our choice. 80,000 steps are 670 billion tokens, twenty per parameter
 # (arXiv 2203.15556). On more nodes, add `parallel: {shard_group_size: 64}`.
 #
-#     tokenmill run llama-32b --data runs/tokens:merge.tokens --heldout runs/tokens:tokens.heldout --vocab-size 0
+#     tokenmill run llama-32b --data runs/tokens
 #
-# The last option fits the model to the vocabulary of the shards. On a cluster, add --site NAME.
+# The model takes the vocabulary of that run. On a cluster, add --site NAME.
 name: llama-32b
 
 inputs:
   tokens: null   # token shards, vocabulary of 128,256
-  heldout: null  # validation token shards
+  heldout: null  # validation token shards; those of the run, if --data names one
 
 options: [steps, lr, warmup-steps, batch-size, microbatch-size, seq-len, vocab-size, tp, pp, fsdp, save-steps,
           report-to]

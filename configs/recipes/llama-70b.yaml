@@ -6,14 +6,14 @@
 # pipeline parallel over four nodes with four interleaved chunks each (arXiv 2104.04473); the output layer costs the
 # last stage about one layer.
 #
-#     tokenmill run llama-70b --data runs/tokens:merge.tokens --heldout runs/tokens:tokens.heldout --vocab-size 0
+#     tokenmill run llama-70b --data runs/tokens
 #
-# The last option fits the model to the vocabulary of the shards. On a cluster, add --site NAME.
+# The model takes the vocabulary of that run. On a cluster, add --site NAME.
 name: llama-70b
 
 inputs:
   tokens: null   # token shards, vocabulary of 128,256
-  heldout: null  # validation token shards
+  heldout: null  # validation token shards; those of the run, if --data names one
 
 options: [steps, lr, warmup-steps, batch-size, microbatch-size, seq-len, vocab-size, tp, pp, fsdp, save-steps,
           report-to]

@@ -5,14 +5,14 @@
 # step and the decay to 10 % are our choice. Tensor parallel over pairs of GPUs. 38,000 steps are 160 billion tokens,
 # twenty per parameter (arXiv 2203.15556). `tokenmill plan` shows which other layouts fit.
 #
-#     tokenmill run llama-8b --data runs/tokens:merge.tokens --heldout runs/tokens:tokens.heldout --vocab-size 0
+#     tokenmill run llama-8b --data runs/tokens
 #
-# The last option fits the model to the vocabulary of the shards. On a cluster, add --site NAME.
+# The model takes the vocabulary of that run. On a cluster, add --site NAME.
 name: llama-8b
 
 inputs:
   tokens: null   # token shards, vocabulary of 128,256
-  heldout: null  # validation token shards
+  heldout: null  # validation token shards; those of the run, if --data names one
 
 options: [steps, lr, warmup-steps, batch-size, microbatch-size, seq-len, vocab-size, tp, pp, fsdp, save-steps,
           report-to]

@@ -14,7 +14,7 @@ name: long-context
 
 inputs:
   tokens: null      # token shards of long documents
-  heldout: null     # validation token shards
+  heldout: null     # validation token shards; those of the run, if --data names one
   checkpoint: null  # of the model, from the recipe pretrained or another training
   tokenizer: []     # only for benchmarks of a checkpoint
 

@@ -9,7 +9,7 @@
 name: merge-adapter
 
 inputs:
-  model: null          # a Hugging Face folder, a GGUF file, a checkpoint or RUN:job.checkpoint
+  model: null          # OWNER/NAME on the Hub, a run, a Hugging Face folder, a GGUF file or a checkpoint
   tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
   adapter: null        # a folder with adapter_config.json, OWNER/NAME on the Hub, or RUN:job.adapter
 

@@ -14,7 +14,7 @@ name: own-model
 language: null  # all languages; or only one, or a list: de, [de, en, zh]
 
 inputs:
-  documents: null  # a path, a glob or a list
+  documents: null  # files, folders or a data set on the Hub; try sample://pages
   robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/consent.md)
   items: []        # a suite such as high-signal, benchmarks by name, or files of items
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.

@@ -4,6 +4,8 @@
 # their order are FineWeb's (arXiv 2406.17557).
 #
 #     tokenmill run quickstart --data "CRAWL/*.warc.gz" --items high-signal
+#
+# Without a crawl of your own: --data sample://pages --items sample://items
 name: quickstart
 
 inputs:

@@ -3,9 +3,9 @@
 # The command serve fills in the model and submits this recipe. SLURM restarts the server after preemption or the loss
 # of its node; after the time limit, or an error, the next segment takes over.
 #
-#     tokenmill serve MODEL --executor slurm --site NAME --set jobs.serve.resources.gpus=1
+#     tokenmill serve MODEL --site NAME --gpus 1
 #
-# Tensor parallelism: --tp 8 instead of --set gives one task with 8 GPUs, which starts its ranks.
+# Tensor parallelism: --tp 8 instead of --gpus gives one task with 8 GPUs, which starts its ranks.
 name: serve
 inputs: {}
 

@@ -14,9 +14,9 @@
 name: sft
 
 inputs:
-  model: null          # OWNER/NAME on the Hub, a Hugging Face folder, a GGUF file, a checkpoint or RUN:job.checkpoint
+  model: null          # OWNER/NAME on the Hub, a run, a Hugging Face folder, a GGUF file or a checkpoint
   tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
-  conversations: null  # JSON lines, CSV or Parquet: rows with messages, or with prompt and completion
+  conversations: null  # JSON lines, CSV or Parquet: rows with messages, or with prompt and completion; try sample://chat
 
 options: [lr, epochs, steps, batch-size, max-length, lora, lora-rank, qlora, chat-template, suite, report-to, seed]
 

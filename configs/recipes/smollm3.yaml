@@ -16,7 +16,7 @@ inputs:
   web: null      # token shards, vocabulary of 128,256
   code: null     # token shards
   maths: null    # token shards
-  heldout: null  # validation token shards
+  heldout: null  # validation token shards; those of the run, if --data names one
 
 options: [fsdp, save-steps, report-to]
 

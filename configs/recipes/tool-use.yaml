@@ -13,7 +13,7 @@
 name: tool-use
 
 inputs:
-  model: null          # a Hugging Face folder, a GGUF file, a checkpoint or RUN:job.checkpoint
+  model: null          # OWNER/NAME on the Hub, a run, a Hugging Face folder, a GGUF file or a checkpoint
   tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
   problems: null       # rows with prompt or question, and answer
 

@@ -11,9 +11,9 @@
 name: verifiable-rewards
 
 inputs:
-  model: null          # a Hugging Face folder, a GGUF file, a checkpoint or RUN:job.checkpoint
+  model: null          # OWNER/NAME on the Hub, a run, a Hugging Face folder, a GGUF file or a checkpoint
   tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
-  problems: null       # rows with prompt or question, and answer
+  problems: null       # rows with prompt or question, and answer; try sample://maths
 
 options: [reward, lr, steps, batch-size, num-generations, max-new-tokens, temperature, beta, lora, suite, report-to,
           seed]

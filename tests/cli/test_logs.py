@@ -151,7 +151,7 @@ def test_the_tail_of_an_ended_run_needs_no_job(options, replaced, tmp_path):
 def test_status_alone_and_of_one_job(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     make_job(tmp_path / "runs/mine")
-    assert "runs/mine" in invoke("status", "-q").stdout
+    assert "runs/mine" in invoke("status", "--quiet").stdout
     assert "train" in invoke("status", "mine", "--job", "train").stdout
     assert invoke("status", "mine", "--job", "other").exit_code == 1
 

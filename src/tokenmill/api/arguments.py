@@ -9,10 +9,10 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, TypedDict, TypeVar
 
 from tokenmill import config
-from tokenmill.api.typed_paths import expand_path
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.control.trust import trust_scope
 from tokenmill.executors.main_module import without_main_module
+from tokenmill.inputs.shell_paths import expand_path
 from tokenmill.listing.cache import cached_listings
 from tokenmill.run_folder.secrets.streams import filtered_streams
 from tokenmill.values import check_range

@@ -17,6 +17,7 @@ from tokenmill import config, recipes, storage
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inputs.finder import HOME, use_input_home
 from tokenmill.recipes.draft import is_shipped
+from tokenmill.recipes.given_paths import expand_override_paths, pin_paths
 from tokenmill.recipes.keys.short import preview_overrides
 from tokenmill.recipes.overrides import describe_lost_values
 from tokenmill.recipes.upgrades import load_for_run
@@ -50,7 +51,9 @@ class SavedCommand:
 def describe_command(recipe: str, overrides: Sequence[str]) -> SavedCommand:
     """Return what is saved of a command that is given here and now."""
     url = storage.absolute(recipes.find_recipe(recipe))
-    command = SavedCommand(recipe=Path(url).stem, overrides=tuple(overrides), working_dir=os.getcwd())
+    command = SavedCommand(
+        recipe=Path(url).stem, overrides=pin_paths(url, overrides), working_dir=os.getcwd()
+    )
     if is_shipped(url) and url == _shipped_file(command.recipe):
         return command
     return replace(command, recipe=url, text=storage.read_text(url))
@@ -148,11 +151,9 @@ def load_changed(run_dir: str, overrides: Sequence[str]) -> tuple[Recipe, str, S
     saved = read_command(run_dir)
     run_url = storage.absolute(run_dir)
     file = _find_file(saved, run_url)
-    new = recipes.full_overrides(file, overrides, after=saved.overrides)
-    for note in [
-        *recipes.replaced_mappings(file, overrides, after=saved.overrides),
-        *describe_lost_values(new),
-    ]:
+    new = expand_override_paths(file, recipes.full_overrides(file, overrides, after=saved.overrides))
+    notes = recipes.replaced_mappings(file, overrides, after=saved.overrides)
+    for note in [*notes, *describe_lost_values(new)]:
         print(note, file=sys.stderr)
     folder = saved.working_dir if os.access(saved.working_dir, os.X_OK) else os.getcwd()
     # A replaced override stays, since those after it may name what it has added.

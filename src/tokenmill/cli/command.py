@@ -41,6 +41,9 @@ __all__ = [
 
 _OTHER_USERS_OF_RUNS = ("alerts", "attach", "doctor", "logs", "serve", "status", "sync")
 """Commands that may reach ``confirm_run``, besides those that have the options of an executor."""
+_NOT_SUBMITTING = ("cancel", "explain", "gc", "nodes")
+"""These lack the options of sbatch, or ``cancel --partition NAME`` would seem to select tasks."""
+_SBATCH_OPTIONS = ("account", "partition", "qos", "constraint", "reservation")
 _TRUST_PARAMETER = inspect.Parameter(
     "trust_run",
     inspect.Parameter.KEYWORD_ONLY,
@@ -157,6 +160,7 @@ def command(
                 item.name, inspect.Parameter.KEYWORD_ONLY, default=item.default, annotation=item.type
             )
             for item in fields(kind)
+            if not (item.name in _SBATCH_OPTIONS and function.__name__ in _NOT_SUBMITTING)
         ]
     if "placement" in groups or function.__name__ in _OTHER_USERS_OF_RUNS:
         flat.append(_TRUST_PARAMETER)
@@ -165,7 +169,7 @@ def command(
         is_trusted = values.pop(_TRUST_PARAMETER.name, False)
         arguments = dict(values)
         for key, kind in groups.items():
-            given = {item.name: values.pop(item.name) for item in fields(kind)}
+            given = {item.name: values.pop(item.name) for item in fields(kind) if item.name in values}
             values[key] = _TrackedOutput(**given) if key == "output" else kind(**given)
         output = values["output"]
         if output.json or output.quiet:

@@ -190,14 +190,16 @@ def _inputs(recipe: Recipe, values: config.Values, lines: Sequence[str]) -> Iter
         yield {
             "name": name,
             "flag": next(f"--{flag}" for flag, meant in flags.items() if meant == name),
-            "required": values.mapping["inputs"][name] is None and not _comes_with_model(name, recipe),
+            "required": values.mapping["inputs"][name] is None and not _comes_with_another(name, recipe),
             "default": recipe.inputs.get(name, ()),
             "description": _comment_of(name, lines[: int(origin.removeprefix("line ") or 0)]),
         }
 
 
-def _comes_with_model(name: str, recipe: Recipe) -> bool:
-    """Whether an input is only read as a tokenizer, which ``external_models`` takes from a given model."""
+def _comes_with_another(name: str, recipe: Recipe) -> bool:
+    """Return whether an input is the tokenizer that a model brings, or the held-out shards of a run."""
+    if name == "heldout" and "tokens" in recipe.inputs:
+        return True
     ports = {port for job in recipe.jobs for port, source in job.inputs.items() if source == name}
     return ports == {"tokenizer"} and any(
         job.inputs.get("checkpoint") in recipe.inputs for job in recipe.jobs

@@ -77,7 +77,7 @@ def remove(
     if not request.entries and not (is_confirmed and is_unfinished(run_url)):
         _show_records(run_url, output)
         return
-    if placement.executor or placement.site:
+    if placement.is_given:
         jobs = replace(jobs, tasks=jobs.tasks or options.processes)
     else:
         placement = replace(placement, workers=placement.workers or options.processes)

@@ -40,5 +40,5 @@ def site(
         raise ConfigError("the site has a file already", where=path, fix="choose another name, or remove it")
     text = with_schema_line(site_text(ClusterFacts()), "site")
     storage.write_atomic(path, text.encode())
-    note = f"written to {path}; use it with --executor slurm --site {shlex.quote(name)}"
+    note = f"written to {path}; use it with --site {shlex.quote(name)}"
     output.show(values.plain(recipes.load_site(path)), lambda: print(text, note, sep="\n"), path)

@@ -117,7 +117,7 @@ def warn_of_shortage(job: Job, num_tasks: int, ids: GpuIds) -> None:
     if wanted and not ids:
         _log.warning(
             "job %s asks for GPUs, but none is visible on this machine: it runs on the CPU. Use a cluster "
-            "with --executor slurm --site NAME, or accept this with --set jobs.%s.resources.gpus=0",
+            "with --site NAME, or accept this with --set jobs.%s.resources.gpus=0",
             *(job.name, job.name),
         )
     elif wanted > len(ids):
@@ -220,5 +220,5 @@ def _too_few(job: Job, wanted: int, ids: GpuIds) -> SubmissionError:
         where=f"job {job.name}",
         expected=f"{wanted} GPUs for {'the gang' if job.layout == 'gang' else 'one task'}",
         got=f"{len(ids)}: {','.join(ids)}",
-        fix=f"{fewer}, or --executor slurm --site NAME",
+        fix=f"{fewer}, or --site NAME",
     )

@@ -9,12 +9,12 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.api.arguments import build_options
 from tokenmill.api.model_options import TextOptions
-from tokenmill.api.typed_paths import expand_path
 from tokenmill.cli.conversation.saved import dump_conversation, read_conversation
 from tokenmill.cli.conversation.screen import print_note
 from tokenmill.cli.conversation.session import ChatSession
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.html.units import counted
+from tokenmill.inputs.shell_paths import expand_path
 from tokenmill.tokens.chat.messages import template_options
 from tokenmill.values import nearest, unknown
 

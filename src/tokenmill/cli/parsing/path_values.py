@@ -5,7 +5,7 @@ import re
 from typing import Any
 
 from tokenmill.api.options import print_warning
-from tokenmill.api.typed_paths import expand_path
+from tokenmill.inputs.shell_paths import expand_path
 from tokenmill.run_folder.files.paths import is_run
 
 __all__: list[str] = []

@@ -67,7 +67,6 @@ ARGUMENT_NAMES = {
 Help shows the first of each.
 """
 OPTION_NAMES = {
-    "--quiet": ("-q",),
     "--yes": ("-y",),
     "--job": ("-j",),
     "--limit": ("-n", "--max-samples"),

@@ -254,8 +254,7 @@ def _warn_of_other_device(needs: Mapping[str, JobNeeds], machine: Machine | None
     for name, each in needs.items():
         if machine and each.num_gpus and not machine.num_gpus:
             return [
-                f"{name} is planned for GPUs, and would run far slower on this machine's CPU: "
-                "--executor slurm --site NAME"
+                f"{name} is planned for GPUs, and would run far slower on this machine's CPU: --site NAME"
             ]
         is_guess = each.duration and each.duration.basis == "typical" and each.duration.seconds
         if machine and machine.num_gpus and is_guess and not each.num_gpus:

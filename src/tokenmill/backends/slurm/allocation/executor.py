@@ -206,7 +206,7 @@ class AllocationExecutor:
                 raise SubmissionError(
                     "a gang with parts needs a heterogeneous SLURM job",
                     where=f"job {job.name}, resources.parts",
-                    fix="--executor slurm --site SITE",
+                    fix="--site SITE",
                 )
             if not (shares := self._place(job, 1, taken, [])):
                 raise SubmissionError(

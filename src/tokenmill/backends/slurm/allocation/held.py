@@ -161,5 +161,5 @@ def _no_allocation(got: str) -> ConfigError:
         expected="a running job of sbatch or salloc, with one component",
         got=got,
         fix="put `salloc --nodes=2 --exclusive --mem=0 --time=60` before the command, "
-        "or let tokenmill submit: --executor slurm --site SITE",
+        "or let tokenmill submit: --site SITE",
     )
