@@ -34,6 +34,7 @@ HOME = enter_empty_home()
 
 # a relative path that is missing would be tried on the Hub; the fixture hub allows its mock
 os.environ["HF_HUB_OFFLINE"] = "1"
+os.environ["AWS_EC2_METADATA_DISABLED"] = "true"  # or a client without credentials would ask the network
 
 # transformers, the oracle of many tests, would give tensors of the CPU to the kernels of fla-core
 sys.modules["fla"] = None

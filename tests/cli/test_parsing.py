@@ -218,14 +218,13 @@ def test_paths_are_expanded_and_texts_are_not():
     assert found["models"] == [f"a={home}/m", "b=runs/sft", "s3://b/$SCRATCH"]
     assert found["tasks"] == [f"piqa,{home}/t"]
     assert path_text("${SCRATCH}2/~$a", "run_dir") == "/scratch2/~$a"
-    assert "keeps $SCRATCH as literal" in invoke("run a --set folder=$SCRATCH/a").stderr
 
 
 @pytest.mark.parametrize(("folder", "message"), [("$UNSET", "is not set"), ("~no-such-user", "unknown user")])
 def test_what_cannot_be_expanded_is_refused_unless_it_exists(folder, message):
     assert message in invoke(f"run a --run-dir={folder}/a", 1).stderr
     Path(folder).mkdir()
-    assert parse(f"run a --run-dir={folder}/a")["run_dir"] == f"{folder}/a"
+    assert Path(parse(f"run a --run-dir={folder}/a")["run_dir"]).parent.samefile(folder)
 
 
 def test_a_tilde_in_a_recipe_makes_no_folder(tmp_path, monkeypatch):

@@ -12,7 +12,7 @@ from tokenmill import config
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.control.trust import trust_scope
 from tokenmill.executors.main_module import without_main_module
-from tokenmill.inputs.shell_paths import expand_path
+from tokenmill.inputs.shell_paths import expand_local_path
 from tokenmill.listing.cache import cached_listings
 from tokenmill.run_folder.secrets.streams import filtered_streams
 from tokenmill.values import check_range
@@ -30,11 +30,12 @@ def path_text(path: object, where: str) -> str:
 
     Raises:
         ConfigError: it is none of these, or is empty.
+        InputError: it has an unknown user or variable.
     """
     text = os.fspath(path) if isinstance(path, str | os.PathLike) else None
     if not text or not isinstance(text, str):
         raise ConfigError("not a path", where=where, expected="a text, a Path or a Run", got=f"{path!r:.100}")
-    return expand_path(text, where)
+    return expand_local_path(text, where)
 
 
 def build_overrides(overrides: Overrides | None) -> list[config.Override]:

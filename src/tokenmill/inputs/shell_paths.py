@@ -9,8 +9,9 @@ from tokenmill.errors import InputError
 
 __all__: list[str] = []
 
-_VARIABLE = re.compile(r"\$(?:([A-Za-z_]\w*)|\{([A-Za-z_]\w*)\})", re.ASCII)
-"""The references of recipes, such as ``${inputs.NAME}``, have a dot and do not match."""
+_VARIABLE = re.compile(r"(?<![^/])\$([A-Za-z_]\w*)|\$\{([A-Za-z_]\w*)\}", re.ASCII)
+"""Without braces a variable must begin a name, since names such as ``~$book.xlsx`` have a dollar sign too.
+The references of recipes, such as ``${inputs.NAME}``, have a dot and do not match."""
 
 
 def expand_path(text: str, where: str) -> str:
@@ -21,8 +22,6 @@ def expand_path(text: str, where: str) -> str:
     Raises:
         InputError: a variable is not set or is empty, or there is no such user.
     """
-    if text.startswith("file://"):
-        return "file://" + expand_path(text.removeprefix("file://"), where)
     if storage.is_web(text):
         return text
     path = os.path.expanduser(text)
@@ -45,6 +44,13 @@ def expand_path(text: str, where: str) -> str:
             fix = f"export {name}=VALUE, or write the path without the variable"
             raise InputError(f"the variable {name} is not set, or is empty", where=where, got=text, fix=fix)
     return expanded + path[end:]
+
+
+def expand_local_path(text: str, where: str) -> str:
+    """As ``expand_path``, but a remote URL stays as it is, so that parsing a command asks no server."""
+    if text.startswith("file://"):
+        return "file://" + expand_path(text.removeprefix("file://"), where)
+    return text if "://" in text else expand_path(text, where)
 
 
 def _is_literal(start: str, rest: str) -> bool:

@@ -14,7 +14,7 @@ from tokenmill.cli.conversation.screen import print_note
 from tokenmill.cli.conversation.session import ChatSession
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.html.units import counted
-from tokenmill.inputs.shell_paths import expand_path
+from tokenmill.inputs.shell_paths import expand_local_path
 from tokenmill.tokens.chat.messages import template_options
 from tokenmill.values import nearest, unknown
 
@@ -139,7 +139,7 @@ def _parse_path(text: str, command: str) -> str:
     is_quoted = text.startswith(("'", '"')) and text.endswith(text[0])
     if not (path := text[1:-1] if is_quoted else text) or "\n" in path:
         raise InputError(f"{command} needs the name of one file", fix=f"{command} chat.jsonl")
-    return storage.absolute(expand_path(path, "FILE"))
+    return storage.absolute(expand_local_path(path, "FILE"))
 
 
 def _save(session: ChatSession, arguments: str) -> None:

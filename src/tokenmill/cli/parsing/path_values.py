@@ -4,16 +4,13 @@ import os
 import re
 from typing import Any
 
-from tokenmill.api.options import print_warning
-from tokenmill.inputs.shell_paths import expand_path
+from tokenmill.inputs.shell_paths import expand_local_path
 from tokenmill.run_folder.files.paths import is_run
 
 __all__: list[str] = []
 
 _RUNS_FOLDER = "runs"
 _PATH_METAVAR = re.compile(r"\b(FILE|FOLDER|DIR|PATH|MODEL|RUN|SCENARIO)\b")
-_SET_VARIABLE = re.compile(r"(?!inputs\.)([\w.-]+)=(\$\{?[A-Z_]+\}?)/")
-"""An input is left out, since a wrong path of one is an error."""
 _PATHS = {"run_dir", "recipe", "site", "hardware", "folder", "folders", "source", "shard", "name"}
 """Parameters that take a path although their placeholder does not say so."""
 _RUNS = {"run_dir", "folders", "model", "models", "shard", "paths", "first", "second"}
@@ -24,18 +21,13 @@ def resolve_value(parameter: Any, text: str, *, finds_runs: bool = True) -> str:
     """Return the value of a parameter of typer with its paths expanded, and a run's name as its folder.
 
     Raises:
-        ConfigError: a path has an unknown user or variable.
+        InputError: a path has an unknown user or variable.
     """
     metavar = parameter.metavar or ""
     is_argument = parameter.param_type_name == "argument"
     where = (metavar or parameter.name.upper()) if is_argument else parameter.opts[0]
     if parameter.name == "tasks":
-        return ",".join(expand_path(part, where) for part in text.split(","))
-    if parameter.name == "overrides" and (literal := _SET_VARIABLE.match(text)):
-        print_warning(
-            f"warning: --set {literal[1]} keeps {literal[2]} as literal text. "
-            "For a path, use double quotes, so that the shell expands the variable."
-        )
+        return ",".join(expand_local_path(part, where) for part in text.split(","))
     if parameter.name == "overrides" or not (parameter.name in _PATHS or _PATH_METAVAR.search(metavar)):
         return text  # only the recipe knows which values of --set are paths
     label = ""
@@ -43,7 +35,7 @@ def resolve_value(parameter: Any, text: str, *, finds_runs: bool = True) -> str:
         label = text[: text.find("=") + 1]  # as in NAME=MODEL
     if "://" in label:
         return text
-    path = expand_path(text.removeprefix(label), where)
+    path = expand_local_path(text.removeprefix(label), where)
     takes_run = parameter.name in _RUNS if is_argument else metavar == "RUN"
     return label + (find_run(path) if takes_run and finds_runs else path)
 
