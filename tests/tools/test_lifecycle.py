@@ -22,9 +22,18 @@ def test_the_manual_has_every_family_and_step():
     table = read_table(PAGE.read_text())
     assert table.keys() >= {*FAMILIES, *TEXT_TYPES}, UPDATE
     assert table.keys() == lifecycle_cases.list_cases().keys(), UPDATE
-    assert all(list(row) == list(STEPS) for row in table.values()), UPDATE
+    assert all(row.keys() == STEPS.keys() for row in table.values()), UPDATE
     assert {word for row in table.values() for word in row.values()} == {"yes", "no"}
     assert replace_table(PAGE.read_text(), table, list(STEPS)) == PAGE.read_text()
+
+
+@pytest.mark.parametrize("word", ["yes", "no"])
+def test_a_step_has_a_column_only_if_a_family_lacks_it(word):
+    table = {"gpt2": {"GGUF": "no", "LoRA": word}, "llama": {"GGUF": "yes", "LoRA": "yes"}}
+    page = replace_table(PAGE.read_text(), table, ["GGUF", "LoRA"])
+    assert ("| LoRA |" in page) == (word == "no")
+    assert ("work for every family" in page) == (word == "yes")
+    assert read_table(page) == table
 
 
 def test_a_new_family_is_a_case(monkeypatch):
