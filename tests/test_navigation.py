@@ -23,15 +23,26 @@ def test_every_page_is_in_the_navigation_once() -> None:
     assert sorted(pages_below(PROJECT["nav"])) == sorted(PAGES), "see nav in zensical.toml"
 
 
-def test_the_first_page_lists_the_pages_of_each_section() -> None:
+def test_each_section_has_the_pages_of_its_folder() -> None:
+    for section in PROJECT["nav"][1:]:
+        [title] = section
+        assert {Path(page).parent.name for page in pages_below(section)} == {title.lower()}
+
+
+def test_the_first_page_lists_the_guide_and_leads_to_each_section() -> None:
     parts = [part.partition("\n") for part in PAGES["index.md"].split("\n## ")[1:]]
-    listed = [(title, re.findall(r"\]\(([\w/-]+\.md)\)", text)) for title, _, text in parts]
-    assert listed == [(*section, pages_below(section)) for section in PROJECT["nav"][1:]]
+    listed = {title: re.findall(r"\]\(([\w/-]+\.md)\)", text) for title, _, text in parts}
+    sections = {title: pages_below(section) for section in PROJECT["nav"][1:] for title in section}
+    assert list(listed) == list(sections)
+    assert listed["Guide"] == sections["Guide"]
+    for title, pages in listed.items():
+        assert pages
+        assert set(pages) <= set(sections[title])
 
 
 def test_pages_of_use_name_no_program_of_the_checkout() -> None:
     """An installed tokenmill has neither folder."""
     [development] = [section for section in PROJECT["nav"] if "Development" in section]
-    pages = sorted(PAGES.keys() - {"performance.md", *pages_below(development)})
+    pages = sorted(PAGES.keys() - {"reference/performance.md", *pages_below(development)})
     pattern = re.compile(r"\b(?:tools|launchers)/[\w/.-]*")
     assert [f"{page}: {name}" for page in pages for name in pattern.findall(PAGES[page])] == []
