@@ -1,4 +1,4 @@
-# Clariden on Alps (CSCS). NOT RUN THERE: see docs/centres.md. Copy it, and replace `project` and the path.
+# Clariden on Alps (CSCS). NOT RUN THERE: see docs/reference/clusters.md. Copy it, and replace `project` and the path.
 # Source: https://docs.cscs.ch/clusters/clariden/
 # Every job takes a node with four GPUs, so use --detach rather than --controller job.
 partition: normal

@@ -1,6 +1,6 @@
 # A site describes a cluster for one group of users, never a job. Copy this file, name it after
 # your cluster, and delete what you do not need: every key has a default. `tokenmill site --probe NAME` writes a first
-# one (docs/your-cluster.md). `tokenmill schema site --comment` prints a first line with which editors check the keys.
+# one (docs/guide/slurm.md). `tokenmill schema site --comment` prints a first line with which editors check the keys.
 #
 #   tokenmill plan quickstart --run-dir /scratch/me/quickstart --site example ...
 
@@ -10,7 +10,7 @@ gpu_type: ""              # such as a100; any if empty
 account: my_group         # who is charged
 qos: normal
 constraint: ""            # node features that jobs need, as in sbatch --constraint
-gpu_jobs: {}              # what differs for them, such as {account: my_gpus}; see docs/placement.md
+gpu_jobs: {}              # what differs for them, such as {account: my_gpus}; see docs/reference/clusters.md
 network_interface: ""     # over which the ranks of a gang connect, such as ib0; found if empty
 
 # Of your shell only PATH, HOME, USER, LANG, LC_ALL, SHELL, TMPDIR, the settings of caches, Hub, proxies, NCCL and

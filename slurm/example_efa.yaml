@@ -1,4 +1,4 @@
-# GPU instances of AWS with EFA. NOT RUN ON ONE: see docs/fabrics.md. example.yaml explains the other keys.
+# GPU instances of AWS with EFA. NOT RUN ON ONE: see docs/reference/gpus.md. example.yaml explains the other keys.
 # Source: https://github.com/aws/aws-ofi-nccl, doc/efa-env-var.md
 # From libfabric 1.18 and aws-ofi-nccl 1.7 on, EFA needs no tuning variables.
 partition: cpu

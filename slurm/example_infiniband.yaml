@@ -1,4 +1,4 @@
-# GPU nodes with InfiniBand. NOT RUN ON ONE: see docs/fabrics.md. example.yaml explains the other keys.
+# GPU nodes with InfiniBand. NOT RUN ON ONE: see docs/reference/gpus.md. example.yaml explains the other keys.
 # Source: https://docs.nvidia.com/deeplearning/nccl/user-guide/docs/env.html
 # NCCL needs no plugin for it, only libibverbs.
 partition: cpu

@@ -1,4 +1,4 @@
-# Workers in a container of pyxis and enroot; example.yaml explains the other keys, and docs/your-cluster.md the mounts.
+# Workers in a container of pyxis and enroot; example.yaml explains the other keys, and docs/guide/slurm.md the mounts.
 partition: cpu
 gpu_partition: gpu
 variables:                  # replace those of the image

@@ -1,4 +1,4 @@
-# GPU nodes with HPE Slingshot. NOT RUN ON ONE: see docs/fabrics.md. example.yaml explains the other keys.
+# GPU nodes with HPE Slingshot. NOT RUN ON ONE: see docs/reference/gpus.md. example.yaml explains the other keys.
 # Source: https://github.com/HewlettPackard/shs-ccl-docs, nccl/nccl_tuning_guide.md
 # If your centre has a module for NCCL, load that and delete `variables`, which would replace its values.
 partition: cpu

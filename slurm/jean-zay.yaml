@@ -1,4 +1,4 @@
-# Jean Zay (IDRIS), with its H100 nodes. NOT RUN THERE: see docs/centres.md. Copy it, and replace `project`.
+# Jean Zay (IDRIS), with its H100 nodes. NOT RUN THERE: see docs/reference/clusters.md. Copy it, and replace `project`.
 # Source: http://www.idris.fr/en/docs/jean-zay/slurm/slurm_partitions_cpu and slurm_partitions_gpu
 flags:
   hint: nomultithread

@@ -1,4 +1,4 @@
-# LUMI (EuroHPC, CSC). NOT RUN THERE: see docs/centres.md. Copy it, and replace `project`.
+# LUMI (EuroHPC, CSC). NOT RUN THERE: see docs/reference/clusters.md. Copy it, and replace `project`.
 # Source: https://docs.lumi-supercomputer.eu/runjobs/scheduled-jobs/partitions/ and runjobs/lumi_env/billing/
 # Its GPUs are AMD's: they need the ROCm build of torch, with which tokenmill has not been tested.
 account: project

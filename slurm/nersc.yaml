@@ -1,4 +1,4 @@
-# Perlmutter (NERSC). NOT RUN THERE: see docs/centres.md. Copy it, and replace `project`.
+# Perlmutter (NERSC). NOT RUN THERE: see docs/reference/clusters.md. Copy it, and replace `project`.
 # Source: https://docs.nersc.gov/jobs/policy/
 # NERSC chooses the partition from QOS and constraint, so this file has to describe the nodes.
 qos: regular

@@ -1,4 +1,4 @@
-# Vista (TACC). NOT RUN THERE: see docs/centres.md. Copy it, and replace `project`.
+# Vista (TACC). NOT RUN THERE: see docs/reference/clusters.md. Copy it, and replace `project`.
 # Source: https://docs.tacc.utexas.edu/hpc/vista/#running
 account: project
 whole_nodes: true

@@ -1,4 +1,4 @@
-"""docs/api.md: its examples run and print what it shows, and its names are offered."""
+"""docs/reference/api.md: its examples run and print what it shows, and its names are offered."""
 
 import importlib
 import pkgutil
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-PAGE = (Path(__file__).parents[1] / "docs/api.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[1] / "docs/reference/api.md").read_text("utf-8")
 # The first block is the notebook, which tests/api/test_notebook.py runs.
 PROGRAM = "\n".join(re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)[1:])
 TABLE = re.findall(r"(?m)^\|.*\| `(tokenmill[\w.]+)` \| (.*) \|$", PAGE)
@@ -18,14 +18,14 @@ def test_the_examples_print_what_the_page_shows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    exec(compile(PROGRAM, "examples of docs/api.md", "exec"), {"__name__": "examples"})
+    exec(compile(PROGRAM, "examples of docs/reference/api.md", "exec"), {"__name__": "examples"})
     shown = re.findall(r"(?m)^print\(.*\)  # (.*)$", PROGRAM)
     assert len(shown) > 5
     assert capsys.readouterr().out.splitlines() == shown
 
 
 def test_every_dotted_name_imports() -> None:
-    deprecated = (Path(__file__).parents[1] / "docs/deprecated.md").read_text("utf-8")
+    deprecated = (Path(__file__).parents[1] / "docs/reference/older-runs.md").read_text("utf-8")
     names = set(re.findall(r"\btokenmill(?:\.\w+)+", PAGE + deprecated))
     assert len(names) > 15
     for name in names:

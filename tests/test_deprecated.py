@@ -1,4 +1,4 @@
-"""The table of deprecated names in docs/deprecated.md agrees with the marks in the source."""
+"""The table of deprecated names in docs/reference/older-runs.md agrees with the marks in the source."""
 
 import ast
 import pkgutil
@@ -13,7 +13,7 @@ from tokenmill import cli, moved
 
 ROOT = Path(__file__).parents[1]
 MARK = "Deprecated: use "
-PAGE = (ROOT / "docs/deprecated.md").read_text("utf-8")
+PAGE = (ROOT / "docs/reference/older-runs.md").read_text("utf-8")
 ROWS = [
     (re.findall(r"`(tokenmill[\w.]+)`", names), successor)
     for names, successor in re.findall(r"(?m)^\| (.*`.*) \| (.*) \|$", PAGE)

@@ -128,7 +128,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def examples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """The example files of the manual in the current folder, which Python imports from."""
-    pages = PAGES["docs/extending.md"] + PAGES["docs/agents.md"]
+    pages = PAGES["docs/guide/extend.md"] + PAGES["docs/guide/grpo.md"]
     for name, text in re.findall(r"`([\w/]+\.(?:py|yaml))`:\n\n```\w+\n(.*?)```", pages, re.DOTALL):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text)
@@ -245,7 +245,7 @@ def test_the_examples_of_blocks_run(tmp_path: Path) -> None:
 def test_the_page_on_own_models_quotes_the_example_package() -> None:
     files = [path for path in (ROOT / "tests/examples").rglob("*") if path.suffix in (".py", ".yaml")]
     sources = [" ".join(path.read_text().split()) for path in files]
-    blocks = re.findall(r"```(?:python|yaml)\n(.*?)```", PAGES["docs/own-model.md"], re.DOTALL)
+    blocks = re.findall(r"```(?:python|yaml)\n(.*?)```", PAGES["docs/reference/custom-models.md"], re.DOTALL)
     assert blocks
     assert [each for each in blocks if not any(" ".join(each.split()) in text for text in sources)] == []
 
@@ -276,7 +276,7 @@ def test_links_lead_somewhere() -> None:
 def test_extras_are_those_of_the_package() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = set(project["optional-dependencies"])
-    assert [name for name in sorted(extras) if f"`{name}`" not in PAGES["docs/install.md"]] == []
+    assert [name for name in sorted(extras) if f"`{name}`" not in PAGES["docs/guide/install.md"]] == []
     named = {
         name
         for text in PAGES.values()

@@ -29,7 +29,7 @@ def test_the_files_it_names_are_there() -> None:
 
 def test_every_folder_of_the_package_is_in_the_tree() -> None:
     packages = {path.name for path in (ROOT / "src/tokenmill").iterdir() if (path / "__init__.py").exists()}
-    tree = (ROOT / "docs/architecture.md").read_text(encoding="utf-8")
+    tree = (ROOT / "docs/development/architecture.md").read_text(encoding="utf-8")
     assert [name for name in sorted(packages) if f"{name}/" not in tree] == []
 
 

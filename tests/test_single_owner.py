@@ -32,7 +32,7 @@ def test_only_the_adapter_tests_for_the_optional_protocols_and_the_manual_lists_
     names = re.findall(r"@runtime_checkable\nclass (\w+)", "".join(path.read_text("utf-8") for path in paths))
     testers = find_modules(rf"is(instance|subclass)\(\s*.*,[\s\w.(|]*\b({'|'.join(names)})\b")
     assert {each for each in testers if not each.startswith("compat/")} == {"executors/adapter.py"}
-    manual = (Path(__file__).parents[1] / "docs/executors.md").read_text("utf-8")
+    manual = (Path(__file__).parents[1] / "docs/reference/custom-jobs.md").read_text("utf-8")
     assert [name for name in names if f"`{name}`" not in manual] == []
 
 

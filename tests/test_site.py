@@ -69,7 +69,7 @@ def test_a_broken_link_or_anchor_fails_the_build(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("page", PAGES)
 def test_a_page_reads_as_on_github(site: Path, page: str) -> None:
-    """cmark-gfm is GitHub's renderer; docs/style.md lists what the two read differently."""
+    """cmark-gfm is GitHub's renderer; docs/development/contributing.md lists what the two read differently."""
     html = cmarkgfm.github_flavored_markdown_to_html(PAGES[page], Options.CMARK_OPT_UNSAFE)
     article = read_article(site, page)
     assert list(outline(article)) == list(outline(lxml.html.fromstring(f"<div>{html}</div>")))

@@ -1,4 +1,4 @@
-"""docs/troubleshooting.md quotes messages that the source has."""
+"""docs/guide/troubleshooting.md quotes messages that the source has."""
 
 import ast
 import functools
@@ -11,7 +11,7 @@ import pytest
 from tokenmill.operations.explain import REASONS
 
 ROOT = Path(__file__).parents[1]
-PAGE = (ROOT / "docs/troubleshooting.md").read_text("utf-8")
+PAGE = (ROOT / "docs/guide/troubleshooting.md").read_text("utf-8")
 QUOTES = re.findall(r"`(.+?)`", "\n".join(re.findall(r"(?m)^### .*", PAGE)))
 
 

@@ -1,4 +1,4 @@
-# The jobs of .ci/run, each on a machine of its own. docs/contributing.md says what they check.
+# The jobs of .ci/run, each on a machine of its own. docs/development/contributing.md says what they check.
 name: CI
 
 on:

@@ -2,14 +2,14 @@
 #
 # Data, tokenizer, pretraining, SFT and DPO, an evaluation after each training, sample answers and an export. The budget
 # chooses how much of the documents is read, vocabulary, model, context, steps, resources and time limits; any value
-# that is written here or given by --set stays (docs/chat-model.md).
+# that is written here or given by --set stays (docs/reference/scaling.md).
 #
 #     tokenmill run chat-model --run-dir runs/chat --minutes 30 \
 #         --documents DOCUMENTS --conversations ROWS --preferences ROWS
 #     tokenmill chat runs/chat --temperature 0.7
 #
 # - On GPUs: --hours 4 --gpus 8 --set budget.hardware=h100
-# - Another language: --language de (docs/languages.md)
+# - Another language: --language de (docs/reference/filtering.md)
 name: chat-model
 
 language: null  # English; or another, or a list: de, [de, en, zh]
@@ -18,7 +18,7 @@ budget: {}  # minutes (30) or hours; gpus (0), hardware (h100), cpus (8 for each
 
 inputs:
   documents: null      # commoncrawl://DUMP, hf://datasets/OWNER/NAME, or files: WARC or any documents
-  robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/consent.md)
+  robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/reference/compliance.md)
   conversations: null  # rows with messages, or with prompt and completion
   preferences: []      # rows with prompt, chosen and rejected; without them the run ends after SFT, and says so
   items: []            # a suite such as high-signal, benchmarks by name, or files; also for decontamination
@@ -39,7 +39,7 @@ jobs:
     inputs: {source: documents, lists: url_list.lists}
     config:
       reader: {input: source}
-      keep_structure: true  # code, tables and formulas pass whole (docs/structured-text.md)
+      keep_structure: true  # code, tables and formulas pass whole (docs/reference/filtering.md)
       keep_prose: true  # dialogue and figures are no reason to drop a text
       blocks:
         - {kind: url, list_path: "input:lists"}

@@ -1,7 +1,7 @@
 # Data: Git checkouts or The Stack to token shards
 #
 # The recipe to use for source code. It keeps the files that a repository's authors wrote and that have a permissive
-# licence, replaces secrets, and puts the files of a repository together in the tokens (docs/code.md).
+# licence, replaces secrets, and puts the files of a repository together in the tokens (docs/reference/code-and-wikipedia.md).
 #
 #     tokenmill run code --data CHECKOUTS
 #
@@ -16,7 +16,7 @@ inputs:
   evaluation_sets: []
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []
-  # Finished runs of earlier code: their files, tokenizer and removals count here too (docs/next-crawl.md).
+  # Finished runs of earlier code: their files, tokenizer and removals count here too (docs/reference/deduplication.md).
   earlier: []
 
 options: [text-column, vocab-size, validation-share]

@@ -1,6 +1,6 @@
 # Data: Drop documents by their opt-outs and licences
 #
-# For the result of a recipe that only records them, such as `fineweb`; see docs/consent.md.
+# For the result of a recipe that only records them, such as `fineweb`; see docs/reference/compliance.md.
 #
 #     tokenmill run consent --data runs/fineweb
 #

@@ -1,6 +1,6 @@
 # Training: Continued pretraining of a published model
 #
-# The model keeps its architecture, context length, tokenizer and sampling defaults (docs/continued-pretraining.md).
+# The model keeps its architecture, context length, tokenizer and sampling defaults (docs/guide/pretrain.md).
 #
 #     tokenmill run continue-pretraining --model MODEL --data DOCUMENTS
 #

@@ -19,7 +19,7 @@ name: dclm
 
 inputs:
   crawl: null           # WARC files: a path, a glob or a list
-  robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/consent.md)
+  robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/reference/compliance.md)
   language_model: []    # lid.176.ftz of fastText; else it is downloaded once
   classifier: null      # the .bin file of huggingface.co/mlfoundations/fasttext-oh-eli5
   # Blocklists of domains, URLs and words: the small open one of this project, or yours.
@@ -77,7 +77,7 @@ jobs:
     sharding: {over: documents}
 
   # The threshold keeps the best tenth of DCLM's pool, with its classifier. For the best tenth of another corpus or by
-  # another classifier, see docs/selection.md.
+  # another classifier, see docs/reference/selection.md.
   select:
     entry: tokenmill.data.pipeline.run
     inputs: {documents: dedup.documents}

@@ -18,7 +18,7 @@ name: dolma-c4
 
 inputs:
   crawl: null           # WARC files: a path, a glob or a list
-  robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/consent.md)
+  robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/reference/compliance.md)
   language_model: []    # lid.176.ftz of fastText; else it is downloaded once
 
 jobs:

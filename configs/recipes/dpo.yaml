@@ -1,6 +1,6 @@
 # Alignment: Direct preference optimization (DPO), KTO and variants
 #
-# Trains a model on preference pairs (Rafailov et al. 2023, arXiv 2305.18290; docs/alignment.md).
+# Trains a model on preference pairs (Rafailov et al. 2023, arXiv 2305.18290; docs/guide/fine-tune.md).
 #
 #     tokenmill run dpo --data ROWS --model runs/sft
 #
@@ -36,7 +36,7 @@ jobs:
     layout: gang
     resources: {tasks: 1, memory_bytes: 8_000_000_000}
 
-benchmarks:  # docs/evaluation.md
+benchmarks:  # docs/guide/evaluate.md
   suite: ""  # none
   models:
     before: {checkpoint: model, tokenizer: examples.tokenizer}

@@ -1,7 +1,7 @@
 # Alignment: GRPO with agents, verifiers or OpenEnv
 #
 # Trains on the tasks of the environments, in the shares of their weights, and compares the result with the initial
-# model on held-out tasks (docs/environments.md).
+# model on held-out tasks (docs/reference/reinforcement-learning.md).
 #
 #     tokenmill run environments --model MODEL --set 'environments=[{kind: reasoning_gym, dataset: leg_counting}]'
 #
@@ -55,7 +55,7 @@ jobs:
     layout: gang
     resources: {tasks: 1, memory_bytes: 6_000_000_000, gpus: "${jobs.policy.resources.gpus:-0}"}
 
-benchmarks:  # docs/evaluation.md
+benchmarks:  # docs/guide/evaluate.md
   suite: ""  # none
   models:
     before: {checkpoint: model, tokenizer: examples.tokenizer}

@@ -1,6 +1,6 @@
 # Evaluation: A model's rewards in environments
 #
-# The model plays tasks of the environments, and nothing is trained (docs/environments.md).
+# The model plays tasks of the environments, and nothing is trained (docs/reference/reinforcement-learning.md).
 #
 #     tokenmill run evaluate-environments --model MODEL \
 #         --set 'environments=[{kind: reasoning_gym, dataset: leg_counting}]'

@@ -1,6 +1,6 @@
 # Inference: Export of a model to Hugging Face or GGUF
 #
-# `tokenmill export MODEL FOLDER` as a job, for a model that is too large for a login node (docs/export.md).
+# `tokenmill export MODEL FOLDER` as a job, for a model that is too large for a login node (docs/reference/export.md).
 #
 #     tokenmill run export --model runs/sft
 #

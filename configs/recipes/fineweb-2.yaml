@@ -13,7 +13,7 @@ name: fineweb-2
 
 inputs:
   crawl: null  # WARC files, of all dumps that you want: a path, a glob or a list
-  robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/consent.md)
+  robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/reference/compliance.md)
   # Blocklists of domains, URLs and words: the small open one of this project, or yours.
   url_lists: configs/data/url_lists
 

@@ -14,7 +14,7 @@ inputs:
   tokens: null   # token shards, vocabulary of 4,096, as llama-10m makes them
   heldout: null  # validation token shards; those of the run, if --data names one
 
-sweep:  # docs/sweeps.md; the labels name the jobs narrow-1 to narrow-5 and wide-1 to wide-5
+sweep:  # docs/reference/sweeps.md; the labels name the jobs narrow-1 to narrow-5 and wide-1 to wide-5
   jobs.narrow.config.schedule.peak_learning_rate: {1: 1e-3, 2: 2e-3, 3: 4e-3, 4: 8e-3, 5: 1.6e-2}
 
 options: [fsdp, save-steps, report-to]

@@ -15,7 +15,7 @@ language: null  # all languages; or only one, or a list: de, [de, en, zh]
 
 inputs:
   documents: null  # files, folders or a data set on the Hub; try sample://pages
-  robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/consent.md)
+  robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/reference/compliance.md)
   items: []        # a suite such as high-signal, benchmarks by name, or files of items
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []

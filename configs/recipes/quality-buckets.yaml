@@ -2,7 +2,7 @@
 #
 # Ranks scored documents over the whole corpus, drops the worst buckets and repeats the best until a budget of tokens is
 # met. The numbers are Dolma 3's (Olmo 3, arXiv 2512.13961): 20 buckets, none of the lowest 40 %, at most seven copies.
-# The curve from bucket to copies is this project's. See docs/selection.md.
+# The curve from bucket to copies is this project's. See docs/reference/selection.md.
 #
 #     tokenmill run quality-buckets --data DOCUMENTS --score-key score --budget-tokens 1_000_000_000
 #

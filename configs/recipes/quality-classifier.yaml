@@ -14,7 +14,7 @@ name: quality-classifier
 inputs:
   good: null            # high-quality documents: JSON lines with a text, for example of Wikipedia
   crawl: null           # WARC files: the pages to filter, and the negative examples
-  robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/consent.md)
+  robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/reference/compliance.md)
   language_model: []    # lid.176.ftz of fastText; else it is downloaded once
   # Blocklists of domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
   # the University of Toulouse, unpacked: --url-lists blacklists

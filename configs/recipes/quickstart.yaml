@@ -10,7 +10,7 @@ name: quickstart
 
 inputs:
   crawl: null           # WARC files: a path, a glob or a list
-  robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/consent.md)
+  robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/reference/compliance.md)
   items: null           # multiple choice items, JSON lines
   language_model: []    # lid.176.ftz of fastText; else it is downloaded once
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.

@@ -1,7 +1,7 @@
 # Data: Upsampling by cluster size to a token budget
 #
 # Repeats the survivors of deduplication by the size of their duplicate cluster. The copies are FineWeb2's rehydration
-# weights (github.com/huggingface/fineweb-2); a budget scales them all by one factor. See docs/selection.md.
+# weights (github.com/huggingface/fineweb-2); a budget scales them all by one factor. See docs/reference/selection.md.
 #
 #     tokenmill run rehydrate --data WEB_RUN:decontaminate.documents --budget-tokens 1_000_000_000
 #

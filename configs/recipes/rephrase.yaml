@@ -96,7 +96,7 @@ jobs:
 
             List the facts, numbers and ideas of the text above, one a line, each complete in itself. Reply with the
             list only.
-  # For a served model, copy this recipe and give this job an endpoint: see docs/generating-data.md.
+  # For a served model, copy this recipe and give this job an endpoint: see docs/reference/inference.md.
   generate:
     entry: tokenmill.inference.batch.job.run
     inputs: {documents: prompts.documents, checkpoint: model, tokenizer: tokenizer}

@@ -1,6 +1,6 @@
 # Alignment: Supervised fine-tuning (SFT), in full or with LoRA
 #
-# Instruction tuning on conversations (docs/alignment.md).
+# Instruction tuning on conversations (docs/guide/fine-tune.md).
 #
 #     tokenmill run sft --model MODEL --data ROWS
 #     tokenmill chat runs/sft
@@ -33,7 +33,7 @@ jobs:
     layout: gang
     resources: {tasks: 1, memory_bytes: 6_000_000_000}
 
-benchmarks:  # docs/evaluation.md
+benchmarks:  # docs/guide/evaluate.md
   suite: ""  # none
   models:
     before: {checkpoint: model, tokenizer: examples.tokenizer}

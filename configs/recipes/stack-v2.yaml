@@ -4,7 +4,7 @@
 # language-specific filters) and 3 (near-deduplication, PII, decontamination), read in a copy of its text.
 #
 # Left out: malware (the paper runs ClamAV) and opt-outs. Vendored and generated files are found by the rules of
-# docs/code.md, where the paper uses go-enry. The recipe `code` goes on to tokens.
+# docs/reference/code-and-wikipedia.md, where the paper uses go-enry. The recipe `code` goes on to tokens.
 #
 #     tokenmill run stack-v2 --data DOCUMENTS
 name: stack-v2

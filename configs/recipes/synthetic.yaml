@@ -6,7 +6,7 @@
 #
 #     tokenmill run synthetic --data DOCUMENTS --model FOLDER_OR_GGUF
 #
-# For a served model, copy this recipe and give the job generate an endpoint: see docs/generating-data.md.
+# For a served model, copy this recipe and give the job generate an endpoint: see docs/reference/inference.md.
 name: synthetic
 
 inputs:

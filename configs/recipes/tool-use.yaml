@@ -1,7 +1,7 @@
 # Alignment: GRPO with tool calls over several turns (agentic RL)
 #
 # The model calls a calculator, reads its results and answers; the last number of its answer counts. Clip-higher,
-# dynamic sampling and masking are DAPO's (Yu et al. 2025, arXiv 2503.14476; docs/reinforcement-learning.md).
+# dynamic sampling and masking are DAPO's (Yu et al. 2025, arXiv 2503.14476; docs/reference/reinforcement-learning.md).
 #
 #     tokenmill run tool-use --run-dir runs/tools --model MODEL --data ROWS
 #
@@ -55,7 +55,7 @@ jobs:
     layout: gang
     resources: {tasks: 1, memory_bytes: 6_000_000_000, gpus: "${jobs.policy.resources.gpus:-0}"}
 
-benchmarks:  # docs/evaluation.md
+benchmarks:  # docs/guide/evaluate.md
   suite: ""  # none
   models:
     before: {checkpoint: model, tokenizer: examples.tokenizer}

@@ -6,14 +6,14 @@
 #     tokenmill run web --data "CRAWL/*.warc.gz"
 #
 # Filters and MinHash have FineWeb's thresholds (Penedo et al. 2024, arXiv 2406.17557). For another language they
-# take FineWeb2's: --language de (docs/languages.md).
+# take FineWeb2's: --language de (docs/reference/filtering.md).
 name: web
 
 language: null  # English; or another, or a list: de, [de, en, zh]
 
 inputs:
   crawl: null  # WARC files of one dump: a path, a glob or a list
-  robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/consent.md)
+  robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/reference/compliance.md)
   language_model: []  # lid.176.ftz of fastText; else it is downloaded once
   # Blocklists of domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
   # the University of Toulouse, unpacked: --url-lists blacklists
@@ -23,7 +23,7 @@ inputs:
   evaluation_sets: []
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []
-  # Finished runs of earlier crawls: their documents, tokenizer and removals count here too (docs/next-crawl.md).
+  # Finished runs of earlier crawls: their documents, tokenizer and removals count here too (docs/reference/deduplication.md).
   earlier: []
 
 options: [language, vocab-size, validation-share]
@@ -51,7 +51,7 @@ jobs:
     sharding: {over: source}
 
   # Gopher, C4 without its rule of terminal punctuation, FineWeb's own rules. They judge the prose; code, tables
-  # and formulas pass whole, and so do the headings and lists of prose (docs/structured-text.md).
+  # and formulas pass whole, and so do the headings and lists of prose (docs/reference/filtering.md).
   filter:
     entry: tokenmill.data.pipeline.run
     inputs: {source: extract.documents}

@@ -15,7 +15,7 @@ name: yi
 
 inputs:
   crawl: null           # WARC files: a path, a glob or a list
-  robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/consent.md)
+  robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/reference/compliance.md)
   good: null            # good documents, JSON lines with a text; the paper takes Wikipedia
   language_model: []    # lid.176.ftz of fastText; else it is downloaded once
   # Blocklists of domains, URLs and words: the small open one of this project, or yours, such as the blacklists of

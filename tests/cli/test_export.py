@@ -165,7 +165,7 @@ def test_a_plan_refuses_a_pointer_that_it_would_read_and_an_unknown_family(made,
     (folder / "pytorch_model.bin").write_text(pointer)
     plan_sft(made, f"inputs.model={folder}", "jobs.examples.config.chat_template=plain", code=0)
     (folder / "config.json").write_text('{"model_type": "llama99"}')
-    assert "docs/model-families.md" in plan_sft(made, f"inputs.model={folder}")
+    assert "docs/reference/models.md" in plan_sft(made, f"inputs.model={folder}")
     for name in ("model.safetensors", "model.gguf"):
         (folder / name).write_text(pointer)
     for model in (folder, folder / "model.gguf"):

@@ -1,4 +1,4 @@
-"""The executor of docs/executors.md passes the contract, and works with the commands over a run."""
+"""The executor of docs/reference/custom-jobs.md passes the contract, and works with the commands over a run."""
 
 import importlib
 import json
@@ -48,7 +48,7 @@ class RecordsItsName(Background):
 
 @pytest.fixture(autouse=True)
 def _module(tmp_path, monkeypatch):
-    source = re.findall(r"```python\n(.*?)```", (ROOT / "docs/executors.md").read_text(), re.DOTALL)[0]
+    source = re.findall(r"```python\n(.*?)```", (ROOT / "docs/reference/custom-jobs.md").read_text(), re.DOTALL)[0]
     (tmp_path / "background.py").write_text(source + FAULTY)
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.setenv("PYTHONPATH", str(SUPPORT), prepend=":")

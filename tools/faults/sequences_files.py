@@ -1,4 +1,4 @@
-"""Reads runs for ``faults/sequences`` by docs/file-formats.md. It shares no code with tokenmill."""
+"""Reads runs for ``faults/sequences`` by docs/reference/file-formats.md. It shares no code with tokenmill."""
 
 import hashlib
 import json

@@ -1,7 +1,7 @@
 """Documents that anyone can make from a checkout, for the measurements of tools/bench/data.
 
 Pages of the archives that tools/quickstart obtains with pip, their text extracted by resiliparse; where real
-data is at hand (see docs/test-data.md), also the text of its crawl's pages and
+data is at hand (see docs/development/contributing.md), also the text of its crawl's pages and
 its English texts. More documents than these are made of their paragraphs, by a seed that is the document's
 number: the same files everywhere, and cost per document can be seen from a few to a million.
 """

@@ -1,4 +1,4 @@
-# Edition 1 of chat-model, for the runs that began with it (docs/upgrading.md). Its jobs must not change.
+# Edition 1 of chat-model, for the runs that began with it (docs/reference/older-runs.md). Its jobs must not change.
 name: chat-model
 
 budget: {}

@@ -1,11 +1,11 @@
-# Edition 3 of chat-model, for the runs that began with it (docs/upgrading.md). Its jobs must not change.
+# Edition 3 of chat-model, for the runs that began with it (docs/reference/older-runs.md). Its jobs must not change.
 name: chat-model
 
 budget: {}  # minutes (30) or hours; gpus (0), hardware (h100), cpus (8 for each GPU, or this machine's)
 
 inputs:
   documents: null      # commoncrawl://DUMP, hf://datasets/OWNER/NAME, or files: WARC or any documents
-  robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/consent.md)
+  robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/reference/compliance.md)
   conversations: null  # rows with messages, or with prompt and completion
   preferences: []      # rows with prompt, chosen and rejected; without them the run ends after SFT, and says so
   items: []            # a suite such as high-signal, benchmarks by name, or files; also for decontamination
@@ -24,7 +24,7 @@ jobs:
     inputs: {source: documents, lists: url_list.lists}
     config:
       reader: {input: source}
-      keep_structure: true  # code, tables and formulas pass whole (docs/structured-text.md)
+      keep_structure: true  # code, tables and formulas pass whole (docs/reference/filtering.md)
       blocks:
         - {kind: url, list_path: "input:lists"}
         - {kind: extract, extractor: fast, only_html: true}

@@ -1,9 +1,9 @@
-# Edition 3 of own-model, for the runs that began with it (docs/upgrading.md). Its jobs must not change.
+# Edition 3 of own-model, for the runs that began with it (docs/reference/older-runs.md). Its jobs must not change.
 name: own-model
 
 inputs:
   documents: null  # a path, a glob or a list
-  robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/consent.md)
+  robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/reference/compliance.md)
   items: []        # a suite such as high-signal, benchmarks by name, or files of items
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []

@@ -1,4 +1,4 @@
-# Edition 3 of stack-v2, for the runs that began with it (docs/upgrading.md). Its jobs must not change.
+# Edition 3 of stack-v2, for the runs that began with it (docs/reference/older-runs.md). Its jobs must not change.
 name: stack-v2
 
 inputs:

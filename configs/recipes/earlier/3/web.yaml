@@ -1,9 +1,9 @@
-# Edition 3 of web, for the runs that began with it (docs/upgrading.md). Its jobs must not change.
+# Edition 3 of web, for the runs that began with it (docs/reference/older-runs.md). Its jobs must not change.
 name: web
 
 inputs:
   crawl: null  # WARC files of one dump: a path, a glob or a list
-  robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/consent.md)
+  robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/reference/compliance.md)
   language_model: []  # lid.176.ftz of fastText; else it is downloaded once
   # Blocklists of domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
   # the University of Toulouse, unpacked: --set inputs.url_lists=blacklists
@@ -35,7 +35,7 @@ jobs:
     sharding: {over: source}
 
   # Gopher, C4 without its rule of terminal punctuation, FineWeb's own rules. They judge the prose; code, tables
-  # and formulas pass whole (docs/structured-text.md).
+  # and formulas pass whole (docs/reference/filtering.md).
   filter:
     entry: tokenmill.data.pipeline.run
     inputs: {source: extract.documents}

@@ -1,4 +1,4 @@
-"""Opt-outs and licences of web pages; ``docs/consent.md`` lists the metadata.
+"""Opt-outs and licences of web pages; ``docs/reference/compliance.md`` lists the metadata.
 
     HTTP headers, tags ── signals, licences ──────────────────────────┐
     robots.txt records ── robots_jobs ──> robots_index ── robots_txt ─┴─> metadata ── filters.consent

@@ -2,7 +2,7 @@
 
     programs ──run_many──▶ for each a process, an empty folder and limits ──▶ results, in order
 
-The isolations, the strongest first; ``docs/sandbox.md`` has the details::
+The isolations, the strongest first; ``docs/reference/security.md`` has the details::
 
                     outside files   network   outside processes
     namespaces      closed          closed    closed
@@ -309,7 +309,7 @@ def refusal_error(result: ProgramResult) -> ConfigError:
         where="sandbox",
         got=result.error,
         fix="use nodes with user namespaces or Landlock, which tokenmill doctor shows, or set isolation to "
-        "best or to a later row of docs/sandbox.md; if root runs this, install Python where every user "
+        "best or to a later row of docs/reference/security.md; if root runs this, install Python where every user "
         "can start it",
     )
 

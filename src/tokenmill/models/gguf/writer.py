@@ -151,7 +151,7 @@ def choose_architecture(config: TransformerConfig, seq_len: int) -> tuple[str, d
         raise FormatError(
             f"{config.transformers.title} cannot be written as GGUF",
             where="format",
-            expected="a model of a family in docs/model-families.md",
+            expected="a model of a family in docs/reference/models.md",
             fix="export a folder, and give that to llama.cpp's convert_hf_to_gguf.py",
         )
     if config.named_layers:

@@ -50,7 +50,7 @@ def check_packable(config: TransformerConfig) -> None:
         raise FormatError(
             "a model that cannot be packed into a folder",
             where="model",
-            expected="one of a family in docs/model-families.md",
+            expected="one of a family in docs/reference/models.md",
             fix="export it with dtype bfloat16, and quantize it with the program that serves it",
         )
     if config.num_input_parameters:  # GPT-2 stores matrices transposed, Gemma 4 has one outside its blocks

@@ -22,7 +22,7 @@ from tokenmill.models.transformer_config import TransformerConfig
 __all__: list[str] = []
 
 SHORT_LENGTH = 12
-WHOLE_MODEL_FIX = "write a whole custom model, as docs/any-model.md shows"
+WHOLE_MODEL_FIX = "write a whole custom model, as docs/reference/custom-models.md shows"
 _SPLIT = 7
 _SAME_SHAPES = 1e-6
 """Relative rounding error that is granted to two passes of equal shapes, which mostly agree in every bit."""

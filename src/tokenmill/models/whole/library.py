@@ -40,7 +40,7 @@ def import_transformers() -> Any:
     try:
         import transformers
     except ImportError as error:
-        purpose = "a model of a family that is not in docs/model-families.md"
+        purpose = "a model of a family that is not in docs/reference/models.md"
         raise MissingExtraError.of("transformers", "transformers", purpose) from error
     # Earlier releases read the variable only once, and the program may have imported them already.
     kernels = sys.modules.get("transformers.integrations.hub_kernels")
@@ -73,7 +73,7 @@ def find_classes(content: Mapping[str, Any], code: str) -> tuple[Any, Any]:
         raise FormatError(
             "a model of an unknown family",
             where="config.json, model_type",
-            expected=f"a family of docs/model-families.md or of transformers {transformers.__version__}",
+            expected=f"a family of docs/reference/models.md or of transformers {transformers.__version__}",
             got=name,
             fix=f"if a later release of transformers has it: {install_hint('--upgrade transformers')}; to "
             "evaluate it, you can also serve it with another program and give its endpoint",

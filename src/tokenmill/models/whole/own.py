@@ -71,7 +71,7 @@ def _construct(kind: OwnModule, config: TransformerConfig, *, seed: int) -> nn.M
 
 def _check_parts(kind: OwnModule, config: TransformerConfig, module: nn.Module) -> None:
     def refuse(name: str, expected: str, got: str, fix: str) -> ConfigError:
-        what = f"{kind.title} needs `self.{name}` as in docs/any-model.md"
+        what = f"{kind.title} needs `self.{name}` as in docs/reference/custom-models.md"
         return ConfigError(what, where=kind.source, expected=expected, got=got, fix=fix)
 
     embed = getattr(module, "embed", None)

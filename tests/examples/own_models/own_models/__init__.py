@@ -1,1 +1,1 @@
-"""Four whole models for docs/any-model.md; each is a plain torch module."""
+"""Four whole models for docs/reference/custom-models.md; each is a plain torch module."""

@@ -120,7 +120,7 @@ class SlurmGroups:
         if group is None:
             warn_once(
                 f"jobs {pair} cannot share an allocation, so one may hold GPUs while the other is queued; "
-                f"see docs/allocations.md, or {pair.describe_fix(0)}"
+                f"see docs/reference/scheduling.md, or {pair.describe_fix(0)}"
             )
             return
         per_node = self._build(group, jobs)[0].node.gpus
