@@ -30,109 +30,51 @@ were set already. The second pass then knows every bit that a batch reads, and s
 
 Bloom 1970, "Space/time trade-offs in hash coding with allowable errors", CACM 13(7); hashes by Dillinger and
 Manolios 2004, "Bloom filters in probabilistic verification", FMCAD, section 5.
-
-A filter file, version 1, little endian: magic ``TMBLOOM`` and a zero, version (uint32), hashes of an item
-(uint32), bits (uint64), items (uint64), first and last document key (uint64; the first is above the last if
-there are none), SHA-256 of the settings (32 bytes), zeros up to 128; then the bits as uint64.
 """
 
-import hashlib
-import math
-import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Literal
 
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill import storage, values
+from tokenmill import values
 from tokenmill.data.dedup import workloads
-from tokenmill.data.dedup.bloom import kernels, sparse
+from tokenmill.data.dedup.bloom import sparse
 from tokenmill.data.dedup.bloom.kernels import (
     Bits,
     Positions,
     find_positions,
     find_ranks,
     index_positions,
-    insert_lines,
     line_hashes,
     line_ngrams,
 )
+from tokenmill.data.dedup.bloom.whole import Bloom, BloomConfig, read_header
 from tokenmill.data.dedup.bloom_size import COUNTS, read_num_items
 from tokenmill.data.dedup.compared import compared_words
-from tokenmill.data.document import ByteSink, Document
+from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.guard import DocumentGuard
 from tokenmill.data.pipeline import pieces_of, run_blocks
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
-from tokenmill.data.text.mapped import BinaryFormat, unpack_header
 from tokenmill.data.text.plain import join_lines, lines_of, plain_of
 from tokenmill.data.words import lexicon_of
 from tokenmill.data.words.chunks import Offsets, letters_of, ngram_hashes
 from tokenmill.data.words.hashes import Hashes
 from tokenmill.data.writers import WriterConfig
-from tokenmill.errors import ConfigError, FormatError
+from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
-from tokenmill.values import check_range
 
 __all__ = ["BloomConfig", "BloomFilterConfig", "FillConfig", "run_fill", "run_filter"]
 
-VERSION = 1
-_HEADER = struct.Struct("<8sIIQQQQ32s48x")
-_FORMAT = BinaryFormat(name="a Bloom filter", magic=b"TMBLOOM\0", version=VERSION, header=_HEADER)
-_NO_KEY = (1 << 64) - 1
 _MAX_SHOWN, _SHOWN_CHARACTERS = 20, 300
-_BLOCK_WORDS = 1 << 20
 _QUIET_RATE_FACTOR = 1.2
 """A filter that is just full may exceed its rate by chance, and since its hashes are a whole number."""
 _MAX_RATE, _MAX_RATE_FACTOR = 0.01, 10
 """A false positive rate above this one, and this many times the configured one, is an error."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class BloomConfig:
-    """Contents and size of a Bloom filter."""
-
-    unit: Literal["ngrams", "document", "lines", "paragraphs"] = "ngrams"
-    """Items to compare: word n-grams, all words of a document, stripped lines, or n-grams within a line."""
-    ngram_words: int = 13
-    """Words of an n-gram."""
-    duplicate_threshold: float = 0.8
-    """A document, or a paragraph, is dropped if more than this share of its n-grams were seen."""
-    expected_items: int = 100_000_000
-    """Distinct items (n-grams, documents or lines) that the filter is sized for; 0: as many as the input
-    ``counts`` says, which comes from ``bloom_size.run_count``."""
-    false_positive_rate: float = 0.01
-    """False positive rate once the expected items have been added."""
-    numbers_alike: bool = values.added(False)
-    """Treat all numbers as equal in n-grams and documents, as the first release does."""
-
-    def __post_init__(self) -> None:
-        check_range(self, "false_positive_rate", above=0, below=1)
-        check_range(self, "expected_items", at_least=0)
-        check_range(self, "ngram_words", at_least=1)
-
-    @property
-    def num_bits(self) -> int:
-        """Minimum bits for the rate: - n ln p / (ln 2) ** 2, rounded up to a multiple of 64."""
-        bits = -self.expected_items * math.log(self.false_positive_rate) / math.log(2) ** 2
-        return 64 * math.ceil(bits / 64)
-
-    @property
-    def num_hashes(self) -> int:
-        """Best number of bits per item: m / n ln 2, rounded."""
-        return max(1, round(self.num_bits / self.expected_items * math.log(2)))
-
-    @property
-    def sha256(self) -> bytes:
-        """Digest of the settings that must agree for filters to be joined."""
-        width = self.ngram_words * (self.unit in ("ngrams", "paragraphs"))
-        name = f"{self.unit} {width} {self.num_bits} {self.num_hashes}"
-        name += " numbers" if self.unit != "lines" and not self.numbers_alike else ""
-        return hashlib.sha256(name.encode()).digest()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -173,73 +115,6 @@ class BloomFilterConfig:
             raise ConfigError("with answers, this job joins no filters", where="earlier", fix=fix)
 
 
-class Bloom:
-    """A Bloom filter.
-
-    Attributes:
-        bits: the bit array, as 64-bit words.
-        num_items: items added that were not in it.
-        num_joined: those of them that came from stored filters.
-        first_key: smallest key of the documents added; above the largest if there are none.
-        last_key: largest key.
-    """
-
-    def __init__(self, config: BloomConfig, bits: Bits | None = None) -> None:
-        self.config = config
-        self.bits = np.zeros(config.num_bits // 64, np.uint64) if bits is None else bits
-        self.num_items, self.num_joined, self.first_key, self.last_key = 0, 0, _NO_KEY, 0
-
-    def advance(self, key: int) -> None:
-        """Prepare for the document with this key; a whole filter is always prepared."""
-
-    def locate(self, items: Hashes) -> Positions:
-        """Return where the bits of each item are in ``bits``."""
-        return find_positions(items, np.uint64(self.config.num_bits), self.config.num_hashes)
-
-    def count_set(self) -> int:
-        """Return the number of set bits."""
-        return int(np.bitwise_count(self.bits).sum())
-
-    def has(self, items: Hashes) -> npt.NDArray[np.bool_]:
-        """Whether each item was seen."""
-        return kernels.look_up(self.bits, self.locate(items))
-
-    def add(self, items: Hashes, key: int) -> npt.NDArray[np.bool_]:
-        """Add a document's items one by one; whether each was seen before, in this document or another."""
-        seen = kernels.insert(self.bits, self.locate(items))
-        self._note_added(int((~seen).sum()), key)
-        return seen
-
-    def add_lines(self, items: Hashes, counts: Offsets, key: int) -> Offsets:
-        """Add a document's items, ``counts`` of them a line; how many of each line were seen before it."""
-        num_seen, num_new = insert_lines(self.bits, self.locate(items), counts)
-        self._note_added(num_new, key)
-        return num_seen
-
-    def _note_added(self, num_new: int, key: int) -> None:
-        self.num_items += num_new
-        self.first_key, self.last_key = min(self.first_key, key), max(self.last_key, key)
-
-    def false_positive_rate(self) -> float:
-        """Current false positive rate."""
-        share = self.count_set() / self.config.num_bits
-        return float(share**self.config.num_hashes)
-
-    def join(self, url: str) -> None:
-        """Add all that a stored filter has seen; raises what ``read_header`` raises."""
-        num_items = join_stored(url, self.config, self.bits, range(sparse.NUM_CELLS))
-        self.num_items += num_items
-        self.num_joined += num_items
-
-    def write(self, sink: ByteSink) -> None:
-        """Write the filter."""
-        config = self.config
-        counts = (config.num_hashes, config.num_bits, self.num_items, self.first_key, self.last_key)
-        sink.write(_HEADER.pack(_FORMAT.magic, VERSION, *counts, config.sha256))
-        for start in range(0, len(self.bits), _BLOCK_WORDS):
-            sink.write(self.bits[start : start + _BLOCK_WORDS].astype("<u8", copy=False).tobytes())
-
-
 class _SparseBloom(Bloom):
     """Those bits of a filter that the current batch of a shard's documents reads."""
 
@@ -277,57 +152,6 @@ class _SparseBloom(Bloom):
 
     def count_set(self) -> int:
         return self._num_set
-
-
-def join_stored(url: str, config: BloomConfig, bits: Bits, cells: range) -> int:
-    """Add some cells of a stored filter to ``bits``; return its items, or 0 for a sparse one."""
-    if url.endswith(sparse.SUFFIX):
-        sparse.insert_sparse(url, config.sha256, config.num_bits, bits, cells)
-        return 0
-    header = read_header(url, config)
-    first = min(config.num_bits // 64, cells.start * sparse.count_cell_words(config.num_bits))
-    inside = bits[: config.num_bits // 64 - first]
-    with storage.open_input(url) as file:
-        file.seek(_HEADER.size + 8 * first)
-        for start in range(0, len(inside), _BLOCK_WORDS):
-            block = inside[start : start + _BLOCK_WORDS]
-            block |= np.frombuffer(file.read(block.nbytes), "<u8")
-    return header.num_items
-
-
-@dataclass(frozen=True, kw_only=True)
-class Header:
-    """Header of a stored filter."""
-
-    num_items: int
-    """Items added that were not in it."""
-    first_key: int
-    """Smallest key of its documents; above the largest if there are none."""
-    last_key: int
-    """Largest key of its documents."""
-
-
-def read_header(url: str, config: BloomConfig) -> Header:
-    """Read and check the header of a stored filter.
-
-    Raises:
-        FormatError: the file is not a filter, is truncated, or was made with other settings.
-        VersionError: it is of another version.
-    """
-    stored = storage.read_range(url, 0, _HEADER.size)
-    header = unpack_header(stored.data, url, _FORMAT)
-    num_hashes, num_bits, num_items, first_key, last_key, sha256 = header
-    if sha256 != config.sha256:
-        raise FormatError(
-            "a Bloom filter of other settings",
-            where=url,
-            expected=f"{config.num_bits} bits, {config.num_hashes} hashes, of {config.unit}",
-            got=f"{num_bits} bits, {num_hashes} hashes",
-            fix=sparse.SETTINGS_FIX,
-        )
-    if stored.num_bytes != _HEADER.size + num_bits // 8:
-        raise FormatError("a Bloom filter is cut off", where=url, got=f"{stored.num_bytes} bytes")
-    return Header(num_items=int(num_items), first_key=int(first_key), last_key=int(last_key))
 
 
 def items_of(document: Document, config: BloomConfig) -> Hashes:
