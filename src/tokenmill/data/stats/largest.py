@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from tokenmill.data.stats.shard_tallies import GroupListing, TallyFile
+from tokenmill.data.stats.shard_tallies import GroupListing, TallyFile, read_listings
 from tokenmill.data.stats.tally import Tallies
 
 __all__ = ["Largest", "largest_groups"]
@@ -71,7 +71,7 @@ def largest_groups(urls: Sequence[str], most: int) -> Largest:
     """The ``most`` largest groups of each kind in some files of tallies; raises as ``TallyFile``."""
     kinds: dict[str, _Candidates] = defaultdict(lambda: _Candidates(max(_MIN_CANDIDATES, most)))
     for url in urls:
-        for listing in TallyFile(url).listings:
+        for listing in read_listings(url):
             kinds[listing.kind].add(listing)
     shown = {kind: kinds[kind].largest(most) for kind in sorted(kinds)}
     missing = {(kind, group): kinds[kind].cutoffs for kind in shown for group in shown[kind]}

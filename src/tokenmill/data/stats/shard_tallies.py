@@ -8,7 +8,9 @@ numbers of documents and the cutoff. One line per group follows in that order: i
 its documents if these are shorter. Version 1 is ``Tallies.plain`` of all groups as JSON; it is read as well.
 """
 
+import contextlib
 import heapq
+import io
 import math
 from array import array
 from collections.abc import Iterator, Mapping, Sequence, Set
@@ -23,7 +25,7 @@ import zstandard
 from tokenmill import storage
 from tokenmill.data.document import ByteSink
 from tokenmill.data.stats.measures import MEASURES
-from tokenmill.data.stats.tally import MeasureTally, Tallies, measures_of
+from tokenmill.data.stats.tally import MeasureTally, Tallies
 from tokenmill.errors import FormatError, VersionError
 
 __all__ = ["GroupListing", "ShardValues", "TallyFile"]
@@ -151,7 +153,7 @@ class TallyFile:
         text = decompressor.decompress(data)
         if not decompressor.eof:
             raise ValueError("it is cut off")
-        first, *self._lines = text.split(b"\n")
+        first, *self._lines = io.BytesIO(text)  # several times as fast as split
         head = orjson.loads(first)
         if head["format"] != _FORMAT:
             raise VersionError(
@@ -180,7 +182,19 @@ class TallyFile:
                     [key], {name: item for name, item in values if item is not None and name in MEASURES}
                 )
             if "measures" in line:
-                tallies.add_group(key, count, measures_of(line["measures"]))
+                tallies.add_plain_group(key, count, line["measures"])
+
+
+def read_listings(url: str) -> list[GroupListing]:
+    """Return ``TallyFile.listings`` from the first line alone, and so without a look at the checksum."""
+    errors = (zstandard.ZstdError, OSError, ValueError, KeyError, TypeError)
+    with contextlib.suppress(*errors), storage.open_input(url) as file:
+        reader: Any = zstandard.ZstdDecompressor().stream_reader(file, closefd=False)
+        head = orjson.loads(io.BufferedReader(reader).readline())
+        listings = [GroupListing(**item) for item in head["kinds"]]
+        if head["format"] == _FORMAT and all(len(each.groups) == len(each.counts) for each in listings):
+            return listings
+    return TallyFile(url).listings  # it reads version 1, and names a damage
 
 
 def _listings_of(tallies: Tallies) -> Iterator[GroupListing]:

@@ -35,12 +35,20 @@ class MeasureTally:
 
     def merge(self, other: "MeasureTally") -> None:
         """Add the values of another tally."""
-        self.count += other.count
-        self.total += other.total
-        self.squares += other.squares
-        self.low, self.high = min(self.low, other.low), max(self.high, other.high)
-        for index, count in other.bins.items():
-            self.bins[index] = self.bins.get(index, 0) + count
+        self.merge_plain(other.plain())
+
+    def merge_plain(self, other: Mapping[str, Any]) -> None:
+        """Add the values of a tally in its ``plain`` form, which is quicker than to build that tally."""
+        self.count += other["count"]
+        self.total += other["total"]
+        self.squares += other["squares"]
+        if other["low"] < self.low:  # noqa: PLR1730 - a call of min takes four times as long
+            self.low = other["low"]
+        if other["high"] > self.high:  # noqa: PLR1730
+            self.high = other["high"]
+        bins = self.bins
+        for index, count in other["bins"]:
+            bins[index] = bins.get(index, 0) + count
 
     def plain(self) -> dict[str, Any]:
         """Deterministic, JSON-serialisable form."""
@@ -96,6 +104,14 @@ class Tallies:
         group = self.groups.setdefault(key, {})
         for name, tally in tallies.items():
             group.setdefault(name, MeasureTally()).merge(tally)
+
+    def add_plain_group(self, key: tuple[str, str], count: int, plain: Mapping[str, Any]) -> None:
+        """As ``add_group``, for the plain forms of tallies; those of unknown measures are left out."""
+        self.add_group(key, count, {})
+        group = self.groups[key]
+        for name, item in plain.items():
+            if name in MEASURES:
+                (group.get(name) or group.setdefault(name, MeasureTally())).merge_plain(item)
 
     def largest(self, kind: str, most: int) -> list[str]:
         """Up to ``most`` groups of a kind, by descending document count, then by name."""
