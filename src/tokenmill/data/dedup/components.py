@@ -115,9 +115,9 @@ def forest(pairs: Pairs, total: int) -> Pairs:
         others = np.flatnonzero(parents != np.arange(total, dtype=pairs.dtype))
         edges = np.stack([parents[others], others.astype(pairs.dtype)], axis=1)
     else:
-        documents = np.unique(pairs)
+        documents, places = np.unique(pairs, return_inverse=True)
         parents = np.arange(len(documents), dtype=pairs.dtype)
-        unite(parents, np.searchsorted(documents, pairs))
+        unite(parents, places.reshape(-1, 2).astype(pairs.dtype))  # Numba cannot mix int64 and uint64
         flatten(parents)
         others = np.flatnonzero(parents != np.arange(len(documents), dtype=pairs.dtype))
         edges = np.stack([documents[parents[others]], documents[others]], axis=1)
