@@ -16,7 +16,8 @@ from tokenmill.executors.planning.forecast import with_full_workload
 from tokenmill.executors.planning.shortages import describe_shortages
 from tokenmill.executors.sites.site import Site
 from tokenmill.operations.passes.steps import StepLoad, plan_jobs
-from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.jobs.sizes import estimate_folder_scratch
 from tokenmill.training_summary.steps import DOMAINS_SHARE, count_domain_parts
 
 NUM_DUMPS = 10
@@ -25,6 +26,8 @@ NUM_WORKERS = 20_000
 MAX_HOURS = 6
 MAX_SLOWDOWN = 3
 """The margin of a job's time limit over its workload."""
+SHARED_BYTES_PER_SECOND = 1e9
+"""A file system that gives many nodes no more than it gives one."""
 SITE = Site(
     name="large",
     whole_nodes=True,
@@ -67,6 +70,7 @@ class Planner:
 
     def __init__(self, work: Path, measured: Measurement) -> None:
         self._work = work
+        self._measured = measured
         self._timings = measured.timings
         self.rows: list[Row] = []
 
@@ -89,10 +93,14 @@ class Planner:
             )
             has_index = job.name == "buckets" and "index" in job.inputs
             timing = self._timings["tenth buckets" if has_index else f"{recipe.name} {job.name}"]
+            if job.kind.division and size.num_shards > 1:
+                timing = self._timings[f"divided {job.name}"]
             seconds = size.seconds * max(1.0, timing.seconds / timing.declared_seconds)
             hours = seconds / size.num_shards * math.ceil(size.num_shards / tasks) / 3600
             limit: Row = {"at_most": MAX_HOURS} if tasks < NUM_WORKERS else {}
             self.rows.append(new_row(f"{title}, {job.name}", hours, f"h on {tasks:,} workers", 2, **limit))
+            if job.kind.division and size.num_shards > 1:
+                self._add_file_rows(f"{title}, {job.name}", job, size.input_bytes, hours)
         largest = max(memory, key=memory.__getitem__)
         node_gb = SITE.memory_bytes_per_node / 1e9
         self.rows.append(
@@ -106,6 +114,16 @@ class Planner:
         )
         self.rows.append(new_row(f"{title}, needs beyond a limit", len(stops), "; ".join(stops), at_most=0))
         return previews
+
+    def _add_file_rows(self, title: str, job: Job, num_bytes: float, hours: float) -> None:
+        """Add the traffic and the scratch space of the clusters, whose files take longer than their CPUs."""
+        moved = self._measured.cluster_traffic * num_bytes
+        hours += moved / SHARED_BYTES_PER_SECOND / 3600
+        unit = f"h with {moved / 1e12:.1f} TB at {SHARED_BYTES_PER_SECOND / 1e9:g} GB/s for all its nodes"
+        self.rows.append(new_row(f"{title} and its traffic", hours, unit, 2, at_most=MAX_HOURS))
+        scratch = self._measured.cluster_scratch * num_bytes / 1e12
+        declared = round(estimate_folder_scratch(job, num_bytes) / 1e12, 2)
+        self.rows.append(new_row(f"{title}, scratch files", scratch, "TB", 2, at_most=declared))
 
 
 def scale_loads(loads: Sequence[StepLoad], by_bytes: float, by_shards: float) -> Iterator[StepLoad]:

@@ -25,10 +25,12 @@ from lib.tasks import new_task, piece_of
 from tokenmill import cli, recipes, storage
 from tokenmill.api.passes.runner import PassPlace
 from tokenmill.backends.local import LocalExecutor
-from tokenmill.data.dedup import minhash, sweeps
+from tokenmill.data.dedup import clusters, minhash, sweeps
 from tokenmill.data.dedup.components import forest
 from tokenmill.data.dedup.signatures import Band, Numbering, Signatures, write_signatures
+from tokenmill.data.dedup.stages import SharedStages
 from tokenmill.data.dedup.tables import write_table
+from tokenmill.data.dedup.workloads import CLUSTERS_DIVISION, SIGNATURE_BYTES
 from tokenmill.data.document import Document
 from tokenmill.data.readers import read_documents
 from tokenmill.data.stats import collect
@@ -38,7 +40,7 @@ from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.planning.forecast import Forecast
 from tokenmill.operations.passes.steps import Step, StepItem, StepLoad, StepRunner
 from tokenmill.run_folder.graph import lay_out
-from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.jobs.job import Recipe, Sharding, Task
 from tokenmill.run_folder.jobs.workload import workload_of
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.training_summary.pretraining import PretrainingCount
@@ -49,6 +51,8 @@ NUM_SIGNED = 100_000
 """Pages and signed documents at the smaller size."""
 NUM_CLUSTERED = 6_000_000
 """Clustered documents at the smaller size, which are more than the default memory holds."""
+NUM_CLUSTER_SHARDS = 8
+"""With the 64 of ten dumps, a shard's documents would fit the processor's cache here."""
 NUM_BAND_SHARDS = 400
 """Files of pairs that ten dumps have for each band; the larger size has as many."""
 NUM_RECORDED = 32
@@ -87,6 +91,12 @@ def load(name: str, model: Path, *settings: str) -> Recipe:
     )
 
 
+def count_moved_bytes() -> int:
+    """Return the bytes that this process has read and written."""
+    counts = dict(line.split(": ") for line in Path("/proc/self/io").read_text().splitlines())
+    return int(counts["rchar"]) + int(counts["wchar"])
+
+
 def read_pages(text: Path) -> Iterator[bytes]:
     """Yield pages of many domains as JSON lines; some repeat an earlier one, and a hundredth are removed."""
     chance = random.Random(0)
@@ -111,6 +121,8 @@ class Measurement(StepRunner):
         loads: of each call of a step, by command.
         stored_bytes: outputs of the run that the passes have read.
         num_shards: its shards.
+        cluster_traffic: bytes that the divided clusters read and write, per byte of signatures.
+        cluster_scratch: the same for their scratch files.
     """
 
     def __init__(self, folder: Path, times: int, archives: Sequence[Path], text: Path, model: Path) -> None:
@@ -239,7 +251,8 @@ class Measurement(StepRunner):
             runs = np.array([[first, first + NUM_CLUSTERED - 1, NUM_CLUSTERED]], np.uint64)
             with path.open("wb") as file:
                 write_signatures(file, Signatures(settings=1, bands=bands, documents=documents, runs=runs))
-        pairs = forest(chance.integers(0, count, (int(DUPLICATE_SHARE * count), 2), np.uint32), count)
+        drawn = chance.integers(0, count, (int(DUPLICATE_SHARE * count), 2), np.uint32)
+        pairs = forest(drawn, count)
         tables = [folder / f"{number}.pairs" for number in range(NUM_BAND_SHARDS * self._times // 10)]
         for number, path in enumerate(tables):
             with path.open("wb") as file:
@@ -255,12 +268,55 @@ class Measurement(StepRunner):
                 signatures=list(signed.values()),
                 pairs=minhash.SignaturesConfig.num_bands * tables,  # every band finds each pair again
             )
+            # Bands that link the members of a cluster in another way leave pairs for further rounds.
+            others = [path.with_suffix(".others") for path in tables]
+            for number, path in enumerate(others):
+                with path.open("wb") as file:
+                    write_table(file, "pairs", forest(drawn[number :: len(others)], count))
+            halves = minhash.SignaturesConfig.num_bands // 2 * [*tables, *others]
+            self._run_divided(new_task(folder / "divided", signatures=list(signed.values()), pairs=halves))
         shutil.rmtree(folder)
         # The workload refers to signatures with their bands, such as those of the buckets.
         timing = self.timings[folder.name]
         num_bytes = self.timings["web buckets"].num_bytes * NUM_CLUSTERED / NUM_SIGNED
         timing.declared_seconds *= num_bytes / timing.num_bytes
         timing.num_bytes = num_bytes
+
+    def _run_divided(self, task: Task) -> None:
+        """Time the shards of the clusters in turn, as if all waited for the slowest step of each stage."""
+        slowest: dict[str, float] = defaultdict(float)
+
+        def timed(function: Any, name: str = "") -> Any:
+            def call(*arguments: Any) -> Any:
+                began = time.process_time()
+                result = function(*arguments)
+                stage = name or arguments[1]
+                slowest[stage] = max(slowest[stage], time.process_time() - began)
+                return result
+
+            return call
+
+        job = replace(task.job, sharding=Sharding(mode="whole"))
+        task = replace(task, job=job, num_shards=NUM_CLUSTER_SHARDS)
+        moved_before = count_moved_bytes()
+        with (
+            mock.patch.object(clusters, "_count_parts", return_value=1),  # as for signatures with their bands
+            mock.patch.object(SharedStages, "_work", timed(SharedStages._work)),
+        ):
+            for index in range(NUM_CLUSTER_SHARDS):
+                # The first shard does all stages, so the others only read their records and write.
+                entry = timed(minhash.run_clusters, "write") if index else minhash.run_clusters
+                entry(minhash.ClustersConfig(), replace(task, shard=replace(task.shard, index=index)))
+        num_bytes = self._times * NUM_CLUSTERED * SIGNATURE_BYTES
+        self.cluster_traffic = (count_moved_bytes() - moved_before) / num_bytes
+        self.cluster_scratch = (
+            sum(each.num_bytes for each in storage.list_files(task.progress_url)) / num_bytes
+        )
+        self.timings["divided clusters"] = Timing(
+            num_bytes,
+            NUM_CLUSTER_SHARDS * sum(slowest.values()),
+            CLUSTERS_DIVISION.seconds_per_gb * num_bytes / 1e9,
+        )
 
     def _run_records(self, model: Path) -> None:
         """Time the steps on records in a run of many shards, since the other runs have few at both sizes."""

@@ -41,6 +41,7 @@ from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.files.marks import was_restored
 from tokenmill.run_folder.files.paths import has_manifest, is_job
 from tokenmill.run_folder.files.removal import CHECKPOINT_FILE, FOREIGN, JOB_FILE, Remover
+from tokenmill.run_folder.jobs.workload import STAGES_FOLDER
 from tokenmill.run_folder.ledger import FORMAT, JobFolder
 from tokenmill.run_folder.quota.release import references_of
 from tokenmill.run_folder.reading import driver_of, folders_of
@@ -51,7 +52,14 @@ __all__ = ["Orphan", "gc", "totals"]
 _ENDED = {"error", "forgiven", "late", "stopped"}
 """Outcomes of attempts that will not commit any more."""
 _CHECKPOINTS = "progress/step-"
-_PROGRESS = (_CHECKPOINTS, "progress/best-", "progress/merged-", "progress/scored/", "progress/written/")
+_PROGRESS = (
+    _CHECKPOINTS,
+    "progress/best-",
+    "progress/merged-",
+    "progress/scored/",
+    "progress/written/",
+    f"{STAGES_FOLDER}/",
+)
 """Path prefixes of checkpoints and partial results; the rest of ``progress/`` may be needed to resume."""
 _RUN_RECORDS = ("alerts", "events", "nodes")
 """Folders of a run in which a dead writer may have left a partial file."""

@@ -1,5 +1,6 @@
 """A recipe laid out in a run folder: every job gets its identity, its folder and its sources."""
 
+import contextlib
 import functools
 import hashlib
 import time
@@ -9,7 +10,7 @@ from typing import Any
 
 import tokenmill
 from tokenmill import moved, storage
-from tokenmill.errors import ConfigError, IdentityError
+from tokenmill.errors import ConfigError, IdentityError, TokenmillError
 from tokenmill.object_store.names import RECORD_JSON, RUN_JSON
 from tokenmill.run_folder.files.paths import (
     find_run,
@@ -79,10 +80,23 @@ def lay_out(recipe: Recipe, run_url: str) -> dict[str, Node]:
         begun = _with_earlier_values(job, identify, earlier)
         identity = identify(begun)
         folder = JobFolder(locate_job_folder(run_url, _name_folder(job, identity)))
+        begun = _with_recorded_division(begun, folder.url)
         nodes[job.name] = Node(
             job=begun, identity=identity, folder=folder, sources=sources, parents=recipe.parents(job)
         )
     return nodes
+
+
+def _with_recorded_division(job: Job, job_url: str) -> Job:
+    """Return the job with the division that it began with, so that a repair writes the same files.
+
+    A job of an earlier release has none, and its queued tasks may run code that cannot share the work.
+    """
+    if job.declared_kind and job.declared_kind.division and is_job(job_url):
+        with contextlib.suppress(TokenmillError):  # `verify` reports a damaged record
+            division = JobFolder(job_url).job.kind.division
+            return replace(job, declared_kind=replace(job.declared_kind, division=division))
+    return job
 
 
 def _identify(job: Job, input_identities: Mapping[str, str], first_paths: Mapping[str, str]) -> str:
@@ -250,7 +264,8 @@ def _with_kind(node: Node) -> Node:
     job = node.job
     if job.declared_kind:
         return node
-    return replace(node, job=replace(job, declared_kind=declare_kind(job.entry, job.config, None)))
+    job = replace(job, declared_kind=declare_kind(job.entry, job.config, None))
+    return replace(node, job=_with_recorded_division(job, node.folder.url))
 
 
 def _describe_places(recipe: Recipe, run_url: str, before: Mapping[str, Any]) -> dict[str, Any]:

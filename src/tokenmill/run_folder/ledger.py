@@ -12,7 +12,7 @@
       data/                outputs under names that hold the attempt
       done/                commit records: the first attempt to publish one wins
       quarantine/          shards that failed too often
-      progress/            checkpoints of a gang, shared by its attempts
+      progress/            checkpoints of a gang, or stages of a divided job, shared by its attempts
       curves/              the numbers of every step of a training, for live curves
       episodes/            the best and the worst episode of some steps of a reinforcement learning
       starts.json          the options and the checkpoint that a training began with
@@ -88,6 +88,7 @@ from tokenmill.run_folder.jobs.sources import (
     files_of_port,
     recorded_source,
 )
+from tokenmill.run_folder.jobs.workload import STAGES_FOLDER
 from tokenmill.run_folder.quota.attempts import AttemptFiles
 from tokenmill.run_folder.quota.folding import Folding, folded_heartbeats, remove_leases
 from tokenmill.run_folder.quota.release import release_ready
@@ -663,6 +664,7 @@ class JobFolder:
         """Release and fold what the tasks of a complete job have left; none of them may still run."""
         if not self._is_tidy:  # the driver asks at every poll
             self._is_tidy = True
+            self._remove_stages()
             release_ready(self.url)
             self.folding.after_job(self.num_shards() or 0, has_ended=True)
 
@@ -685,7 +687,17 @@ class JobFolder:
         if storage.publish_once(self.at(MANIFEST_JSON), storage.dump_json(manifest, indent=1)):
             release_ready(self.url)
             show_latest(self.url)
+            self._remove_stages()
         return True
+
+    def _remove_stages(self) -> None:
+        """Free the scratch space of a divided job. The records go first, since a repair would trust them."""
+        if self.job.kind.division and (self.num_shards() or 0) > 1:
+            remover = Remover(self.url)
+            for path in (f"{STAGES_FOLDER}/{kind}" for kind in ("done", "rows", "claims")):
+                for stage in storage.list_names(self.at(path)):
+                    remover.remove_tree(f"{path}/{stage}")
+            remover.remove_tree(STAGES_FOLDER)
 
 
 def open_job_folder(task: Task) -> JobFolder:

@@ -47,4 +47,6 @@ def with_sizes(recipe: Recipe, scenario: Scenario, sizes: Mapping[str, JobSize])
 def _placed(job: Job, size: JobSize, scenario: Scenario) -> Job:
     tasks = min(job.resources.tasks_for(size.num_shards), scenario.machines.max_tasks)
     full = with_other_inputs(job, size.bytes_by_input)
+    if job.sharding.mode == "whole" and size.num_shards > 1:  # the job is divided
+        job = replace(job, sharding=replace(job.sharding, mode="count", count=size.num_shards))
     return replace(job, resources=sized_resources(full, size.input_bytes, size.num_shards, tasks))

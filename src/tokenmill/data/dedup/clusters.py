@@ -1,4 +1,4 @@
-"""Pairs to clusters and survivors; in one process, or as a gang whose ranks own a range of documents each."""
+"""Pairs to clusters and survivors; in one process, or in shards or ranks that own ranges of documents."""
 
 import contextlib
 import functools
@@ -12,20 +12,21 @@ import numpy as np
 from tokenmill import storage, values
 from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.components import Pairs, components, send
+from tokenmill.data.dedup.divided import DividedClusters
+from tokenmill.data.dedup.pair_files import read_pairs
 from tokenmill.data.dedup.signatures import Ids, SignatureFiles
 from tokenmill.data.dedup.survivors import SURVIVES, Clusters, SortKeyBlocks, choose, rows_of
 from tokenmill.data.dedup.sweeps import Sweeps, range_documents
-from tokenmill.data.dedup.tables import TableFile, table_writer
+from tokenmill.data.dedup.tables import table_writer
 from tokenmill.data.pipeline import pieces_of
-from tokenmill.errors import FormatError
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
-from tokenmill.run_folder.jobs.workload import workload
+from tokenmill.run_folder.jobs.workload import divisible, workload
+from tokenmill.telemetry import Report
 from tokenmill.values import check_range
 
 __all__ = ["ClustersConfig", "run_clusters"]
 
-_BLOCK_PAIRS = 1 << 20
 _NUM_POWERS = 64
 
 
@@ -39,7 +40,7 @@ class ClustersConfig:
     """Name of the input with the signatures that the pairs were made of."""
     memory_bytes: int = values.added(400_000_000)
     """Memory for documents in one task, in bytes: more are clustered range by range, through scratch files.
-    The ranks of a gang hold their whole share."""
+    The ranks of a gang, and the shards of a divided job, hold their whole share."""
 
     def __post_init__(self) -> None:
         check_range(self, "memory_bytes", at_least=1)
@@ -48,8 +49,9 @@ class ClustersConfig:
 @role("dedup_tables")
 @ports(lambda config: Ports(needs=(config.pairs, config.signatures), gives=("clusters", "leaving")))
 @workload(lambda config: workloads.clusters(config.signatures, config.memory_bytes))
+@divisible(workloads.CLUSTERS_DIVISION)
 def run_clusters(config: ClustersConfig, task: Task) -> None:
-    """Entry: clusters of all pairs; for one task (sharding whole), or a gang.
+    """Entry: clusters of all pairs; for sharding whole (divided if it is large) or count, or a gang.
 
     Writes rows (key, cluster, size and flags) in order of keys, and the numbers of the dropped documents.
 
@@ -61,6 +63,9 @@ def run_clusters(config: ClustersConfig, task: Task) -> None:
     files = SignatureFiles(pieces_of(task, config.signatures))
     world, numbering = task.world, files.numbering
     pairs, width = pieces_of(task, config.pairs), range_documents(config.memory_bytes)
+    if task.num_shards > 1 and task.job.sharding.mode != "pieces" and not task.job.sharding.each:
+        _cluster_in_shards(task, files, pairs, _count_parts(files, pieces_of(task, config.signatures)))
+        return
     if world.world_size == 1 and numbering.total > width:
         _cluster_in_ranges(task, files, pairs, width)
         return
@@ -72,36 +77,30 @@ def run_clusters(config: ClustersConfig, task: Task) -> None:
     write_clusters(task, bounds, choose(world, bounds, parents, facts, old), facts)
 
 
+def _count_parts(files: SignatureFiles, signatures: Sequence[Piece]) -> int:
+    """Return the parts of a shard. Its memory follows from bytes, so short signatures need several."""
+    num_bytes = sum(piece.num_bytes for piece in signatures)
+    return max(1, round(files.numbering.total * workloads.SIGNATURE_BYTES / max(1, num_bytes)))
+
+
+def _cluster_in_shards(task: Task, files: SignatureFiles, pairs: Sequence[Piece], num_own: int) -> None:
+    divided = DividedClusters(files, pairs, num_own * task.num_shards)
+    divided.compute(task)
+    for part in range(num_own * task.shard.index, num_own * (task.shard.index + 1)):
+        first, last = divided.find_bounds(part)
+        _write_part(task, part, first, divided.load(part), functools.partial(files.documents, first, last))
+
+
 def _cluster_in_ranges(task: Task, files: SignatureFiles, pairs: Sequence[Piece], width: int) -> None:
     folder = tempfile.gettempdir()
     if storage.is_local(task.job_url):  # a node's own temporary folder is often small, or in its memory
         folder = str(storage.local_path(task.job_url))
         os.makedirs(folder, exist_ok=True)
     with contextlib.closing(Sweeps(files, width, folder)) as sweeps:
-        sweeps.descend(_read_pairs(pairs, files.numbering.total))
+        sweeps.descend(read_pairs(pairs, files.numbering.total))
         task.tell(f"{sweeps.num_members:,} documents are in clusters")
         _write(
-            task, sweeps.ascend(), sweeps.num_members, sweeps.num_survivors, files.numbering.dtype.itemsize
-        )
-
-
-def _read_pairs(pieces: Sequence[Piece], total: int | None) -> Iterator[Pairs]:
-    for piece in pieces:
-        with storage.open_input(piece.url) as file:
-            for pairs in TableFile(file, "pairs", piece.url).blocks(_BLOCK_PAIRS):
-                _check_pairs(pairs, total, piece.url)
-                yield pairs
-
-
-def _check_pairs(pairs: Pairs, total: int | None, url: str) -> None:
-    """Raise FormatError for a document that is not among the ``total``: the kernels check no bounds."""
-    if total is not None and int(pairs.max()) >= total:
-        raise FormatError(
-            "pairs of other signatures",
-            where=url,
-            expected=f"numbers of documents below {total}",
-            got=str(pairs.max()),
-            fix="give this job the signatures that the job of the pairs reads",
+            task, 0, sweeps.ascend(), sweeps.num_members, sweeps.num_survivors, files.numbering.dtype.itemsize
         )
 
 
@@ -114,7 +113,7 @@ class PairsReader:
 
     def blocks(self) -> Iterator[Pairs]:
         """All pairs."""
-        for pairs in _read_pairs(self._pieces, self._total):
+        for pairs in read_pairs(self._pieces, self._total):
             self._old.append(pairs[pairs[:, 0] == pairs[:, 1], 0])
             yield pairs
 
@@ -133,22 +132,27 @@ def to_owners(task: Task, bounds: Sequence[int], documents: Ids) -> Ids:
 
 def write_clusters(task: Task, bounds: Sequence[int], clusters: Clusters, facts: SortKeyBlocks) -> None:
     """Write and count a rank's part of the outcome."""
-    first, last = bounds[task.world.rank], bounds[task.world.rank + 1]
+    _write_part(task, task.rank, bounds[task.world.rank], clusters, facts)
+
+
+def _write_part(task: Task, part: int, first: int, clusters: Clusters, facts: SortKeyBlocks) -> None:
+    last = first + len(clusters.labels)
     survivors = clusters.state[~clusters.earlier, 0]
     num_survivors = int(np.count_nonzero((survivors >= first) & (survivors < last)))
     num_members = int(np.count_nonzero(clusters.labels))
-    _write(task, [(first, clusters, facts)], num_members, num_survivors, clusters.labels.dtype.itemsize)
+    _write(task, part, [(first, clusters, facts)], num_members, num_survivors, clusters.labels.dtype.itemsize)
 
 
 def _write(
     task: Task,
+    part: int,
     ranges: Iterable[tuple[int, Clusters, SortKeyBlocks]],
     num_members: int,
     num_survivors: int,
     id_bytes: int,
 ) -> None:
     """Write and count the outcome of ranges of documents, each with its first number."""
-    name, num_leaving = f"{task.rank:05d}.table", num_members - num_survivors
+    name, num_leaving = f"{part:05d}.table", num_members - num_survivors
     by_power, num_earlier = np.zeros(_NUM_POWERS, np.int64), 0
     with (
         task.output(f"clusters/{name}") as members,
@@ -168,4 +172,6 @@ def _write(
     task.counters.add("clusters/of_earlier_documents", num_earlier)
     counts = enumerate(by_power.tolist())
     bars = [(f"{2**power} to {2 ** (power + 1) - 1}", count) for power, count in counts if count]
-    task.report.bars("Clusters by number of documents", unit="clusters", rows=bars)
+    report = Report()
+    report.bars("Clusters by number of documents", unit="clusters", rows=bars)
+    task.report.merge(report.figures)  # a shard may write several parts

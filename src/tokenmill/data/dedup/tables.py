@@ -175,7 +175,13 @@ def rows_of_files(kind: str, columns: int, tables: Iterable[Piece], documents: I
     for piece in tables:
         with storage.open_input(piece.url) as file:
             table = TableFile(file, kind, piece.url)
+            if not table.group_rows:
+                continue
+            # Of the tables of a divided job, most have other documents, and are not worth a search.
+            lowest, highest = (int(table.read(row, row + 1)[0, 0]) for row in (0, table.group_rows - 1))
             for first, last in zip(firsts, lasts, strict=True):
+                if highest < first_key(first) or lowest >= first_key(last + 1):
+                    continue
                 start = table.first_row(0, first_key(first))
                 parts.append(table.read(start, table.first_row(0, first_key(last + 1))))
     rows = np.concatenate(parts)

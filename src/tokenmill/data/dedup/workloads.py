@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Literal
 
 from tokenmill.data.writers import WriterConfig
-from tokenmill.run_folder.jobs.workload import InputCost, Workload
+from tokenmill.run_folder.jobs.workload import Division, InputCost, Workload
 
 __all__ = [
     "Method",
@@ -61,6 +61,17 @@ _BLOOM_OVERHEAD = 1.125
 """Counting the set bits takes a byte for each word of the filter."""
 _ITEM_BYTES = {"document": _DOCUMENT_BYTES, "lines": 30.0, "ngrams": 2.0, "paragraphs": 2.0}
 """Stored bytes of documents for each item of a Bloom filter, by its unit."""
+
+SIGNATURE_BYTES = 200
+"""Stored bytes of a document's signature with 14 bands."""
+CLUSTERS_DIVISION = Division(
+    min_bytes=100_000_000_000,  # one task takes under ten minutes for less
+    shard_bytes=5_000_000_000,
+    max_shards=64,  # in each stage, every shard reads from a file of every other
+    seconds_per_gb=12.0,
+    memory_per_byte=80 / SIGNATURE_BYTES,
+    disk_per_byte=80 / SIGNATURE_BYTES,
+)
 
 # CPU seconds per GB, memory per byte, bytes written per byte
 _HASHES = {

@@ -23,6 +23,9 @@ from tokenmill.run_folder.ledger import JobFolder, input_files
 
 __all__ = ["Forecast", "JobSize", "granted_resources", "num_tasks_of"]
 
+_MAX_SURPRISE = 100
+"""A job in mode whole is taken to have one shard if so many times its expected input would not divide it."""
+
 
 class Forecast:
     """Forecasts the sizes of a run's jobs, and caches the certain ones so that inputs are listed once.
@@ -67,7 +70,9 @@ class Forecast:
         is_final = not sizes
         sizes |= {key: sum(file.num_bytes for file in files[key]) for key in sorted(measured & files.keys())}
         is_counted = job.sharding.mode == "count" and job.sharding.count > 0
-        is_fixed = is_counted or job.layout == "gang" or job.sharding.mode == "whole"
+        most_bytes = _MAX_SURPRISE * sizes.get(measured_input(job), 0)
+        is_single = job.sharding.mode == "whole" and expected_shards(job, most_bytes) == 1
+        is_fixed = is_counted or job.layout == "gang" or is_single
         # A fixed number of shards is certain even while the measured input is missing.
         is_exact = needed - files.keys() <= (measured if is_fixed else set())
         return _job_size(job, sizes, count_shards(job, files) if is_exact else None, is_final=is_final)

@@ -15,6 +15,7 @@ from tokenmill.operations.planning.critical_path import longest_chain_seconds
 from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.ports import role_of_entry
+from tokenmill.run_folder.jobs.sizes import estimate_folder_scratch
 from tokenmill.run_folder.ledger import JobFolder
 
 __all__ = ["JobNeeds", "Machine", "estimate_needs", "find_machine", "wall_seconds"]
@@ -111,13 +112,14 @@ def estimate_needs(
 
 
 def _written_bytes(job: Job, preview: JobPreview, references: set[str]) -> float:
-    """Return the output by the job's workload; a port that it does not list is as large as the input."""
+    """Return output and scratch files by the job's workload; an unlisted port is as large as the input."""
     if job.workload is None or not job.workload.seconds_per_gb:
         return 0.0
     size = preview.size
     read = {each.partition(".")[2] for each in references if each.startswith(f"{job.name}.")}
     has_unlisted = not size.outputs or read - size.outputs.keys()
-    return sum(size.outputs.values()) + (size.input_bytes if has_unlisted else 0.0)
+    scratch_bytes = estimate_folder_scratch(job, size.input_bytes)
+    return scratch_bytes + sum(size.outputs.values()) + (size.input_bytes if has_unlisted else 0.0)
 
 
 def _find_duration(job: Job, preview: JobPreview, estimate: JobEstimate) -> Duration | None:

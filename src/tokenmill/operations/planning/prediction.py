@@ -15,7 +15,12 @@ from tokenmill.operations.planning.critical_path import longest_chain_seconds
 from tokenmill.operations.planning.pilot import Measurement
 from tokenmill.run_folder.graph import Node
 from tokenmill.run_folder.jobs.job import Job, Recipe
-from tokenmill.run_folder.jobs.sizes import expected_shards, measured_input, with_other_inputs
+from tokenmill.run_folder.jobs.sizes import (
+    estimate_folder_scratch,
+    expected_shards,
+    measured_input,
+    with_other_inputs,
+)
 from tokenmill.run_folder.jobs.workload import Workload
 from tokenmill.run_folder.quota.intermediates import releases, with_release
 
@@ -81,6 +86,8 @@ class JobPrediction:
     tokens: Range
     growth: Range
     """Ratio of the job's output to its output in the pilot, for ports that grow with the input."""
+    scratch_bytes: float = 0.0
+    """Files in its folder that are removed when it is complete."""
     dedup_error: float = 1.0
     """Factor by which duplicates that the sample lacks may make the expected output too high."""
 
@@ -166,7 +173,11 @@ def _predict_jobs(
         size = replace(size, input_bytes=num_bytes, num_shards=num_shards)
         tasks = num_tasks_of(job, num_shards, executor)
         predicted = _predict_job(job, sample, size, scale, spread.times(kept), tasks)
-        found[name] = replace(predicted, dedup_error=kept.expected / kept.low)
+        found[name] = replace(
+            predicted,
+            dedup_error=kept.expected / kept.low,
+            scratch_bytes=estimate_folder_scratch(job, num_bytes),
+        )
     return found
 
 
@@ -298,7 +309,7 @@ def _peak_bytes(jobs: Mapping[str, JobPrediction], readers: Mapping[tuple[str, s
     peaks = []
     for name, job in jobs.items():
         held |= {(name, port): size for port, size in job.stored.items() if readers.get((name, port), True)}
-        peaks.append(_total(list(held.values())))
+        peaks.append(_total([*held.values(), _ONE.times(job.scratch_bytes)]))
         done.add(name)
         held = {
             key: size for key, size in held.items() if key not in readers or not done >= set(readers[key])

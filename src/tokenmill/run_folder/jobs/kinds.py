@@ -12,6 +12,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from tokenmill.run_folder.jobs.workload import Division
+
 __all__: list[str] = []
 
 PortContent = Literal["documents", "tokens", "examples", "text", "weights", "tokenizer", "numbers", "unknown"]
@@ -114,6 +116,14 @@ class JobKind:
     """The field of the config that names the job beside which this one runs."""
     contents: Mapping[str, PortContent] = field(default_factory=dict, hash=False)
     """The content of each declared output port."""
+    division: Division | None = None
+    """Its shards for a large input in mode whole; None: it always has one."""
+
+    def __post_init__(self) -> None:
+        recorded: object = self.division
+        if isinstance(recorded, Mapping):
+            known = {key: value for key, value in recorded.items() if key in Division.__annotations__}
+            object.__setattr__(self, "division", Division(**known))
 
     @property
     def stage(self) -> RoleStage:

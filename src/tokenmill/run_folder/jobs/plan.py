@@ -106,7 +106,9 @@ def _parts(job: Job, inputs: Mapping[str, Sequence[InputFile]]) -> list[dict[str
     if sharding.mode == "count":
         job = with_other_inputs(job, sizes)
         return [{}] * (sharding.count or expected_shards(job, sizes.get(measured_input(job), 0)))
-    if job.layout == "gang" or sharding.mode == "whole" or not (others or sharding.over):
+    if sharding.mode == "whole":
+        return [{}] * expected_shards(job, sizes.get(measured_input(job), 0))
+    if job.layout == "gang" or not (others or sharding.over):
         return [{}]
     over = sharding.over or others[0]
     _check_input(job, "over", over, inputs)

@@ -240,7 +240,11 @@ def declare_kind(entry: str, config: Mapping[str, Any], declared: Ports | None) 
     own = role_of_entry(entry)
     if own.name:
         kind = JobKind(
-            role=own.name, is_built_in=is_built_in(entry), config_at=own.config_at, partner_at=own.partner_at
+            role=own.name,
+            is_built_in=is_built_in(entry),
+            config_at=own.config_at,
+            partner_at=own.partner_at,
+            division=getattr(load_entry(entry)[0], "division", None),
         )
     else:
         kind = read_kind(None, entry, config)

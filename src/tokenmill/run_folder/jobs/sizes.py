@@ -52,7 +52,10 @@ def list_other_inputs(job: Job) -> list[str]:
 
 
 def with_other_inputs(job: Job, sizes: Mapping[str, float]) -> Job:
-    """Return the job with a workload that includes those inputs, given the bytes of its inputs by name."""
+    """Return the job with a workload that includes those inputs and its division, given bytes by input."""
+    division = job.kind.division
+    if division and job.workload and expected_shards(job, sizes.get(measured_input(job), 0)) > 1:
+        job = replace(job, workload=division.apply(job.workload))
     names = list_other_inputs(job)
     if job.workload is None or not names:
         return job
@@ -68,6 +71,14 @@ def estimate_scratch(job: Job, shard_bytes: float) -> int:
     return job.resources.scratch_bytes or int(workload.scratch_per_byte * workload.read_bytes(shard_bytes))
 
 
+def estimate_folder_scratch(job: Job, total_bytes: float) -> float:
+    """Return the bytes of scratch files in a job's folder; an input that fits its memory needs none."""
+    division = job.kind.division
+    if division is None or job.workload is None or total_bytes <= job.workload.memory_bytes:
+        return 0.0
+    return division.disk_per_byte * total_bytes
+
+
 def target_bytes(job: Job, total_bytes: float) -> int:
     """Return the bytes of one shard, if the job's measured input has ``total_bytes``."""
     named = job.sharding.target_bytes if job.sharding.mode == "pieces" else 0
@@ -78,8 +89,11 @@ def expected_shards(job: Job, total_bytes: float) -> int:
     """Return the number of shards for ``total_bytes`` of input, assuming that files can be cut anywhere."""
     if job.sharding.mode == "count" and job.sharding.count:
         return job.sharding.count
-    if job.sharding.mode == "whole" or job.layout == "gang":
+    if job.layout == "gang":
         return 1
+    if job.sharding.mode == "whole":
+        division = job.kind.division if job.workload and not job.sharding.each else None
+        return division.count_shards(total_bytes) if division else 1
     return max(1, math.ceil(total_bytes / target_bytes(job, total_bytes)))
 
 

@@ -22,6 +22,9 @@ _MIN_SHARD_SECONDS = 4.0
 _MAX_SHARD_SECONDS = 900.0
 """A preemption loses the running shard, so this bounds the work that is repeated."""
 
+STAGES_FOLDER = "progress/stages"
+"""The folder of a divided job through which its shards share their work."""
+
 _Function = TypeVar("_Function", bound=Callable[..., None])
 
 
@@ -127,6 +130,51 @@ class Workload:
             seconds = min(_MAX_SHARD_SECONDS, max(_MIN_SHARD_SECONDS, seconds))
             size = min(size, seconds / self.seconds_per_gb * 1e9)
         return math.ceil(max(1, size, total_bytes / self.max_shards))
+
+
+@dataclass(frozen=True, kw_only=True)
+class Division:
+    """The shards that a job in mode whole gets for a large input, if its entry can share the work among them.
+
+    It is recorded with the job's kind and outside its identity, since the rows of the outputs stay the same.
+    """
+
+    min_bytes: int
+    """A smaller input has one shard."""
+    shard_bytes: int
+    """A shard's share of the input."""
+    max_shards: int
+    """Maximum shards; it overrules ``shard_bytes``."""
+    seconds_per_gb: float
+    """Seconds of all shards per 10^9 bytes, with their waits for each other."""
+    memory_per_byte: float
+    """Memory per byte of a shard's share."""
+    disk_per_byte: float
+    """Bytes of scratch files in the job's folder per byte of the input, also with one shard."""
+
+    def count_shards(self, total_bytes: float) -> int:
+        """Return the number of shards for an input."""
+        if total_bytes < self.min_bytes:
+            return 1
+        return min(self.max_shards, math.ceil(total_bytes / self.shard_bytes))
+
+    def apply(self, whole: Workload) -> Workload:
+        """Return the workload of several shards, given that of one."""
+        return replace(
+            whole,
+            seconds_per_gb=max(whole.seconds_per_gb, self.seconds_per_gb),
+            memory_per_byte=max(whole.memory_per_byte, self.memory_per_byte),
+        )
+
+
+def divisible(division: Division) -> Callable[[_Function], _Function]:
+    """Return a decorator that declares an entry's division."""
+
+    def mark(function: _Function) -> _Function:
+        function.__dict__["division"] = division
+        return function
+
+    return mark
 
 
 def workload(describe: Callable[[Any], Workload | None]) -> Callable[[_Function], _Function]:

@@ -1,0 +1,34 @@
+"""Reads the files of pairs that ``buckets`` writes."""
+
+from collections.abc import Iterator, Sequence
+
+from tokenmill import storage
+from tokenmill.data.dedup.components import Pairs
+from tokenmill.data.dedup.tables import TableFile
+from tokenmill.errors import FormatError
+from tokenmill.run_folder.jobs.job import Piece
+
+__all__: list[str] = []
+
+_BLOCK_PAIRS = 1 << 20
+
+
+def read_pairs(pieces: Sequence[Piece], total: int | None) -> Iterator[Pairs]:
+    """Yield the pairs of some files in blocks, given the number of all documents if it is known."""
+    for piece in pieces:
+        with storage.open_input(piece.url) as file:
+            for pairs in TableFile(file, "pairs", piece.url).blocks(_BLOCK_PAIRS):
+                _check_pairs(pairs, total, piece.url)
+                yield pairs
+
+
+def _check_pairs(pairs: Pairs, total: int | None, url: str) -> None:
+    """Raise FormatError for a document that is not among the ``total``: the kernels check no bounds."""
+    if total is not None and int(pairs.max()) >= total:
+        raise FormatError(
+            "pairs of other signatures",
+            where=url,
+            expected=f"numbers of documents below {total}",
+            got=str(pairs.max()),
+            fix="give this job the signatures that the job of the pairs reads",
+        )

@@ -1,0 +1,176 @@
+"""Stages of work that the shards of one job share, through files in the job's folder.
+
+A stage has one step for each part of the data. A step is a pure function of the job's inputs and of the rows
+that earlier stages have sent to its part. Every shard goes through all stages, and does the steps that nobody
+has begun. So the shards need not run together: one task can do everything, and a new attempt finds the steps
+that are finished. The ledger removes these files once the job is complete.
+
+    progress/stages/claims/STAGE/PART.N       advisory, as leases are: the step was begun for the Nth time
+    progress/stages/rows/STAGE/PART.ATTEMPT   the rows that the step sends
+    progress/stages/done/STAGE/PART           their places in that file; the first to be published counts
+"""
+
+import contextlib
+import itertools
+import time
+import zlib
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from tokenmill import storage
+from tokenmill.errors import InputError, StorageError
+from tokenmill.run_folder.jobs.job import Task, TaskStopped
+from tokenmill.run_folder.jobs.workload import STAGES_FOLDER
+from tokenmill.run_folder.leases import STRAGGLER_FACTOR
+
+__all__: list[str] = []
+
+Array = npt.NDArray[Any]
+Letters = Iterable[tuple[str, int, Array]]
+"""The output of a step: topics, each with the receiving part and some rows."""
+_MIN_POLL_SECONDS = 0.05
+_MAX_POLL_SECONDS = 5.0
+_MAX_DOUBLINGS = 4
+"""Claims of killed attempts count too, so the wait for a step must not double for ever."""
+
+
+class _StoredRows(NamedTuple):
+    url: str
+    sender: int
+    offset: int
+    shape: list[int]
+    dtype: str
+    checksum: int
+
+
+class StageMail:
+    """The rows that a finished stage has sent."""
+
+    def __init__(self, folder: str, stage: str, num_parts: int) -> None:
+        self._folder = folder
+        self._stored: dict[tuple[str, int], list[_StoredRows]] = defaultdict(list)
+        for sender in range(num_parts):
+            record = storage.read_json(storage.join(folder, "done", stage, str(sender)))
+            url = storage.join(folder, "rows", stage, record["file"])
+            for topic, receiver, *place in record["letters"]:
+                self._stored[topic, receiver].append(_StoredRows(url, sender, *place))
+
+    def has(self, topic: str) -> bool:
+        """Return whether any part has rows of a topic."""
+        return any(topic == each for each, _ in self._stored)
+
+    def count(self, topic: str, part: int) -> int:
+        """Return the number of a part's rows of a topic."""
+        return sum(each.shape[0] for each in self._stored.get((topic, part), ()))
+
+    def read(self, topic: str, part: int) -> Iterator[tuple[int, Array]]:
+        """Yield the senders in ascending order, with their rows in the order in which they were sent."""
+        for url, places in itertools.groupby(self._stored.get((topic, part), ()), lambda each: each.url):
+            try:
+                file: Any = storage.open_input(url)
+                with file:
+                    for place in places:
+                        rows = np.empty(place.shape, place.dtype)
+                        file.seek(place.offset)
+                        num_read = file.readinto(rows.data.cast("B"))
+                        # The kernels check no bounds.
+                        if num_read != rows.nbytes or zlib.crc32(rows.data) != place.checksum:
+                            raise self._describe_damage(url, "other bytes than were written")
+                        yield place.sender, rows
+            except InputError as error:
+                raise self._describe_damage(url, error.what) from error
+
+    def _describe_damage(self, url: str, got: str) -> StorageError:
+        fix = f"cancel the run, remove the folder {self._folder}, and resume the run"
+        return StorageError("a scratch file is missing or damaged", where=url, got=got, fix=fix)
+
+
+class SharedStages:
+    """One attempt's way through the stages; only attempts with the same ``key`` share their work."""
+
+    def __init__(self, task: Task, num_parts: int, key: str) -> None:
+        self._task = task
+        self._num_parts = num_parts
+        self._key = key
+        self._folder = storage.join(task.job_url, STAGES_FOLDER)
+        self._num_stages = 0
+        self._patience_seconds = task.job.resources.lease_seconds
+
+    def run(self, title: str, step: Callable[[int], Letters]) -> StageMail:
+        """Work on the next stage until all its steps are done.
+
+        Raises:
+            TaskStopped: the task was asked to stop.
+        """
+        self._num_stages += 1
+        stage = f"{self._key}-{self._num_stages}"
+        seen_at: dict[tuple[int, int], float] = {}
+        pause_seconds = _MIN_POLL_SECONDS
+        while left := self._list_left(stage):
+            if self._task.stop_requested():
+                raise TaskStopped
+            if claimed := self._claim(stage, left, seen_at):
+                if not claimed[0]:
+                    self._task.tell(f"stage {self._num_stages}: {title}")
+                self._work(stage, *claimed, step)
+            else:
+                time.sleep(pause_seconds)
+                pause_seconds = min(_MAX_POLL_SECONDS, 1.5 * pause_seconds)
+        return StageMail(self._folder, stage, self._num_parts)
+
+    def _list_left(self, stage: str) -> list[int]:
+        """Return the unfinished parts, from the shard's own on, so that tasks seldom race for a claim."""
+        done = set(storage.list_names(storage.join(self._folder, "done", stage)))
+        own = self._task.shard.index * self._num_parts // self._task.num_shards
+        return [part for part in (*range(own, self._num_parts), *range(own)) if str(part) not in done]
+
+    def _claim(
+        self, stage: str, left: list[int], seen_at: dict[tuple[int, int], float]
+    ) -> tuple[int, str] | None:
+        """Claim a step that is free, or whose task is lost or slow; return its part and the claim's URL."""
+        folder = storage.join(self._folder, "claims", stage)
+        names = set(storage.list_names(folder))
+        now = time.monotonic()
+        for part in left:
+            number = next(each for each in itertools.count() if f"{part}.{each}" not in names)
+            waited_seconds = now - seen_at.setdefault((part, number), now)
+            # The wait doubles, or all tasks would repeat a step that is long by itself.
+            if number and waited_seconds < self._patience_seconds * 2 ** min(number - 1, _MAX_DOUBLINGS):
+                continue
+            url = storage.join(folder, f"{part}.{number}")
+            if storage.publish_once(url, self._task.attempt.encode(), durable=False):
+                return part, url
+        return None
+
+    def _work(self, stage: str, part: int, claim_url: str, step: Callable[[int], Letters]) -> None:
+        began = time.monotonic()
+        name = f"{part}.{self._task.attempt}"
+        url = storage.join(self._folder, "rows", stage, name)
+        done_url = storage.join(self._folder, "done", stage, str(part))
+        if storage.exists(done_url):  # NFS may have listed the folder as it was a minute ago
+            return
+        try:
+            record = {"file": name, "letters": _write_letters(url, step(part))}
+            if not storage.publish_once(done_url, storage.dump_json(record)):
+                storage.remove(url)
+        except BaseException:
+            with contextlib.suppress(OSError, StorageError):
+                storage.remove(claim_url)  # so that the next attempt need not wait
+            raise
+        self._patience_seconds = max(self._patience_seconds, STRAGGLER_FACTOR * (time.monotonic() - began))
+
+
+def _write_letters(url: str, letters: Letters) -> list[list[Any]]:
+    """Write the rows of a step, and return their topics, receivers and places."""
+    places = []
+    with storage.OutputFile(url) as file:
+        for topic, receiver, rows in letters:
+            if len(rows):
+                data = np.ascontiguousarray(rows).data.cast("B")
+                places.append([topic, receiver, file.tell(), rows.shape, rows.dtype.str, zlib.crc32(data)])
+                file.write(data)
+    return places
