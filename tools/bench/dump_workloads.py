@@ -26,9 +26,9 @@ from tokenmill import cli, recipes, storage
 from tokenmill.api.passes.runner import PassPlace
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.data.dedup import clusters, minhash, sweeps
+from tokenmill.data.dedup.clusters.stages import SharedStages
 from tokenmill.data.dedup.components import forest
 from tokenmill.data.dedup.signatures import Band, Numbering, Signatures, write_signatures
-from tokenmill.data.dedup.stages import SharedStages
 from tokenmill.data.dedup.tables import write_table
 from tokenmill.data.dedup.workloads import CLUSTERS_DIVISION, SIGNATURE_BYTES
 from tokenmill.data.document import Document

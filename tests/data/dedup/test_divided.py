@@ -11,8 +11,8 @@ import pytest
 
 from tokenmill import recipes
 from tokenmill.backends.local import LocalExecutor
-from tokenmill.data.dedup import divided, workloads
-from tokenmill.data.dedup.clusters import ClustersConfig, run_clusters
+from tokenmill.data.dedup import workloads
+from tokenmill.data.dedup.clusters import ClustersConfig, divided, run_clusters
 from tokenmill.data.dedup.components import Pairs, forest
 from tokenmill.data.dedup.signatures import Band, Numbering, Signatures, write_signatures
 from tokenmill.data.dedup.tables import read_table, write_blocks
@@ -193,5 +193,5 @@ def test_the_plan_has_shards_memory_and_scratch_space(
     assert size.num_shards == num_shards
     assert granted_resources(recipe.jobs[0], size, LocalExecutor()).memory_bytes == memory_gb * 10**9
     needs = estimate_needs(recipe, preview_recipe(recipe, run, LocalExecutor()), {}, None)
-    assert needs["join"].disk_bytes == pytest.approx(0.455e9 * gigabytes, rel=0.01)
+    assert needs["join"].disk_bytes == pytest.approx(0.705e9 * gigabytes, rel=0.01)
     (tmp_path / "signed.table").unlink()

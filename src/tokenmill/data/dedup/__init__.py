@@ -8,7 +8,7 @@
 MinHash (``minhash``) and exact hashes of contents or URLs (``exact``) differ only in their signatures, which
 ``signing`` computes and ``signatures`` stores. ``buckets`` finds pairs, ``clusters`` joins them
 (``components``) and picks ``survivors`` by ``order``, in ``sweeps`` over ranges if they are many, and
-``drop`` filters. The clustering of a large corpus is ``divided`` among shards, which share its ``stages``.
+``drop`` filters. The clustering of a large corpus is divided among shards.
 ``gang`` runs all but the filter in memory. ``workloads`` has the costs of all jobs.
 
 Repeated parts of documents follow the same scheme: ``lines``, ``sentences`` and exact ``substrings`` (by

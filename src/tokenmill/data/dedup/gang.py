@@ -1,7 +1,7 @@
 """Deduplication in the memory of a gang: no file between the documents and the clusters.
 
 Every rank hashes its share of the documents. Band by band, an all-to-all sends hashes to the rank that owns
-their range, which finds the pairs; the rest is as in ``clusters.py``. The result equals that of the
+their range, which finds the pairs; the rest is as in ``clusters``. The result equals that of the
 file-based jobs.
 """
 

@@ -172,21 +172,23 @@ def rows_of_files(kind: str, columns: int, tables: Iterable[Piece], documents: I
     # consecutive files are one search and one read in each table
     firsts = sorted(index for index in files if index - 1 not in files)
     lasts = sorted(index for index in files if index + 1 not in files)
+    spans = [(first_key(first), first_key(last + 1)) for first, last in zip(firsts, lasts, strict=True)]
     for piece in tables:
         with storage.open_input(piece.url) as file:
-            table = TableFile(file, kind, piece.url)
-            if not table.group_rows:
-                continue
-            # Of the tables of a divided job, most have other documents, and are not worth a search.
-            lowest, highest = (int(table.read(row, row + 1)[0, 0]) for row in (0, table.group_rows - 1))
-            for first, last in zip(firsts, lasts, strict=True):
-                if highest < first_key(first) or lowest >= first_key(last + 1):
-                    continue
-                start = table.first_row(0, first_key(first))
-                parts.append(table.read(start, table.first_row(0, first_key(last + 1))))
+            parts += _read_keys(TableFile(file, kind, piece.url), spans)
     rows = np.concatenate(parts)
     ordered: Rows = rows[np.lexsort((rows[:, 1], rows[:, 0]))]
     return ordered
+
+
+def _read_keys(table: TableFile, spans: Iterable[tuple[int, int]]) -> Iterator[Rows]:
+    """Yield the rows of some ranges of keys. Most tables of a divided job have none, and need no search."""
+    if not table.group_rows:
+        return
+    lowest, highest = (int(table.read(row, row + 1)[0, 0]) for row in (0, table.group_rows - 1))
+    for first, end in spans:
+        if first <= highest and lowest < end:
+            yield table.read(table.first_row(0, first), table.first_row(0, end))
 
 
 def rows_of_shard(kind: str, columns: int, tables: Iterable[Piece], task: Task) -> Rows:

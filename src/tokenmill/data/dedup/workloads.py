@@ -70,7 +70,7 @@ CLUSTERS_DIVISION = Division(
     max_shards=64,  # in each stage, every shard reads from a file of every other
     seconds_per_gb=12.0,
     memory_per_byte=80 / SIGNATURE_BYTES,
-    disk_per_byte=80 / SIGNATURE_BYTES,
+    disk_per_byte=130 / SIGNATURE_BYTES,  # if nine documents in ten are duplicates; 50 for one in four
 )
 
 # CPU seconds per GB, memory per byte, bytes written per byte

@@ -1,4 +1,9 @@
-"""Pairs to clusters and survivors; in one process, or in shards or ranks that own ranges of documents."""
+"""Pairs to clusters and survivors; in one process, or in shards or ranks that own ranges of documents.
+
+divided     the steps of the clustering in several shards
+stages      lets the shards share these steps
+pair_files  reads the pairs
+"""
 
 import contextlib
 import functools
@@ -11,9 +16,9 @@ import numpy as np
 
 from tokenmill import storage, values
 from tokenmill.data.dedup import workloads
+from tokenmill.data.dedup.clusters.divided import DividedClusters
+from tokenmill.data.dedup.clusters.pair_files import read_pairs
 from tokenmill.data.dedup.components import Pairs, components, send
-from tokenmill.data.dedup.divided import DividedClusters
-from tokenmill.data.dedup.pair_files import read_pairs
 from tokenmill.data.dedup.signatures import Ids, SignatureFiles
 from tokenmill.data.dedup.survivors import SURVIVES, Clusters, SortKeyBlocks, choose, rows_of
 from tokenmill.data.dedup.sweeps import Sweeps, range_documents

@@ -71,18 +71,18 @@ class StageMail:
         """Yield the senders in ascending order, with their rows in the order in which they were sent."""
         for url, places in itertools.groupby(self._stored.get((topic, part), ()), lambda each: each.url):
             try:
-                file: Any = storage.open_input(url)
-                with file:
-                    for place in places:
-                        rows = np.empty(place.shape, place.dtype)
-                        file.seek(place.offset)
-                        num_read = file.readinto(rows.data.cast("B"))
-                        # The kernels check no bounds.
-                        if num_read != rows.nbytes or zlib.crc32(rows.data) != place.checksum:
-                            raise self._describe_damage(url, "other bytes than were written")
-                        yield place.sender, rows
+                with storage.open_input(url) as file:
+                    yield from ((place.sender, self._read_rows(file, place)) for place in places)
             except InputError as error:
                 raise self._describe_damage(url, error.what) from error
+
+    def _read_rows(self, file: Any, place: _StoredRows) -> Array:
+        rows = np.empty(place.shape, place.dtype)
+        file.seek(place.offset)
+        num_read = file.readinto(rows.data.cast("B"))
+        if num_read != rows.nbytes or zlib.crc32(rows.data) != place.checksum:  # the kernels check no bounds
+            raise self._describe_damage(place.url, "other bytes than were written")
+        return rows
 
     def _describe_damage(self, url: str, got: str) -> StorageError:
         fix = f"cancel the run, remove the folder {self._folder}, and resume the run"

@@ -18,10 +18,10 @@ from collections.abc import Iterable, Iterator, Sequence
 import numpy as np
 
 from tokenmill import storage
+from tokenmill.data.dedup.clusters.pair_files import read_pairs
+from tokenmill.data.dedup.clusters.stages import Array, Letters, SharedStages, StageMail
 from tokenmill.data.dedup.components import Pairs, Parents, attach, flatten_range, forest
-from tokenmill.data.dedup.pair_files import read_pairs
 from tokenmill.data.dedup.signatures import Ids, SignatureFiles
-from tokenmill.data.dedup.stages import Array, Letters, SharedStages, StageMail
 from tokenmill.data.dedup.survivors import Clusters, adopt, local_clusters, merge, state_rows
 from tokenmill.data.dedup.tables import TableFile, distinct
 from tokenmill.run_folder.jobs.job import Piece, Task
