@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from tokenmill import recipes
+from tokenmill import recipes, storage
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.clusters import ClustersConfig, divided, run_clusters
@@ -179,6 +179,22 @@ def test_a_run_divides_by_itself_unless_it_began_undivided(
             (node.identity, [row for path in tables for row in read_table(str(path), "clusters").tolist()])
         )
     assert found[0] == found[1]
+
+
+@pytest.mark.not_quick
+def test_a_run_on_an_object_store(
+    tmp_path: Path, s3_base: str, shards: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_inputs(tmp_path, SHAPES["few, and an index"])
+    division = replace(workloads.CLUSTERS_DIVISION, min_bytes=1, shard_bytes=1, max_shards=2)
+    monkeypatch.setattr(run_clusters, "division", division)
+    run_recipe(load(tmp_path), s3_base, LocalExecutor())
+    folder = lay_out(load(tmp_path), s3_base)["join"].folder
+    first, second = (
+        read_table(each.url, "clusters") for each in storage.list_files(folder.at("data/clusters"))
+    )
+    assert first.tolist() + second.tolist() == cluster(shards(1))[0]["clusters"]
+    assert not storage.list_files(folder.at("progress"))
 
 
 @pytest.mark.parametrize(("gigabytes", "num_shards", "memory_gb"), [(99, 1, 2), (100, 20, 3), (5600, 64, 36)])

@@ -94,7 +94,8 @@ class DividedClusters:
         for index in range(part, len(self._pairs), self._num_parts):
             offset = 0
             for pairs in read_pairs([self._pairs[index]], self._total):
-                owners = np.searchsorted(self._bounds[1:], np.maximum(*pairs.T), side="right")
+                larger: Ids = np.maximum(*pairs.T)
+                owners = np.searchsorted(self._bounds[1:], larger, side="right")
                 starts = np.flatnonzero(np.diff(owners, prepend=-1))
                 edges = offset + np.append(starts, len(pairs))
                 found.append(
