@@ -281,6 +281,12 @@ class Observer:
             return False
         return now - since > self.lease_seconds
 
+    def find_next_expiry(self) -> float:
+        """Return the seconds until a further task counts as silent, unless it sends a heartbeat."""
+        now = self.clock()
+        left = (since + self.lease_seconds - now for _, since in self._seen.values())
+        return min((seconds for seconds in left if seconds >= 0), default=float("inf"))
+
     @contextlib.contextmanager
     def pausing(self, seconds: float) -> Iterator[None]:
         """Forget all silence if a pause takes far too long: the others may have been suspended as well."""

@@ -71,6 +71,13 @@ def test_a_heartbeat_that_a_pool_passes_on_late_expires_no_later(tmp_path, delay
     assert [observer.is_silent(0, heartbeat) for _ in range(3)] == [False, False, True]
 
 
+def test_the_next_expiry_is_that_of_a_task_which_is_not_yet_silent(tmp_path):
+    heartbeat = {"machine": "other", "state": "working", "number": 7}
+    observer = Observer(JobFolder(str(tmp_path)), "one", 60.0, iter([0.0, 10.0, 58.0, 61.0, 71.0]).__next__)
+    assert not any(observer.is_silent(task, heartbeat) for task in (0, 1))
+    assert [observer.find_next_expiry() for _ in range(3)] == [2.0, 9.0, float("inf")]
+
+
 def test_attempts_at_two_shards_may_have_one_name(tmp_path):
     writer = JournalWriter(str(tmp_path), "one", 0)
     for shard in (3, 4):

@@ -226,7 +226,10 @@ class PoolAgent:
             watch.find_abandoned()
         elif now >= self._poll_at:
             watch.poll()
-            self._poll_at = time.monotonic() + self._choose_pause()
+            pause = self._choose_pause()
+            if not self._is_large:  # a lost node of a large job would cost a poll for each of its workers
+                pause = min(pause, watch.observer.find_next_expiry() + MIN_PAUSE_SECONDS)
+            self._poll_at = time.monotonic() + pause
             if not watch.num_awaited:  # a second attempt may still hold a worker here
                 self._state.is_complete.value |= self._folder.finish(self._first.launch)
         is_busy |= self._employ(idle)
