@@ -5,7 +5,7 @@
 #     tokenmill run dpo --data ROWS --model runs/sft
 #
 # - On GPUs: --gpus 8
-# - KTO: --loss-type kto --set jobs.examples.config.kind=labelled
+# - KTO: --loss-type kto
 # - Benchmarks before and after: --suite instruct --allow-code
 name: dpo
 

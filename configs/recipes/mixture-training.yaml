@@ -11,7 +11,7 @@ name: mixture-training
 
 inputs:
   tokens: null   # token shards in a folder for each source: RUN:tokens.train
-  heldout: null  # validation token shards; those of the run, if --data names one: RUN:target-tokens.train
+  heldout: null  # validation token shards of the target: RUN:target-tokens.train
   weights: null  # RUN:fit.weights
 
 options: [minutes, seq-len, steps, lr, report-to, seed]

@@ -15,8 +15,8 @@ inputs:
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []
 
-options: [steps, lr, warmup-steps, batch-size, microbatch-size, seq-len, vocab-size, tp, pp, fsdp, save-steps,
-          report-to]
+options: [steps, lr, warmup-steps, batch-size, microbatch-size, seq-len, tp, pp, fsdp, save-steps, report-to,
+          {name: vocab-size, key: [jobs.tokenizer.config.vocab_size, jobs.train.config.model.vocab_size]}]
 
 jobs:
   tokenizer:

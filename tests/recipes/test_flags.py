@@ -18,6 +18,7 @@ from tokenmill.recipes.flags.resources import NodeFacts
 from tokenmill.recipes.flags.translation import translate_flags
 from tokenmill.recipes.keys.outline import RecipeOutline
 from tokenmill.recipes.keys.standard import ALL_OPTIONS, STANDARD_OPTIONS
+from tokenmill.recipes.loading import _TASKS
 
 GIB = 2**30
 CLUSTER = NodeFacts(cores_per_node=64, gpus_per_node=4)
@@ -80,6 +81,15 @@ SAME = {
     "sft --prompt-column 2024": "'examples.columns.prompt=\"2024\"'",
     "sft --keep-best false --optimizer.beta2 0.9": "keep_best=false optimizer.beta2=0.9",
     "sft --schedule cosine --warmup_ratio 0.1": "sft.schedule=cosine warmup_share=0.1",
+    "sft --wandb --tensorboard": "tracking.trackers=[wandb,tensorboard]",
+    "sft --tasks piqa": "benchmarks.tasks=[piqa]",
+    "sft -lr 1e-4 -tp=2 -n2": "sft.learning_rate=1e-4 parallel.tp=2 sft.tasks=2",
+    "dpo --loss-type kto": "dpo.loss=kto examples.kind=labelled",
+    "shakespeare --vocab-size 512": "tokenizer.vocab_size=512 train.config.model.vocab_size=512",
+    "chat-model --gpus 0 --ntasks 37": "budget.cpus=37",
+    "continue-pretraining --trainer.model-changes.experts.balance_loss 0.001": (
+        "jobs.train.config.trainer.model_changes.experts.balance_loss=0.001"
+    ),
     "dpo --beta 0.2 --loss_type ipo": "dpo.beta=0.2 dpo.loss=ipo",
     "grpo --reward json:dumps": "'policy.rewards=[{kind: function, function: json.dumps}]'",
     "rlhf --job sft --lr 1e-4": "sft.learning_rate=1e-4",
@@ -143,6 +153,7 @@ REFUSED = {
     "sft --epoch 2": r"did you mean --epochs 2\?",
     "sft --detatch": r"did you mean --detach\?",
     "sft --name mine": "--run-dir runs/NAME",
+    "sft --dataset_text_field body": "--prompt-column NAME",
     "sft --job sft": "no flag changes",
     "llama-8b --epochs 2": "--steps N",
     "llama-8b --model gpt2": "run continue-pretraining",
@@ -172,6 +183,16 @@ def test_set_knows_the_names_of_trl_and_sbatch():
             recipes.full_overrides("sft", [text])
 
 
+@pytest.mark.not_quick
+@pytest.mark.parametrize("task", [name for names in _TASKS for name in names.split()])
+def test_the_command_for_a_task_loads(task):
+    with pytest.raises(ConfigError) as caught:
+        recipes.find_recipe(task)
+    recipe = load(caught.value.fix.removeprefix("tokenmill run "))
+    if task == "dedup":
+        assert '"only_html": true' in json.dumps([config.plain(job.config) for job in recipe.jobs])
+
+
 def test_no_name_has_two_meanings():
     names = [each for name, option in ALL_OPTIONS.items() for each in (name, *option.aliases.split())]
     assert len(names) == len(set(names))
@@ -185,7 +206,10 @@ def test_every_declared_option_has_a_key_and_every_standard_option_a_recipe():
         fitting = {name for name, option in STANDARD_OPTIONS.items() if outline.find_targets(option)}
         used |= fitting
         for name, own in read_options(outline.values).items():
-            assert tuple(own.key.split(".")) in outline.keys if own else name in fitting, (recipe, name)
+            if own:
+                assert {tuple(key.split(".")) for key in own.keys} <= outline.keys.keys(), (recipe, name)
+            else:
+                assert name in fitting, (recipe, name)
     assert used == STANDARD_OPTIONS.keys()
 
 
@@ -224,6 +248,45 @@ def test_wrong_usage_says_what_to_type():
     assert "--keep" in invoke("run own.yaml --colour red", 2)
     assert "tokenmill run own.yaml --data a.jsonl" in invoke("run own.yaml a.jsonl", 2)
     assert "--partition NAME" in invoke("run own.yaml --data a.jsonl --nodes 2", 1)
+    assert "log file of sbatch" in invoke("run own.yaml --data a.jsonl -o slurm-%j.out", 2)
+    assert "my-secret" not in invoke("run own.yaml --hub_token my-secret", 2)
+
+
+@pytest.mark.parametrize(
+    ("keywords", "message"),
+    [
+        ({"dry_run": True}, r"tokenmill\.plan"),
+        ({"text_colum": "body"}, "did you mean text_column='body'"),
+        ({"colour": "red"}, "keep, text_column"),
+    ],
+)
+@pytest.mark.usefixtures("project")
+def test_a_wrong_keyword_is_answered_in_python(keywords, message):
+    with pytest.raises(ConfigError, match=message):
+        tokenmill.run("own.yaml", "run", **keywords)
+
+
+@pytest.mark.parametrize(
+    ("line", "is_unused"),
+    [
+        ("sft --limit 5", True),
+        ("sft --limit 5 --suite instruct", False),
+        ("sft --epochs 2 --steps 5", True),
+        ("sft --epochs 2 --steps 0", False),
+    ],
+)
+def test_a_value_that_nothing_reads_is_named(line, is_unused):
+    assert any("no effect" in note for note in recipes.replaced_mappings(*translate(line))) == is_unused
+
+
+def test_kto_leaves_the_pairs_that_a_reward_model_reads_too():
+    [job] = [job for job in load("back-to-basics --job dpo --loss-type kto").jobs if job.name == "ranked"]
+    assert config.plain(job.config)["kind"] == "preferences"
+
+
+@pytest.mark.usefixtures("project")
+def test_a_long_option_with_one_dash_is_no_short_option_with_a_value():
+    assert '"error"' in invoke("status -json", 1)
 
 
 @pytest.mark.usefixtures("project")

@@ -65,9 +65,8 @@ def test_other_keys_are_answered_with_the_full_one(text, answer):
 
 
 def test_a_short_key_of_the_benchmarks_is_named():
-    assert recipes.replaced_mappings("sft", ["limit=5", "benchmarks.limit=5", "model=m"]) == [
-        "limit is short for benchmarks.limit"
-    ]
+    overrides = ["limit=5", "benchmarks.limit=5", "model=m", "benchmarks.suite=instruct"]
+    assert recipes.replaced_mappings("sft", overrides) == ["limit is short for benchmarks.limit"]
 
 
 def test_four_gpus_are_four_ranks():

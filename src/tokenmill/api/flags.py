@@ -50,14 +50,14 @@ def resolve_flags(
 def read_keyword_flags(keywords: Mapping[str, Any]) -> list[TypedFlag]:
     """Return the flags that keywords stand for; one whose value is None is not given.
 
-    >>> [str(flag) for flag in read_keyword_flags({"lr": 1e-4, "lora": True, "data": ["a", "b"]})]
-    ['--lr 0.0001', '--lora true', '--data a b']
+    >>> [flag.words for flag in read_keyword_flags({"lr": 1e-4, "lora": True, "data": ["a", "b"]})]
+    [('0.0001',), ('true',), ('a', 'b')]
     """
     flags = []
     for name, value in keywords.items():
         items = value if isinstance(value, list | tuple) and value else [value]
         if all(isinstance(item, str | os.PathLike) for item in items):
-            flags.append(TypedFlag(name, tuple(map(os.fspath, items))))
+            flags.append(TypedFlag(name, tuple(map(os.fspath, items)), repr(value)))
         elif value is not None:
-            flags.append(TypedFlag(name, (config.format_value(value, name),)))
+            flags.append(TypedFlag(name, (config.format_value(value, name),), repr(value)))
     return flags

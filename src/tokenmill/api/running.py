@@ -137,11 +137,14 @@ def _resolve_keywords(
 ) -> list[Override]:
     """Return the overrides of those options that are not among the function's own ``keywords``."""
     own = keywords.__annotations__
+    if "dry_run" in options:
+        fix = "leave it out, and call tokenmill.plan(...), which runs nothing"
+        raise ConfigError("unknown option 'dry_run'", where=f"dry_run={options['dry_run']!r}", fix=fix)
     flags = read_keyword_flags({name: value for name, value in options.items() if name not in own})
     if not flags:
         return []
     values = load_yaml(recipes.find_recipe(recipe))
-    names = [f"--{name.replace('_', '-')}" for name in own]
+    names = [f"--{name.replace('_', '-')}" for name in (*own, "overrides", "sweep", "quiet")]
     return resolve_flags(values, flags, placement, own=names, is_plan=keywords is PlanKeywords)
 
 

@@ -25,6 +25,7 @@ _OPTION = re.compile(r"--([^\s=]+)(?:=(.*))?|-([A-Za-z])=?(\S+)?", re.DOTALL)
 _ASSIGNMENT = re.compile(r"([A-Za-z][\w.-]*)=(.*)", re.DOTALL)
 """A flag as Hydra and torchtune take it."""
 _RUN_DIR_NAMES = ("--output-dir", "--output", "--out-dir", "--out", "--save-dir", "-o")
+_LOG_FILE = re.compile(r"%[jJx]|\.(out|log)$")
 
 
 @dataclass(kw_only=True)
@@ -35,6 +36,8 @@ class SplitLine:
     flags: list[TypedFlag] = field(default_factory=list)
     arguments: list[str] = field(default_factory=list)
     own_options: tuple[str, ...] = ()
+    log_file: str = ""
+    """A value of ``--output`` that is meant as for sbatch, and not as the run folder."""
 
     def resolve(
         self, values: config.Values, placement: PlacementOptions, *, is_plan: bool
@@ -77,6 +80,8 @@ def split_words(words: Sequence[str], takes_value: Mapping[str, bool]) -> SplitL
             line.own_words += [word, *rest]
             line.arguments += rest
             break
+        if re.match(r"-\w\w", word) and find_standard_name(word[1:].partition("=")[0]):
+            word = f"-{word}"  # vLLM's -tp is not sbatch's -t with the value p
         match = _OPTION.fullmatch(word) or (_ASSIGNMENT.fullmatch(word) if line.arguments else None)
         if not match:
             line.own_words.append(word)
@@ -87,6 +92,7 @@ def split_words(words: Sequence[str], takes_value: Mapping[str, bool]) -> SplitL
         option = flag.option.replace("_", "-")
         if option in _RUN_DIR_NAMES and "--run-dir" in takes_value:
             option = "--run-dir"
+            line.log_file = next(filter(_LOG_FILE.search, attached or rest[:1]), line.log_file)
         if option not in takes_value:
             line.flags.append(flag if attached else _take_values(flag, rest, has_recipe=bool(line.arguments)))
         elif takes_value[option]:
@@ -128,6 +134,12 @@ class RecipeCommand(TokenmillCommand):
             recipe, *others = line.arguments
             example = shlex.join(["tokenmill", str(self.name), recipe, "--data", *others])
             refuse_usage(ctx, f"Inputs have flags, such as --data and --model. Try `{example}`.")
+        if line.log_file:
+            refuse_usage(
+                ctx,
+                f"--output names the run folder, but {line.log_file} looks like a log file of sbatch. "
+                "Leave it out, since `tokenmill logs RUN` shows the logs, or name the folder with --run-dir.",
+            )
         return super().parse_args(ctx, line.own_words)
 
     def invoke(self, ctx: Any) -> Any:

@@ -42,9 +42,7 @@ class SimulationOptions:
     ] = ""
     page: Annotated[
         str,
-        typer.Option(
-            "--output", "--page", metavar="FILE", help="Write the simulation as an HTML page with plots."
-        ),
+        typer.Option("--page", metavar="FILE", help="Write the simulation as an HTML page with plots."),
     ] = ""
     pilot: Annotated[
         bool,

@@ -22,6 +22,7 @@ The passes that add or complete jobs::
     samplers           the vLLM servers of a job of reinforcement learning
     editions           the defaults that are new in an edition
     divided_jobs       what is set on one job of a Bloom filter or a publication, for the others
+    kto                labelled examples for the loss ``kto``
     corpus/            the option ``language``
     run_documents      the last documents of a run in place of its folder
     budget/            the section ``budget``

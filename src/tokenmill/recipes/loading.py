@@ -31,10 +31,12 @@ from tokenmill.recipes.flags.declared import read_options
 from tokenmill.recipes.given_paths import expand_paths, resolve_data_names
 from tokenmill.recipes.given_tokenizer import use_given_tokenizers
 from tokenmill.recipes.keys.short import describe_short_keys, expand_overrides, preview_overrides
+from tokenmill.recipes.kto import label_kto_examples
 from tokenmill.recipes.overrides import (
     apply_overrides,
     apply_pending_overrides,
     describe_side_effects,
+    describe_unused_values,
     refuse_unused_minutes,
 )
 from tokenmill.recipes.references import resolve_input_references, resolve_job_references
@@ -79,12 +81,13 @@ _OTHER_NAMES = {
 _TASKS = {
     "lora peft": "sft --model MODEL --data ROWS --lora",
     "qlora": "sft --model MODEL --data ROWS --qlora",
-    "kto": "dpo --model MODEL --data ROWS --loss-type kto --examples.kind labelled",
-    "orpo simpo ipo": "dpo --model MODEL --data ROWS --loss-type {name}",
+    "kto orpo simpo ipo": "dpo --model MODEL --data ROWS --loss-type {name}",
     "ppo rloo": "rlhf --model MODEL --data ROWS --preferences PAIRS --method {name}",
     "reward reward-model": "rlhf --model MODEL --data ROWS --preferences PAIRS",
     "train pretrain pretraining gpt2": "own-model --data TEXTS",
-    "dedup deduplicate minhash filter clean crawl commoncrawl common-crawl": "web --data DOCUMENTS_OR_WARC",
+    "crawl commoncrawl common-crawl": "web --data WARC",
+    # Without the switch, plain text would be parsed as HTML, and lose what follows a "<".
+    "dedup deduplicate minhash filter clean": "web --data DOCUMENTS --only-html",
     "tokenizer": "tokens --data DOCUMENTS --vocab-size 32000",
     "generate infer inference": "batch --model MODEL --data ROWS",
 }
@@ -182,6 +185,7 @@ PASSES: tuple[Callable[[RecipeDraft], RecipeDraft], ...] = (
     # After the overrides too, and before the budget, which sizes the jobs.
     align_bloom_jobs,
     align_publishing_jobs,
+    label_kto_examples,
     # After the new defaults, which English keeps, and before the budget, which estimates a crawl's yield.
     _apply_language,
     # Before the budget, which lists the documents.
@@ -367,17 +371,18 @@ def full_overrides(
 
 
 def replaced_mappings(path: str, overrides: Sequence[str], *, after: Sequence[str] = ()) -> list[str]:
-    """Return a note for each override that drops values, changes more than its key, or has a short key.
+    """Return a note for each override that drops values, changes more or nothing, or has a short key.
 
     ``after`` has the overrides of an earlier command, whose values can be dropped too.
     """
     values = preview_overrides(config.load_yaml(find_recipe(path)), after)
     notes = []
     parsed = config.parse_overrides(overrides)
-    for given, full in zip(parsed, expand_overrides(values, parsed), strict=True):
+    expanded = expand_overrides(values, parsed)
+    for given, full in zip(parsed, expanded, strict=True):
         notes += describe_short_keys([given], [full])
         notes += describe_side_effects(values, full)
-    return notes
+    return notes + describe_unused_values(preview_overrides(values, expanded), expanded)
 
 
 def load_outline(values: config.Values) -> Recipe:

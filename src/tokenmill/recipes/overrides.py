@@ -133,6 +133,25 @@ def describe_side_effects(values: config.Values, text: str) -> list[str]:
     return notes
 
 
+def describe_unused_values(values: config.Values, overrides: Sequence[Override]) -> list[str]:
+    """Return a note for each override that has no effect in a recipe file, to which all are applied."""
+    written = dict(flatten(values.mapping, ()))
+    benchmarks = values.mapping.get("benchmarks")
+    is_unscored = isinstance(benchmarks, Mapping) and not (benchmarks.get("suite") or benchmarks.get("tasks"))
+    if any(each.path[:2] == ("sweep", "benchmarks") for each in overrides):
+        is_unscored = False
+    notes = []
+    for override in overrides:
+        *parent, name = override.path
+        if is_unscored and parent[:1] == ["benchmarks"] and name not in ("suite", "tasks"):
+            notes.append(
+                f"{override.key} has no effect, since no benchmark is scored; --suite NAME adds some"
+            )
+        elif name == "num_epochs" and (steps := written.get((*parent, "num_steps"))):
+            notes.append(f"{override.key} has no effect, since num_steps is {steps}; --steps 0 counts epochs")
+    return notes
+
+
 def describe_lost_values(overrides: Sequence[str]) -> list[str]:
     """Return a warning for each override of one command whose value a later one replaces; keys are full.
 

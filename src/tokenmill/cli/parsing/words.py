@@ -96,6 +96,8 @@ class CommandLine:
         typed, equals, value = word.partition("=")
         name = typed.replace("_", "-")
         parameter = self._known.get(name)
+        if parameter is None and f"-{name}" in self._known:  # -json is not -j with the value son
+            return self._read_option(f"-{word}", rest)
         if parameter is None and _takes_value(self._known.get(word[:2])):  # as in -n20
             return self._read_option(f"{word[:2]}={word[2:]}", rest)
         if parameter is None and word[:2] in self._known and f"-{word[2:3]}" in self._known:  # as in -fn 20

@@ -55,7 +55,7 @@ def translate_resources(
     counted = named or with_models or [job for job in jobs if _is_sharded(outline.jobs[job])] or jobs
     has_budget = "budget" in outline.values.mapping and not named
     if has_budget and request.counts:
-        overrides.append(request.translate_for_budget())
+        overrides += request.translate_for_budget()
     for name in jobs:
         job = outline.jobs.get(name, {})  # the loader adds some jobs, and refuses unknown ones
         if isinstance(job.get("resources"), str) and not named:
@@ -146,12 +146,15 @@ class _Request:
         """Return the error about these flags."""
         return ConfigError(what, where=" ".join(map(str, self.flags.values())), fix=fix)
 
-    def translate_for_budget(self) -> Override:
-        """Return the override for a recipe whose budget divides the hardware among its jobs."""
+    def translate_for_budget(self) -> list[Override]:
+        """Return the overrides for a recipe whose budget divides the hardware among its jobs."""
         changes = self.translate_counts({"layout": "gang"})
+        overrides = []
         if self.names_gpus:
-            return Override.from_value("budget.gpus", changes["gpus"] * changes.get("tasks", 1))
-        return Override.from_value("budget.cpus", changes["tasks"] * (self.cpus or 1))
+            overrides.append(Override.from_value("budget.gpus", changes["gpus"] * changes.get("tasks", 1)))
+        if "tasks" in changes and not self.wants_gpus:
+            overrides.append(Override.from_value("budget.cpus", changes["tasks"] * (self.cpus or 1)))
+        return overrides
 
     def translate_counts(self, job: Mapping[str, Any]) -> dict[str, int]:
         """Return ``tasks``, ``gpus`` and ``tasks_per_node`` of a job, as far as the flags change them."""

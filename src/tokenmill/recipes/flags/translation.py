@@ -27,6 +27,7 @@ from tokenmill.recipes.keys.standard import (
     find_standard_name,
 )
 from tokenmill.recipes.keys.walking import list_members
+from tokenmill.recipes.overrides import RECIPE_KEYS
 
 __all__: list[str] = []
 
@@ -57,6 +58,7 @@ def translate_flags(
     job_flag = resources.pop("job", None)
     jobs = job_flag.read_items() if job_flag else []
     overrides = [each for name, flag in others.items() for each in translator.translate(name, flag, jobs)]
+    overrides = _join_trackers(overrides)
     # These come last, since --tp decides how many GPUs a task of an inference job has.
     overrides += translate_resources(
         RecipeOutline(preview_overrides(values, overrides)), resources, jobs, nodes
@@ -70,6 +72,15 @@ def translate_flags(
                 fix="leave --job out; it chooses the jobs that flags apply to, and all jobs run in any case",
             )
     return overrides
+
+
+def _join_trackers(overrides: list[Override]) -> list[Override]:
+    """Return the overrides with one list of trackers, to which ``--wandb`` and its like each add."""
+    lists = [each for each in overrides if each.key == "tracking.trackers" and isinstance(each.value, list)]
+    if len(lists) < 2:
+        return overrides
+    names = list(dict.fromkeys(str(name) for each in lists for name in each.value))
+    return [*(each for each in overrides if each not in lists), Override.from_value(lists[0].key, names)]
 
 
 class _Translator:
@@ -112,8 +123,7 @@ class _Translator:
             return [self._assign(("inputs", self.inputs[name]), flag)]
         if name in STANDARD_OPTIONS and (targets := self.outline.find_targets(STANDARD_OPTIONS[name], jobs)):
             return self._translate_standard(name, flag, targets, jobs)
-        parents, dot, last = flag.name.rpartition(".")  # the name of a job may have a dash
-        key = parents + dot + last.replace("-", "_")
+        key = self._spell_key(flag.name)
         in_jobs = [
             job for job in jobs if any(path[1:2] + path[-1:] == (job, key) for path in self.outline.keys)
         ]
@@ -127,6 +137,16 @@ class _Translator:
         if len(paths[0]) == 1 or name in ("model", "data", "config") or _is_advised_against(name, paths[0]):
             raise self._refuse_unknown(name, flag)
         return [self._assign(path, flag) for path in paths]
+
+    def _spell_key(self, name: str) -> str:
+        """Return a flag's name with underscores, except in the names of jobs and inputs that have dashes."""
+        known = {*RECIPE_KEYS, *self.outline.inputs, *(part for path in self.outline.keys for part in path)}
+        parts = name.split(".")
+        for index, part in enumerate(parts):
+            # An unknown part before the last may be a job that the loader adds.
+            if part not in known and (part.replace("-", "_") in known or index == len(parts) - 1):
+                parts[index] = part.replace("-", "_")
+        return ".".join(parts)
 
     def _translate_standard(
         self, name: str, flag: TypedFlag, targets: Sequence[config.Path], jobs: Sequence[str]
@@ -181,13 +201,21 @@ class _Translator:
         near = difflib.get_close_matches(f"--{name}", set(known) - {f"--{name}"}, 1, 0.85)
         fix = find_advice(name)
         if not fix and near:
-            fix = f"did you mean {TypedFlag(near[0].lstrip('-'), flag.words)}?"
+            fix = f"did you mean {replace(flag, name=near[0].lstrip('-'))}?"
         usual = [each for each in list_flags(self.outline) if each[2:] not in RESOURCE_OPTIONS]
+        recipe = self.outline.values.mapping.get("name")
+        shown = flag.option
+        if flag.python_value:
+            shown = repr(flag.name)
+            usual = [each[2:].replace("-", "_") for each in usual]
+            if "--" in find_advice(name):
+                fix += ". In Python, --some-flag VALUE is the keyword some_flag=VALUE"
         return ConfigError(
-            f"the recipe {self.outline.values.mapping.get('name')} has no option {flag.option}",
-            where=str(flag),
+            f"the recipe {recipe} has no option {shown}",
+            where=shown,  # without the value, which may be a secret
             expected="" if fix else ", ".join([*usual, "or a flag of sbatch"]),
-            fix=fix or "add --help to see the usual options; `tokenmill fields RECIPE JOB` lists all",
+            fix=fix
+            or "`tokenmill run RECIPE --help` lists the usual options, and `tokenmill fields RECIPE JOB` all",
             tag="unknown_flag",
         )
 

@@ -21,9 +21,13 @@ class TypedFlag:
     name: str
     """Its name without the leading dashes."""
     words: tuple[str, ...] = ()
+    python_value: str = ""
+    """The ``repr`` of its value, if it was a keyword of a Python call."""
 
     def __str__(self) -> str:
-        """Return the flag as it is typed into a shell."""
+        """Return the flag as it is typed into a shell, or into Python if it came from there."""
+        if self.python_value:
+            return f"{self.name.replace('-', '_')}={self.python_value}"
         return shlex.join([self.option, *self.words])
 
     @property

@@ -68,7 +68,8 @@ class RecipeOutline:
         """Return the jobs with a role, which may be one of the groups in ``StandardOption.keys``."""
         if role == "reader":
             sources = {name: read_mapping(job, "inputs").values() for name, job in self.jobs.items()}
-            return [name for name in self.jobs if self.data_input in sources[name]]
+            readers = [name for name in self.jobs if self.data_input in sources[name]]
+            return [name for name in readers if self.kinds[name].role != "examples"]  # rows have no one text
         if role == "training":
             return [name for name, kind in self.kinds.items() if kind.is_training]
         return [name for name, kind in self.kinds.items() if role in ("*", kind.role)]

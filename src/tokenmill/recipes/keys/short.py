@@ -156,8 +156,9 @@ def _choose(keys: Sequence[OptionKey], path: config.Path, override: Override) ->
     """Return the one key that a short one fits."""
     keys = sorted(keys, key=lambda key: (not key.is_written, len(key.path)))  # the likely ones first
     found = [key.path for key in keys if _fits(path, key.path)]
-    if not found and len(path) > 1:
-        found = [(*key.path, path[-1]) for key in keys if key.is_open and _fits(path[:-1], key.path)]
+    for length in reversed(range(1, len(path))):  # no schema knows the keys below an open mapping
+        parents = [key.path for key in keys if key.is_open and _fits(path[:length], key.path)]
+        found = found or [parent + path[length:] for parent in parents]
     if len(found) == 1:
         return found[0]
     if found:

@@ -230,6 +230,7 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
     "suite": StandardOption(
         "NAME", "Benchmarks to score the model on, such as high-signal.", "benchmarks.suite", "benchmarks"
     ),
+    "tasks": StandardOption("NAMES", "Single benchmarks, such as hellaswag,piqa.", "benchmarks.tasks"),
     "report-to": StandardOption(
         "NAMES", "Trackers: wandb, tensorboard, mlflow or trackio.", "tracking.trackers", "tracker trackers"
     ),
@@ -283,29 +284,30 @@ _ADVICE = {
     "lora lora-rank lora-alpha qlora": "LoRA is for fine-tuning: tokenmill run sft --model MODEL "
     "--data ROWS --lora",
     "model": "to train an existing model on text: tokenmill run continue-pretraining --model MODEL "
-    "--data TEXTS; "
-    "to take only its tokenizer: --tokenizer MODEL",
+    "--data TEXTS; to take only its tokenizer: --tokenizer MODEL",
     "suite": "after the run: tokenmill evaluate RUN --suite NAME",
     "deepspeed zero-stage": "ZeRO is built in, and chosen by the memory that is needed; --fsdp is stage 3",
     "dp data-parallel-size": "the data parallel size follows from --gpus N, divided by --tp, --pp and --cp",
     "nproc-per-node num-processes": "--gpus-per-node N starts one process per GPU; on CPUs, --ntasks N",
     "fp16": "GPUs train in bfloat16 (--bf16), and those without it in float32",
     "load-in-8bit quantize quantization": "--qlora trains on 4-bit weights; to quantize the result: "
-    "tokenmill "
-    "export RUN model.gguf --dtype q8_0",
+    "tokenmill export RUN model.gguf --quantization q8_0",
     "packing": "leave it out: a fine-tuning packs its rows without padding wherever the model allows it",
     "completion-only-loss assistant-only-loss": "leave it out: only the assistant's tokens count in the loss",
     "resume resume-from-checkpoint": "leave it out: the same command continues a run, as does "
     "tokenmill resume RUN",
     "push-to-hub hub-model-id": "after the run: tokenmill export RUN hf://OWNER/NAME",
     "eval-dataset eval-data validation-file val-data": "--validation-share 0.1 holds out a part of "
-    "the data; to "
-    "score other rows afterwards: tokenmill evaluate RUN --tasks ROWS.jsonl",
+    "the data; to score other rows afterwards: tokenmill evaluate RUN --tasks ROWS.jsonl",
     "dataset-config subset split dataset-train-split": "add it to the input: --data "
     "'OWNER/NAME#config=SUBSET#split=SPLIT'",
     "config": "a recipe is the config file: tokenmill recipes NAME --copy mine.yaml, then tokenmill "
     "run mine.yaml",
-    "name job-name J": "a run and its SLURM jobs are named after its folder: --run-dir runs/NAME",
+    "name job-name J": "--run-dir runs/NAME names the run; the names of its SLURM jobs are fixed",
+    "text-column": "a fine-tuning takes --prompt-column NAME and --completion-column NAME; to train on plain "
+    "text: tokenmill run continue-pretraining --model MODEL --data TEXTS --text-column NAME",
+    "token hf-token hub-token": "other users can read a command line, so set the variable HF_TOKEN instead",
+    "dry-run": "leave it out: a plan runs nothing",
     "mail-user mail-type": "--notify mailto:ADDRESS",
     "array": "--ntasks N sets the number of workers, which share the input among themselves",
     "exclude x": "for a run that has begun: tokenmill nodes RUN --exclude NODES",

@@ -1,0 +1,37 @@
+"""KTO reads labelled examples, so that loss decides how a recipe's preference rows are prepared."""
+
+import logging
+from dataclasses import replace
+
+from tokenmill.recipes.draft import RecipeDraft
+from tokenmill.recipes.keys.outline import read_mapping
+from tokenmill.recipes.overrides import find_job_overrides
+
+__all__: list[str] = []
+
+_log = logging.getLogger(__name__)
+
+
+def label_kto_examples(draft: RecipeDraft) -> RecipeDraft:
+    """Prepare preference rows as labelled examples if only KTO reads them, unless the user set their kind."""
+    jobs = dict(draft.jobs)
+    for name, job in draft.jobs.items():
+        options = read_mapping(job, "config")
+        if options.get("kind") != "preferences" or draft.role_of(name) != "examples":
+            continue
+        is_given = any(keys == ("config", "kind") for keys, _ in find_job_overrides(draft, name))
+        if not is_given and _leads_only_to_kto(draft, name, frozenset()):
+            _log.warning("KTO reads labelled examples, so jobs.%s.config.kind becomes labelled", name)
+            jobs[name] = {**job, "config": {**options, "kind": "labelled"}}
+    return replace(draft, jobs=jobs)
+
+
+def _leads_only_to_kto(draft: RecipeDraft, name: str, seen: frozenset[str]) -> bool:
+    """Return whether a job trains with KTO, or all readers of its examples lead to such jobs."""
+    if name in seen:  # a cycle, which is refused when the recipe is built
+        return False
+    output = f"{name}.examples"
+    readers = [other for other, job in draft.jobs.items() if output in read_mapping(job, "inputs").values()]
+    if not readers:
+        return read_mapping(draft.jobs[name], "config").get("loss") == "kto"
+    return all(_leads_only_to_kto(draft, reader, seen | {name}) for reader in readers)
