@@ -73,6 +73,8 @@ SAME = {
     "--lora --steps 5 sft": "lora.rank=16 sft.num_steps=5",
     "sft --lora_r 8 --use_peft True": "lora.rank=8",
     "sft --lora false": "",
+    "sft --sheet Train --encoding cp1252": "examples.sheet=Train examples.encoding=cp1252",
+    "tokens --text-column body --tokenizer t.json": "tokens.text_key=body tokenizer=t.json",
     "sft --qlora": "lora.rank=16 sft.nf4=true",
     "sft --lora-target-modules q_proj v_proj": "lora.layers=[query,value]",
     "sft --max_length 4096": "examples.max_tokens=4096",

@@ -68,7 +68,7 @@ def split_words(words: Sequence[str], takes_value: Mapping[str, bool]) -> SplitL
 
     A flag takes all words up to the next option, so that the shell may expand ``--data *.jsonl``.
 
-    >>> line = split_words(["sft", "--data", "a", "b", "--dry_run", "-N2", "lr=1e-4"], {"--dry-run": False})
+    >>> line = split_words("sft --data a b --dry_run true -N2 lr=1e-4".split(), {"--dry-run": False})
     >>> line.own_words, [str(flag) for flag in line.flags]
     (['sft', '--dry-run'], ['--data a b', '-N 2', '--lr 1e-4'])
     """
@@ -97,6 +97,9 @@ def split_words(words: Sequence[str], takes_value: Mapping[str, bool]) -> SplitL
             line.flags.append(flag if attached else _take_values(flag, rest, has_recipe=bool(line.arguments)))
         elif takes_value[option]:
             line.own_words += [option, *(attached or [rest.pop(0) for _ in rest[:1]])]
+        elif line.arguments and rest[:1] in (["true"], ["True"]):  # as TRL's switches are written
+            line.own_words.append(option)
+            rest.pop(0)
         else:
             line.own_words.append("=".join([option, *attached]))
     return line

@@ -42,8 +42,13 @@ def use_given_tokenizers(draft: RecipeDraft) -> RecipeDraft:
         draft = draft.without_input(name)
         if not given:
             continue
-        # The import keeps the resources of the job that it replaces, and nothing else.
-        if unused := [each for keys, each in find_job_overrides(draft, name) if keys[:1] != ("resources",)]:
+        # The import keeps the resources of the job that it replaces, and nothing else. The reader's options
+        # describe the documents, and --text-column gives them to every job that reads those.
+        if unused := [
+            each
+            for keys, each in find_job_overrides(draft, name)
+            if keys[:1] != ("resources",) and keys[:2] != ("config", "reader")
+        ]:
             raise ConfigError(
                 "an option for training a tokenizer, though one is given",
                 where=unused[0].origin,

@@ -232,7 +232,7 @@ class TrainerConfig:
                 where="schedule.warmup_steps",
                 expected=f"at most num_steps, {self.num_steps}, even if the input size would choose more",
                 got=str(self.schedule.warmup_steps),
-                fix=f"--set jobs.JOB.config.schedule.warmup_steps={self.num_steps // 2}, or more num_steps",
+                fix=f"--warmup-steps {self.num_steps // 2}, or more --steps",
             )
         if self.mask_documents and self.parallel.compile:
             raise ConfigError(

@@ -221,6 +221,15 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
         "text-key text-field dataset-text-field",
         is_for_all=True,
     ),
+    "sheet": StandardOption(
+        "NAME", "Sheet of an Excel workbook.", "examples:reader.sheet reader:reader.sheet", is_for_all=True
+    ),
+    "encoding": StandardOption(
+        "NAME",
+        "Encoding of files that are not Unicode, such as cp1252.",
+        "examples:reader.encoding reader:reader.encoding",
+        is_for_all=True,
+    ),
     "vocab-size": StandardOption("N", "Size of the vocabulary.", "tokenizer:vocab_size training:vocab_size"),
     "language": StandardOption(
         "CODE", "Languages to keep, such as de or de,fr.", "language", "lang languages"
