@@ -90,8 +90,8 @@ def test_a_name_without_its_owner(hub: Any) -> None:
 def test_the_error_names_both_places_after_one_request(hub: Any, reply: Reply | None, got: str) -> None:
     hub.fault = lambda path, first: reply
     with pytest.raises(InputError, match="no model here") as caught:
-        path_or_hub("runs/mnie")
-    assert caught.value.expected == f"the path {Path.cwd()}/runs/mnie, or runs/mnie on the Hugging Face Hub"
+        path_or_hub("team/mnie")
+    assert caught.value.expected == f"the path {Path.cwd()}/team/mnie, or team/mnie on the Hugging Face Hub"
     assert got in caught.value.got
     assert len(hub.requests) == 1
 
@@ -101,7 +101,7 @@ def test_a_silent_hub_is_not_waited_for(hub: Any, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr("tokenmill.object_store.hub.HubStore.model_name", lambda *_: is_over.wait())
     monkeypatch.setattr("tokenmill.object_store.hub._LOOKUP_SECONDS", 0.01)
     with pytest.raises(InputError, match="no such path, and the Hub did not answer"):
-        path_or_hub("runs/mnie")
+        path_or_hub("team/mnie")
     is_over.set()
 
 
@@ -118,7 +118,7 @@ def test_offline_the_cache_of_the_hub_is_used(tmp_path: Path) -> None:
 def test_without_the_package_of_the_hub(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "huggingface_hub.constants", None)
     with pytest.raises(InputError, match=r"no such path(.|\n)*not installed(.|\n)*remote"):
-        path_or_hub("runs/mnie")
+        path_or_hub("team/mnie")
 
 
 def test_models_and_tokenizers_of_recipes(hub: Any) -> None:
@@ -138,3 +138,12 @@ def test_models_and_tokenizers_of_recipes(hub: Any) -> None:
     hub.requests.clear()
     recipes.load_recipe("pretrained", ["inputs.model=team/llama"], need_inputs=False)
     assert not hub.requests
+
+
+@pytest.mark.parametrize("text", ["runs/sft", "checkpoints/last"])
+def test_a_missing_run_is_not_looked_up_on_the_hub(hub: Any, text: str) -> None:
+    hub.commit(text, FILES)
+    with pytest.raises(InputError, match=rf"(?s)no model here.*{Path.cwd()}/{text}"):
+        path_or_hub(text)
+    assert not hub.requests
+    assert path_or_hub(f"hf.co/{text}") == f"hf://{text}"

@@ -115,8 +115,11 @@ def test_a_subset_must_be_chosen(hub):
     assert load("team/sums#config=main")
 
 
-@pytest.mark.parametrize("text", ["data/trian", "dta/train.jsonl", "./dta/train", "dta/en/train"])
+@pytest.mark.parametrize(
+    "text", ["data/trian", "mine/trian", "runs/web", "dta/train.jsonl", "./dta/train", "dta/en/train"]
+)
 def test_the_hub_is_not_asked_for_what_looks_like_a_path(text, hub):
+    Path("mine").mkdir()
     hub.commit("datasets/data/trian", {"train.jsonl": ROW})
     with pytest.raises(InputError, match=r"(?s)is not there.*check the path"):
         load(text)

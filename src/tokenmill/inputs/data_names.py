@@ -7,6 +7,7 @@ from urllib.parse import unquote
 
 from tokenmill import storage
 from tokenmill.errors import InputError, MissingExtraError, NetworkError
+from tokenmill.inputs.model_names import is_in_usual_folder
 from tokenmill.listing.options import split_options
 
 __all__: list[str] = []
@@ -26,12 +27,12 @@ since it is read as a file on the web."""
 
 
 def is_dataset_name(text: str) -> bool:
-    """Return whether a text has the form ``OWNER/NAME``, without the ending of a file.
+    """Return whether a text has the form ``OWNER/NAME``, without a file's ending or a usual folder.
 
     >>> is_dataset_name("trl-lib/Capybara"), is_dataset_name("data/train.jsonl"), is_dataset_name("./data")
     (True, False, False)
     """
-    return bool(_NAME.fullmatch(text)) and not _FILE.search(text)
+    return bool(_NAME.fullmatch(text)) and not _FILE.search(text) and not is_in_usual_folder(text)
 
 
 def resolve_dataset(text: str, name: str, where: str, home: Path) -> str:

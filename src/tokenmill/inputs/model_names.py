@@ -36,6 +36,15 @@ _QUANTIZED = re.compile(
     rf"({_WORD}/{_WORD}(?:@{_WORD})?):((?:UD-)?(?:[IT]?Q\d|B?F16|F32|MXFP4)\w*)", re.IGNORECASE
 )
 """``OWNER/NAME:QUANT``. Only names of quantizations match, so that ``RUN:job`` keeps its own error."""
+_USUAL_FOLDERS = ("runs/", "data/", "datasets/", "models/", "checkpoints/", "output/", "outputs/")
+
+
+def is_in_usual_folder(text: str) -> bool:
+    """Return whether a text is a path by its first folder, even if that folder is missing.
+
+    Typed in the wrong working directory, ``runs/web`` must not reach the Hub, where anyone may own that name.
+    """
+    return text.startswith(_USUAL_FOLDERS)
 
 
 def hub_name(text: str) -> str:
@@ -85,6 +94,14 @@ def path_or_hub(text: str, *, where: str = "", missing: str = "no model here") -
     match = _NAME.fullmatch(named)
     if match is None or match[1].endswith(_FILES) or os.path.lexists(text):
         return text
+    if is_in_usual_folder(text):
+        raise InputError(
+            missing,
+            where=where or text,
+            expected=f"the path {storage.absolute(text)}",
+            got="no such path",
+            fix="check the path, and the folder in which you give the command",
+        )
     url = _look_up(match, text, where or text, missing)
     return _find_quantized(url, quantization, where or text) if quantization else url
 
