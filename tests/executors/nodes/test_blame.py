@@ -45,6 +45,7 @@ def ranks(*outcomes, hosts=NODES, attempt="0a-s0r0", progress=()):
         ((MISTAKE, PEER, PEER), {}, ("mistake", (), False)),
         ((HANG, KILLED, HANG), {}, ("hang", ("b",), False)),
         ((WAITED, KILLED, PEER), {}, ("hang", ("b",), False)),
+        ((WAITED, {**KILLED, "exit": "Killed"}, PEER), {}, ("killed", ("b",), False)),
         ((PEER, WAITED, PEER), {}, ("hang", (), False)),
         ((PEER, KILLED, PEER), {}, ("killed", ("b",), False)),
         ((KILLED, KILLED, KILLED), {"first_nodes": ("c",)}, ("killed", ("c",), False)),

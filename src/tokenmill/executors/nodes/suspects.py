@@ -114,7 +114,8 @@ def _cause_without_error(records: Sequence[AttemptRecord], end: StepEnd, nodes: 
     suspects = first or nodes - began or silent
     is_local = is_minority(len(suspects), len(nodes)) or (len(nodes) == 1 and end.has_spare)
     waited = [record for record in records if record.failure.has_timed_out]
-    if waited and suspects <= began:
+    exited = [record for record in records if "exit" in record.stored]
+    if waited and not exited and suspects <= began:
         # In an attempt's first steps the watchdog knows no usual pace, so a collective's timeout ends a hang.
         blamed = tuple(sorted(suspects)) if is_local else ()
         return Cause(kind="hang", error=waited[0].failure.error_summary, nodes=blamed)
@@ -123,8 +124,8 @@ def _cause_without_error(records: Sequence[AttemptRecord], end: StepEnd, nodes: 
         return Cause(kind="lost", error=next(errors, "its ranks ended"))
     has_begun = bool(suspects & began)
     what = "a rank ended unexpectedly" if has_begun else "its ranks did not start"
-    if known := [record for record in records if "exit" in record.stored]:
-        what += f" (rank {known[0].rank}: {known[0].stored['exit']})"
+    if exited:
+        what += f" (rank {exited[0].rank}: {exited[0].stored['exit']})"
     return Cause(
         kind=reported or ("killed" if has_begun else "launch"),
         error=f"{what} ({end.first_exit})" if first and end.first_exit else what,
