@@ -13,7 +13,14 @@ from typer.testing import CliRunner
 
 import tokenmill
 from tokenmill import recipes
-from tokenmill.api.placement import PlacementOptions, load_placement, save_placement, use_frozen_code
+from tokenmill.api.driving import with_secrets
+from tokenmill.api.placement import (
+    PlacementOptions,
+    load_placement,
+    make_executor,
+    save_placement,
+    use_frozen_code,
+)
 from tokenmill.api.saved_command import describe_command
 from tokenmill.api.tuning.threads import choose_threads
 from tokenmill.backends.slurm.scripts.request import part_flags
@@ -223,3 +230,60 @@ def test_only_a_value_of_the_job_decides_its_threads(config, overrides, threads)
     recipe = recipes.load_recipe("own.yaml", overrides, need_inputs=False)
     chosen = choose_threads(recipe, "run", describe_command("own.yaml", overrides), 4)
     assert {job.resources.threads for job in chosen.jobs if job.entry == entry} == threads
+
+
+def test_without_a_site_jobs_get_the_pythonpath(monkeypatch):
+    monkeypatch.setenv("PATH", "")
+    plan = tokenmill.plan("words.yaml", "run", overrides=["lines=lines.jsonl"], partition="cpu")
+    [line] = [line for line in plan.jobs["split"].scripts[0].splitlines() if "#SBATCH --export" in line]
+    assert "PYTHONPATH" in line.split(",")
+
+
+def test_the_path_of_a_key_with_a_variable_is_no_secret(tmp_path, monkeypatch):
+    monkeypatch.setenv("SCRATCH", str(tmp_path))
+    Path("lab.yaml").write_text("variables: {HF_TOKEN_PATH: $SCRATCH/token}")
+    Path("token").touch()
+    executor = make_executor(PlacementOptions(site="lab.yaml"), only_look=True)
+    assert with_secrets(recipes.load_recipe("words.yaml", need_inputs=False), executor)
+
+
+@pytest.mark.parametrize("shape", [{"ntasks-per-node": "4"}, {"nodes": "2"}, {"ntasks": "4"}])
+@pytest.mark.parametrize(("gpus", "num_warnings"), [(4, 1), (8, 0)])
+def test_tasks_per_node_decide_the_nodes_as_in_the_script(shape, gpus, num_warnings):
+    job = replace(GANG, resources=replace(GANG.resources, tasks_per_node=8))
+    site = Site(name="lab", flags={**shape, "gres": f"gpu:{gpus}"})
+    assert len(describe_conflicts([job], site)) == num_warnings
+
+
+@pytest.mark.parametrize(
+    ("text", "key"),
+    [
+        ("variables: {A: '${B%/}'}", "variables.A"),
+        ("gpu_jobs: {python: $UNSET/python}", "gpu_jobs.python"),
+        ("max_time_seconds: 12h", "max_time_seconds"),
+        ("flags: {mem_per_cpu: 2G}", "flags.mem_per_cpu"),
+        ("{setup: [source $HOME/a], max_time_seconds: 3600, flags: {qos: a}}", ""),
+    ],
+)
+def test_what_older_frozen_code_reads_otherwise_is_named(text, key, monkeypatch):
+    warnings = []
+    monkeypatch.setattr("tokenmill.api.placement.warn_once", warnings.append)
+    monkeypatch.setattr("tokenmill.api.placement.lacks_module", lambda *_: True)
+    Path("lab.yaml").write_text(text)
+    use_frozen_code("run", PlacementOptions(site="lab.yaml"), "resume")
+    assert [key in line and "--update-code" in line for line in warnings] == ([True] if key else [])
+
+
+@pytest.mark.not_quick
+def test_the_frozen_command_gets_its_site_once_and_names_the_flag(fake_slurm, monkeypatch):
+    fake_slurm.configure(max_running=0)
+    Path("lab.yaml").write_text("flags: {time: 00:30:00}\n")
+    invoke(f"{RUN} --site lab.yaml --detach")
+    invoke("cancel run")
+    assert "split (12 h 0 min)" in invoke("resume run --time 12:00:00 --detach --quiet")
+    restart = mock.Mock()
+    monkeypatch.setattr("os.execve", restart)
+    for typed in (["--site", "lab.yaml"], ["--site=lab.yaml"]):
+        monkeypatch.setattr("sys.argv", ["tokenmill", "resume", "run", *typed, "--detach"])
+        use_frozen_code("run", PlacementOptions(site="lab.yaml"), "resume")
+        assert restart.call_args.args[1][-4:] == ["run", "--detach", "--site", f"{Path.cwd()}/lab.yaml"]

@@ -67,6 +67,7 @@ from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.estimate import JobEstimate
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.executors.sites import fabric_settings
+from tokenmill.executors.sites.expansion import predict_variables
 from tokenmill.executors.sites.user_settings import with_user_secrets
 from tokenmill.inputs.edits import follow_edits
 from tokenmill.inputs.task_limit import describe_task_limits
@@ -350,7 +351,7 @@ def with_secrets(recipe: Recipe, executor: Executor) -> Recipe:
         ConfigError: a file is missing, empty, or readable by others, or a variable of the site is a secret.
     """
     site = site_of(executor)
-    secrets.check_variables(site.variables, f"site {site.name}")
+    secrets.check_variables(predict_variables(site.variables), f"site {site.name}")
     files = secrets.merged(recipe.secrets, site.secrets)
     if ExecutorAdapter(executor).site:  # the tasks of other executors inherit this environment
         files = with_user_secrets(files, site)

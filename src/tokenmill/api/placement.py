@@ -25,6 +25,7 @@ from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.frozen.snapshot import lacks_module
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.sites import command_line
+from tokenmill.executors.sites.conflicts import describe_older_reading
 from tokenmill.executors.sites.site import Site, site_file_values
 from tokenmill.executors.sites.user_settings import with_user_settings
 from tokenmill.executors.worker import redactor
@@ -211,14 +212,17 @@ def _check_options(placement: PlacementOptions, cls: Any) -> None:
 def load_placed_site(placement: PlacementOptions) -> Site | None:
     """Return the site of a placement with its options of ``sbatch``; None if it is not on a cluster.
 
-    SLURM without a site file gets an empty site, which leaves all choices to the cluster.
+    SLURM without a site file gets a site that leaves all choices to the cluster.
 
     Raises:
         ConfigError: there is no such site, or its file is wrong.
     """
     if not (placement.site or placement.sbatch_options or placement.executor == SlurmExecutor.name):
         return None
-    site = recipes.load_site(placement.site) if placement.site else Site(name="default")
+    if placement.site:
+        site = recipes.load_site(placement.site)
+    else:  # packages of `module load` or `pip install --target` are not frozen with the user's own modules
+        site = Site(name="default", environment=("PYTHONPATH",))
     return command_line.with_options(site, _select_set_options(placement))
 
 
@@ -383,9 +387,20 @@ def use_frozen_code(run_dir: str, placement: PlacementOptions, command: str) -> 
     if placement.site:
         # the name of a site may be of a file in the checkout, which the frozen code does not know
         site = storage.absolute(recipes.find("site", placement.site, "slurm"))
+        _warn_of_older_code(run_dir, site)
         restart_frozen(run_dir, command, ["--site", site])
     elif words or placement.executor_name == SlurmExecutor.name:
         restart_frozen(run_dir, command)
+
+
+def _warn_of_older_code(run_dir: str, site: str) -> None:
+    """Say where the run's frozen code reads a site's file otherwise than this release and its plans do."""
+    clauses = describe_older_reading(config.load_yaml(site).mapping)
+    if clauses and lacks_module(run_dir, command_line.__name__):
+        warn_once(
+            f"{site}: the run's frozen code is from an earlier release, which {', and '.join(clauses)}. "
+            f"For today's code: tokenmill resume {shlex.quote(run_dir)} --update-code"
+        )
 
 
 def _warn_of_queued_jobs(run_dir: str, placement: PlacementOptions) -> None:

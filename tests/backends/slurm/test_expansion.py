@@ -120,12 +120,15 @@ def test_paths_are_expanded_once_and_controllers_get_their_variables(load):
     [
         ({"python": "$MISSING/python"}, "MISSING is not set\n.*line 1: python"),
         ({"variables": {"A": "${SCRATCH%/}"}}, "does not expand this form"),
+        ({"account": "$SBATCH_ACCOUNT"}, "jobs do not get .SBATCH_ACCOUNT"),
+        ({"account": "$SLURM_ACCOUNT"}, "jobs do not get .SLURM_ACCOUNT"),
         ({"variables": {"A": "$B", "B": "$A"}}, "circle"),
         ({"variables": {"A": "$HF_TOKEN"}}, "holds a secret"),
         ({"secrets": {"HF_TOKEN": "$HF_TOKEN"}}, "holds a secret"),
     ],
 )
 def test_refusals(load, monkeypatch, values, message):
+    monkeypatch.setenv("SBATCH_ACCOUNT", "lab")
     monkeypatch.setenv("HF_TOKEN", "made-up-value-for-a-test")
     with pytest.raises(ConfigError, match=message):
         with_user_settings(load(**values))

@@ -191,5 +191,15 @@ def restart_frozen(run_url: str, command: str, options: Sequence[str] = ()) -> N
     variables = worker.variables() | {"PYTHONPATH": worker.python_path(path)}
     variables[CONFIRMED_VARIABLE] = os.path.realpath(storage.absolute(run_url))
     arguments = [word for word in sys.argv[1:] if word != TRUST_OPTION]  # earlier releases do not know it
-    words = python_command("-u", "-m", "tokenmill.cli", *arguments, *options)
+    words = python_command("-u", "-m", "tokenmill.cli", *_without_options(arguments, options), *options)
     os.execve(sys.executable, words, variables)  # noqa: S606
+
+
+def _without_options(arguments: Sequence[str], options: Sequence[str]) -> list[str]:
+    """Drop the typed values that ``options`` replace, since an option that is given twice gets a warning."""
+    names = {name for name, value in itertools.pairwise(options) if not value.startswith("-")}
+    return [
+        word
+        for before, word in itertools.pairwise(["", *arguments])
+        if before not in names and word.partition("=")[0] not in names
+    ]

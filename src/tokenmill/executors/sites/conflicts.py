@@ -6,20 +6,23 @@ does not matter whether a value came from the recipe, from ``--set`` or from an 
 
 import math
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
 
+from tokenmill.differences import flatten
 from tokenmill.errors import ConfigError
 from tokenmill.executors.sites.command_line import read_options
-from tokenmill.executors.sites.expansion import find_unset_references
+from tokenmill.executors.sites.expansion import find_unset_references, list_expanded_keys
 from tokenmill.executors.sites.flags import GPUS, MEMORY, Flags, canonical_name, with_dashes
 from tokenmill.executors.sites.site import Site
 from tokenmill.html import units
-from tokenmill.quantities import parse_duration, parse_size
+from tokenmill.quantities import classify_field, parse_duration, parse_size
 from tokenmill.run_folder.jobs.job import GangPart, Job, Resources
 
 __all__: list[str] = []
 
 _MAX_SHOWN = 4
+_REQUEST_FLAGS = {"time", "cpus-per-task", "cpus-per-gpu", "ntasks", *MEMORY, *GPUS}
 
 
 def describe_conflicts(jobs: Sequence[Job], site: Site) -> list[str]:
@@ -31,6 +34,25 @@ def describe_conflicts(jobs: Sequence[Job], site: Site) -> list[str]:
         for unset, name in find_unset_references(site.variables).items()
     ]
     return [*_describe_replaced_requests(jobs, site), *_describe_options(jobs, site), *lines]
+
+
+def describe_older_reading(values: Mapping[str, Any]) -> list[str]:
+    """Return what a release from before units and variables in sites does with a site's file."""
+    with_units = []
+    requests = []
+    for keys, value in flatten(values, enters_list=bool):
+        dotted = ".".join(map(str, keys))
+        name = dotted.rpartition(".")[2]
+        if classify_field(name) and isinstance(value, str):
+            with_units.append(dotted)
+        if "flags" in keys and value and canonical_name(name.replace("_", "-"), value) in _REQUEST_FLAGS:
+            requests.append(dotted)
+    clauses = {
+        "does not expand {}": list_expanded_keys(values),
+        "refuses the units in {}": with_units,
+        "lets {} replace the requests of jobs without a warning": requests,
+    }
+    return [clause.format(_join(keys)) for clause, keys in clauses.items() if keys]
 
 
 def _join(names: Sequence[str]) -> str:
@@ -101,7 +123,8 @@ def _find_replaced(name: str, flags: Flags, job: Job, part: GangPart) -> str:
     if value and canonical_name(name, value) in GPUS and part.gpus:
         num_gpus = part.ranks * part.gpus
         return "" if _count_gpus(name, flags, job, part) == num_gpus else units.counted(num_gpus, "GPU")
-    if value and name == "ntasks" and job.layout == "gang" and _read_number(value) != part.ranks:
+    is_spread = job.layout == "gang" and not job.resources.tasks_per_node
+    if value and name == "ntasks" and is_spread and _read_number(value) != part.ranks:
         return units.counted(part.ranks, "task")
     return ""
 
@@ -114,7 +137,9 @@ def _read_number(value: object) -> int:
 
 def _count_nodes(flags: Flags, job: Job, part: GangPart) -> int:
     """Return the nodes that the site or the job fixes; 0 if neither does."""
-    per_node = _read_number(flags.get("ntasks-per-node")) or job.resources.tasks_per_node
+    if job.resources.tasks_per_node:  # the script then sets nodes and tasks, whatever the site says
+        return math.ceil(part.ranks / job.resources.tasks_per_node)
+    per_node = _read_number(flags.get("ntasks-per-node"))
     return _read_number(flags.get("nodes")) or (math.ceil(part.ranks / per_node) if per_node else 0)
 
 

@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from tokenmill import environment
+from tokenmill.differences import flatten
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.secrets import secret_values
 from tokenmill.values import Place
@@ -28,6 +29,8 @@ _NOTATION = re.compile(
 )
 _OF_THE_JOB = re.compile(r"SLURMD?_\w+|HOSTNAME|\w+_VISIBLE_DEVICES")
 """Variables whose values in the submitting process would be wrong in a job."""
+_CLIENT_OPTION = re.compile(r"SBATCH_\w+|SLURM_ACCOUNT")
+"""Variables that are kept from ``sbatch``, since they would override a script."""
 _ORIGINAL = "TOKENMILL_ORIGINAL_"
 """Prefix under which a job keeps the value that a variable had before the site extended it."""
 _SECTION = r"((cpu_jobs|gpu_jobs|controllers|sections\..+)\.)?"
@@ -262,6 +265,17 @@ def _map_paths(value: Any, place: Place, change: Callable[[str, Place], str]) ->
     return match[1] + change(match[2], place) if match else value
 
 
+def _refuse_client_options(text: str, where: Place) -> None:
+    for each in _list_references(text, where):
+        if _CLIENT_OPTION.fullmatch(each.name):
+            raise ConfigError(
+                f"jobs do not get ${each.name}, so the job that continues a run could not read this site",
+                where=str(where),
+                got=text,
+                fix="write out the value, or use a variable of another name",
+            )
+
+
 def expand_paths(
     values: Mapping[str, Any], variables: Mapping[str, str], place: Place
 ) -> tuple[dict[str, Any], list[str]]:
@@ -281,6 +295,7 @@ def expand_paths(
                 fix = "write the path without it, since paths are expanded before a job starts"
             raise ConfigError(f"the variable {name} is not set", where=str(where), got=text, fix=fix)
 
+        _refuse_client_options(text, where)
         needed.extend(name for name in _list_needed(text, where) if name != "HOME")  # all jobs get HOME
         return _expand(text, known, refuse)
 
@@ -290,3 +305,13 @@ def expand_paths(
 def escape_paths(values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the values of a loaded site for a file, whose paths must not be expanded a second time."""
     return dict(_map_paths(values, Place(""), lambda text, _: text.replace("$", "$$")))
+
+
+def list_expanded_keys(values: Mapping[str, Any]) -> list[str]:
+    """Return the dotted keys of a site's file in which variables are expanded."""
+    escaped = dict(flatten(escape_paths(values)))
+    return [
+        ".".join(map(str, keys))
+        for keys, value in flatten(values)
+        if value != escaped[keys] or (keys[:1] == ("variables",) and _NOTATION.search(str(value)))
+    ]

@@ -140,9 +140,8 @@ def _run_sbatch(arguments: Sequence[str], env: dict[str, str]) -> str:
     # submitit has no timeout, and a hung sbatch must be dead before the script is submitted again
     timeout = shutil.which("timeout", path=os.defpath) or "timeout"
     check_programs(["sbatch", timeout])
-    sbatch = (
-        shutil.which("sbatch") or "sbatch"
-    )  # on a node it may be only on the PATH that the site has extended
+    # On a node it may be only on the PATH that the site has extended.
+    sbatch = shutil.which("sbatch") or "sbatch"
     command = [timeout, "--signal=KILL", f"{COMMAND_SECONDS:g}", sbatch, *arguments]
     try:
         with contextlib.redirect_stderr(io.StringIO()):  # submitit also prints the error that it raises
