@@ -39,9 +39,9 @@ from tokenmill.operations.planning.needs import estimate_needs
 from tokenmill.operations.tables import print_table
 from tokenmill.recipes.custom_layers import check_stored_layers
 from tokenmill.recipes.draft import is_shipped
+from tokenmill.recipes.keys.written import find_origin, is_overridden
 from tokenmill.recipes.loading import read_draft
 from tokenmill.recipes.role_checks import check_job, estimate_import, estimate_job, is_planned
-from tokenmill.recipes.written import find_origin, is_overridden
 from tokenmill.run_folder.files.paths import has_manifest, is_job, is_run
 from tokenmill.run_folder.graph import Node, lay_out, source_of
 from tokenmill.run_folder.jobs.hardware import Hardware, read_run_hardware

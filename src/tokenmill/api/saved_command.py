@@ -17,7 +17,7 @@ from tokenmill import config, recipes, storage
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inputs.finder import HOME, use_input_home
 from tokenmill.recipes.draft import is_shipped
-from tokenmill.recipes.given_paths import expand_override_paths, pin_paths
+from tokenmill.recipes.given_inputs.paths import expand_override_paths, pin_paths
 from tokenmill.recipes.keys.short import preview_overrides
 from tokenmill.recipes.overrides import describe_lost_values
 from tokenmill.recipes.upgrades import load_for_run

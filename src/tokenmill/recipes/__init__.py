@@ -15,9 +15,7 @@
 
 The passes that add or complete jobs::
 
-    given_paths        ``~``, ``$VAR`` and the names of data sets; ``input_hints`` says how to give an input
-    run_models         the model or the tokenizer of a run in place of its folder
-    token_inputs       the same for token shards, with their held-out shards and their vocabulary
+    given_inputs/      variables, names on the Hub and the folders of runs, as the user has typed them
     benchmarks         the section ``benchmarks``, with ``benchmarks_config`` and ``preflight``
     samplers           the vLLM servers of a job of reinforcement learning
     editions           the defaults that are new in an edition

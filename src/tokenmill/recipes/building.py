@@ -16,7 +16,7 @@ from tokenmill.config import Place
 from tokenmill.inputs.finder import InputFinder, check_files
 from tokenmill.recipes import given_tokenizer
 from tokenmill.recipes.draft import JobValues, RecipeDraft
-from tokenmill.recipes.input_hints import describe_inputs
+from tokenmill.recipes.given_inputs.hints import describe_inputs
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.ports import Ports, check_port, declare_kind, ports_of
 from tokenmill.run_folder.jobs.sizes import leave_open

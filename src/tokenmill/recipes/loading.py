@@ -28,7 +28,9 @@ from tokenmill.recipes.external_models import (
     with_import_memory,
 )
 from tokenmill.recipes.flags.declared import read_options
-from tokenmill.recipes.given_paths import expand_paths, resolve_data_names
+from tokenmill.recipes.given_inputs.models import use_models_of_runs
+from tokenmill.recipes.given_inputs.paths import expand_paths, resolve_data_names
+from tokenmill.recipes.given_inputs.token_shards import use_shards_of_runs
 from tokenmill.recipes.given_tokenizer import use_given_tokenizers
 from tokenmill.recipes.keys.short import describe_short_keys, expand_overrides, preview_overrides
 from tokenmill.recipes.overrides import (
@@ -40,13 +42,11 @@ from tokenmill.recipes.overrides import (
 from tokenmill.recipes.references import resolve_input_references, resolve_job_references
 from tokenmill.recipes.robots import add_robots_jobs
 from tokenmill.recipes.run_documents import use_last_documents, warn_of_uncleaned_inputs
-from tokenmill.recipes.run_models import use_models_of_runs
 from tokenmill.recipes.samplers import add_sampler_jobs
 from tokenmill.recipes.scorers import with_scorer_workloads
 from tokenmill.recipes.sweep.gathering import without_stars
 from tokenmill.recipes.sweep.members import load_sweep
 from tokenmill.recipes.sweep.section import overrides_of_mapping, read_section
-from tokenmill.recipes.token_inputs import use_shards_of_runs
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.jobs.tracking import TrackingConfig
 from tokenmill.run_folder.secrets.declared import build_redactor

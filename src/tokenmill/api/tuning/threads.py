@@ -14,8 +14,8 @@ from tokenmill.api.saved_command import SavedCommand
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.keys.short import expand_overrides, preview_overrides
+from tokenmill.recipes.keys.written import find_origin, has_value, is_overridden
 from tokenmill.recipes.references import resolve_job_references
-from tokenmill.recipes.written import find_origin, has_value, is_overridden
 from tokenmill.run_folder.changes import is_fresh
 from tokenmill.run_folder.files.paths import has_manifest, is_job
 from tokenmill.run_folder.graph import Node, lay_out

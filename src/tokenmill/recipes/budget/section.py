@@ -22,7 +22,7 @@ from tokenmill.recipes.budget.config import BudgetConfig
 from tokenmill.recipes.budget.split import StageSizes, split_budget
 from tokenmill.recipes.budget.text import Reading, TextAmount, amount_of, reading_of, rounded
 from tokenmill.recipes.draft import JobValues, RecipeDraft, paths_of
-from tokenmill.recipes.input_hints import describe_inputs
+from tokenmill.recipes.given_inputs.hints import describe_inputs
 from tokenmill.run_folder.graph import source_of
 from tokenmill.run_folder.jobs.budget import BudgetSplit, BudgetStage
 from tokenmill.run_folder.jobs.job import Recipe

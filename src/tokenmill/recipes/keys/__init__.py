@@ -7,6 +7,7 @@ standard         the options that have one name in every recipe
 outline          finds their keys in a recipe
 short            completes a short key
 block_defaults   the defaults that a new run gives its blocks
+written          whether the user has written the value of a key
 """
 
 __all__: list[str] = []
