@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 import tokenmill
+from tokenmill import storage
 from tokenmill.api.saved_command import load_changed, read_command
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inputs.data_names import resolve_dataset
@@ -65,7 +66,8 @@ def test_only_options_that_hold_paths_are_expanded(data):
     options = "{reader: {text_key: $DATA}, blocks: [{kind: toxic_words, list_path: ~/data/a.jsonl}]}"
     [job] = load_recipe("read.yaml", [f"jobs.read.config={options}"], need_inputs=False).jobs
     assert job.config["reader"]["text_key"] == "$DATA"
-    assert job.config["blocks"][0]["list_path"] == f"{data}/a.jsonl"
+    assert job.config["blocks"][0]["list_path"] == "~/data/a.jsonl"  # as in released identities
+    assert storage.read_bytes(job.config["blocks"][0]["list_path"]) == ROW
     jobs = load_recipe("publish", ["jobs.publish.config.folder=$DATA/out"], need_inputs=False).jobs
     assert {job.config["folder"] for job in jobs[-3:]} == {f"{data}/out"}
 

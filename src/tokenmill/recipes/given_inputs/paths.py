@@ -84,9 +84,11 @@ def _expand(value: Any, keys: config.Path, jobs: Jobs, place: Place) -> Any:
         return {key: _expand(item, (*keys, str(key)), jobs, place.at(key)) for key, item in value.items()}
     if isinstance(value, list | tuple):
         return type(value)(_expand(item, keys, jobs, place.at(index)) for index, item in enumerate(value))
-    if isinstance(value, str) and keys and _holds_path(keys, jobs):
-        return expand_path(value, str(place))
-    return value
+    if not isinstance(value, str) or not keys or not _holds_path(keys, jobs):
+        return value
+    if keys[0] in ("jobs", "new_tokens") and value.startswith("~/") and "$" not in value:
+        return value  # it is in the identities of released runs as it was typed, and ``storage`` reads it
+    return expand_path(value, str(place))
 
 
 def _holds_path(keys: config.Path, jobs: Jobs) -> bool:
