@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from unittest import mock
 
-from bench.dump_workloads import RECORD_STEPS, Measurement, load
+from bench.dump_workloads import DUPLICATE_SHARE, NUM_CLUSTER_SHARDS, RECORD_STEPS, Measurement, load
 from lib.program import Row, new_row
 
 from tokenmill.backends.slurm.executor import SlurmExecutor
@@ -120,6 +120,7 @@ class Planner:
         moved = self._measured.cluster_traffic * num_bytes
         hours += moved / SHARED_BYTES_PER_SECOND / 3600
         unit = f"h with {moved / 1e12:.1f} TB at {SHARED_BYTES_PER_SECOND / 1e9:g} GB/s for all its nodes"
+        unit += f", as in {NUM_CLUSTER_SHARDS} shards with {DUPLICATE_SHARE:.0%} duplicates"
         self.rows.append(new_row(f"{title} and its traffic", hours, unit, 2, at_most=MAX_HOURS))
         scratch = self._measured.cluster_scratch * num_bytes / 1e12
         declared = round(estimate_folder_scratch(job, num_bytes) / 1e12, 2)
