@@ -80,22 +80,26 @@ def lay_out(recipe: Recipe, run_url: str) -> dict[str, Node]:
         begun = _with_earlier_values(job, identify, earlier)
         identity = identify(begun)
         folder = JobFolder(locate_job_folder(run_url, _name_folder(job, identity)))
-        begun = _with_recorded_division(begun, folder.url)
+        begun = _with_recorded_division(begun, folder)
         nodes[job.name] = Node(
             job=begun, identity=identity, folder=folder, sources=sources, parents=recipe.parents(job)
         )
     return nodes
 
 
-def _with_recorded_division(job: Job, job_url: str) -> Job:
-    """Return the job with the division that it began with, so that a repair writes the same files.
+def _with_recorded_division(job: Job, folder: JobFolder) -> Job:
+    """Return the job with the division that it began with, so that a repair or repetition has the same files.
 
     A job of an earlier release has none, and its queued tasks may run code that cannot share the work.
     """
-    if job.declared_kind and job.declared_kind.division and is_job(job_url):
+    if job.declared_kind and job.declared_kind.division:
         with contextlib.suppress(TokenmillError):  # `verify` reports a damaged record
-            division = JobFolder(job_url).job.kind.division
-            return replace(job, declared_kind=replace(job.declared_kind, division=division))
+            url = folder.url
+            if not is_job(url) and (original := find_original(folder.run_url)):
+                url = locate_job_folder(original, folder.folder_name)
+            if is_job(url):
+                division = JobFolder(url).job.kind.division
+                return replace(job, declared_kind=replace(job.declared_kind, division=division))
     return job
 
 
@@ -265,7 +269,7 @@ def _with_kind(node: Node) -> Node:
     if job.declared_kind:
         return node
     job = replace(job, declared_kind=declare_kind(job.entry, job.config, None))
-    return replace(node, job=_with_recorded_division(job, node.folder.url))
+    return replace(node, job=_with_recorded_division(job, node.folder))
 
 
 def _describe_places(recipe: Recipe, run_url: str, before: Mapping[str, Any]) -> dict[str, Any]:

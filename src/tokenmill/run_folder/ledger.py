@@ -626,6 +626,8 @@ class JobFolder:
         if storage.exists(self.at(name)):
             if name == MANIFEST_JSON:
                 end_restoring(self.url)
+                # A late attempt may have published a step whose rows were removed with the others.
+                self._remove_stage_files("done", "claims")
             storage.write_atomic(self.at("withdrawn", name), storage.read_bytes(self.at(name)))
             storage.remove(self.at(name))
 
@@ -693,11 +695,13 @@ class JobFolder:
     def _remove_stages(self) -> None:
         """Free the scratch space of a divided job. The records go first, since a repair would trust them."""
         if self.job.kind.division and (self.num_shards() or 0) > 1:
-            remover = Remover(self.url)
-            for path in (f"{STAGES_FOLDER}/{kind}" for kind in ("done", "rows", "claims")):
-                for stage in storage.list_names(self.at(path)):
-                    remover.remove_tree(f"{path}/{stage}")
-            remover.remove_tree(STAGES_FOLDER)
+            self._remove_stage_files("done", "rows", "claims")
+            Remover(self.url).remove_tree(STAGES_FOLDER)
+
+    def _remove_stage_files(self, *kinds: str) -> None:
+        for kind in kinds:
+            for stage in storage.list_names(self.at(STAGES_FOLDER, kind)):
+                Remover(self.url).remove_tree(f"{STAGES_FOLDER}/{kind}/{stage}")
 
 
 def open_job_folder(task: Task) -> JobFolder:

@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -21,11 +22,14 @@ from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.preview import preview_recipe
 from tokenmill.executors.planning.forecast import Forecast, granted_resources
 from tokenmill.operations.planning.needs import estimate_needs
+from tokenmill.operations.repeating import begin_repetition, compare_results
+from tokenmill.operations.verify import repair, verify
 from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding, Task, TaskStopped
 from tokenmill.telemetry import Counters, Report
 
 SIZE = 120
+HALVES = replace(workloads.CLUSTERS_DIVISION, min_bytes=1, shard_bytes=1, max_shards=2)
 CHANCE = np.random.default_rng(0)
 CHAIN = np.stack([np.arange(SIZE - 1), np.arange(1, SIZE)], axis=1)
 SHAPES = {
@@ -182,12 +186,44 @@ def test_a_run_divides_by_itself_unless_it_began_undivided(
 
 
 @pytest.mark.not_quick
+def test_a_repetition_has_the_files_of_an_undivided_original(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_inputs(tmp_path, SHAPES["few, and an index"])
+    old, new = str(tmp_path / "old"), str(tmp_path / "new")
+    monkeypatch.setattr(run_clusters, "division", None)
+    run_recipe(load(tmp_path), old, LocalExecutor())
+    monkeypatch.setattr(run_clusters, "division", HALVES)
+    begin_repetition(old, new)
+    run_recipe(load(tmp_path), new, LocalExecutor())
+    assert [port.different for port in compare_results(old, new)] == [(), ()]
+
+
+@pytest.mark.not_quick
+def test_a_repair_does_not_trust_the_record_of_a_late_attempt(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_inputs(tmp_path, SHAPES["few, and an index"])
+    run = tmp_path / "run"
+    monkeypatch.setattr(run_clusters, "division", HALVES)
+    with mock.patch.object(storage, "publish_once", wraps=storage.publish_once) as publish:
+        run_recipe(load(tmp_path), str(run), LocalExecutor())
+    # A frozen worker wakes and publishes its step, whose rows were removed with all others.
+    storage.publish_once(*next(call.args for call in publish.mock_calls if "stages/done" in call.args[0]))
+    [table] = run.glob("jobs/join-*/data/clusters/00001*")
+    before = table.read_bytes()
+    table.unlink()
+    repair(str(run), verify(str(run)).damages, LocalExecutor())
+    run_recipe(load(tmp_path), str(run), LocalExecutor())
+    assert [path.read_bytes() for path in table.parent.glob("00001*")] == [before]
+
+
+@pytest.mark.not_quick
 def test_a_run_on_an_object_store(
     tmp_path: Path, s3_base: str, shards: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_inputs(tmp_path, SHAPES["few, and an index"])
-    division = replace(workloads.CLUSTERS_DIVISION, min_bytes=1, shard_bytes=1, max_shards=2)
-    monkeypatch.setattr(run_clusters, "division", division)
+    monkeypatch.setattr(run_clusters, "division", HALVES)
     run_recipe(load(tmp_path), s3_base, LocalExecutor())
     folder = lay_out(load(tmp_path), s3_base)["join"].folder
     first, second = (
