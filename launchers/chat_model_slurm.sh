@@ -6,9 +6,8 @@ set -eu
 [ $# -ge 7 ] || { echo "usage: $0 SITE RUN_DIR GPUS HOURS DOCUMENTS CONVERSATIONS PREFERENCES [OPTION...]" >&2; exit 2; }
 site=$1 run=$2 gpus=$3 hours=$4 documents=$5 conversations=$6 preferences=$7
 shift 7
-set -- chat-model --run-dir "$run" --executor slurm --site "$site" --set "budget.gpus=$gpus" --set "budget.hours=$hours" \
-    --set "inputs.documents=$documents" --set "inputs.conversations=$conversations" \
-    --set "inputs.preferences=$preferences" "$@"
+set -- chat-model --run-dir "$run" --site "$site" --gpus "$gpus" --hours "$hours" \
+    --data "$documents" --conversations "$conversations" --set "inputs.preferences=$preferences" "$@"
 
 tokenmill plan "$@"
 tokenmill run "$@"

@@ -5,6 +5,5 @@ set -eu
 [ $# -ge 2 ] || { echo "usage: $0 CRAWL LANGUAGE_MODEL [RUN_DIR]" >&2; exit 2; }
 run=${3:-runs/fineweb}
 
-tokenmill run fineweb --run-dir "$run" --executor processes \
-    --set "inputs.crawl=$1" --set "inputs.language_model=$2"
+tokenmill run fineweb --run-dir "$run" --executor processes --data "$1" --language-model "$2"
 tokenmill inspect "$run"

@@ -4,8 +4,7 @@
 set -eu
 [ $# -eq 4 ] || { echo "usage: $0 SITE RUN_DIR CRAWL LANGUAGE_MODEL" >&2; exit 2; }
 site=$1 run=$2
-set -- fineweb --run-dir "$run" --executor slurm --site "$site" \
-    --set "inputs.crawl=$3" --set "inputs.language_model=$4"
+set -- fineweb --run-dir "$run" --site "$site" --data "$3" --language-model "$4"
 
 tokenmill plan "$@"
 tokenmill run "$@"

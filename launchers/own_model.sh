@@ -5,5 +5,5 @@ set -eu
 [ $# -ge 1 ] || { echo "usage: $0 INPUT [RUN_DIR]" >&2; exit 2; }
 run=${2:-runs/own-model}
 
-tokenmill run own-model --run-dir "$run" --executor processes --set "inputs.documents=$1"
+tokenmill run own-model --run-dir "$run" --executor processes --data "$1"
 tokenmill inspect "$run"

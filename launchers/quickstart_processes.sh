@@ -5,4 +5,4 @@ set -eu
 [ $# -ge 3 ] || { echo "usage: $0 CRAWL ITEMS LANGUAGE_MODEL [RUN_DIR]" >&2; exit 2; }
 
 tokenmill run quickstart --run-dir "${4:-runs/quickstart}" --executor processes \
-    --set "inputs.crawl=$1" --set "inputs.items=$2" --set "inputs.language_model=$3"
+    --data "$1" --items "$2" --language-model "$3"

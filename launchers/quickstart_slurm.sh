@@ -5,8 +5,7 @@ set -eu
 [ $# -eq 5 ] || { echo "usage: $0 SITE RUN_DIR CRAWL ITEMS LANGUAGE_MODEL" >&2; exit 2; }
 site=$1 run=$2
 shift 2
-set -- quickstart --run-dir "$run" --executor slurm --site "$site" \
-    --set "inputs.crawl=$1" --set "inputs.items=$2" --set "inputs.language_model=$3"
+set -- quickstart --run-dir "$run" --site "$site" --data "$1" --items "$2" --language-model "$3"
 
 tokenmill plan "$@"
 tokenmill run "$@"

@@ -1,4 +1,4 @@
-# Workers in an Apptainer image; example.yaml explains the other keys, and docs/guide/slurm.md the mounts.
+# Workers in an Apptainer image; example.yaml explains the other keys, and docs/reference/clusters.md the mounts.
 partition: cpu
 gpu_partition: gpu
 setup:                      # on the host, before the container starts

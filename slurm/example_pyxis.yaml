@@ -1,4 +1,5 @@
-# Workers in a container of pyxis and enroot; example.yaml explains the other keys, and docs/guide/slurm.md the mounts.
+# Workers in a container of pyxis and enroot; example.yaml explains the other keys, and docs/reference/clusters.md
+# the mounts.
 partition: cpu
 gpu_partition: gpu
 variables:                  # replace those of the image

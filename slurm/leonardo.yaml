@@ -1,4 +1,5 @@
-# Leonardo (CINECA). NOT RUN THERE: see docs/reference/clusters.md. Copy it, and replace the accounts by those of `saldo -b`.
+# Leonardo (CINECA). NOT RUN THERE: see docs/reference/clusters.md. Copy it, and replace the accounts by those of
+# `saldo -b`.
 # Source: job scripts that its users have published. Compare it with https://docs.hpc.cineca.it/hpc/leonardo.html
 max_time_seconds: 86_400
 poll_seconds: 30

@@ -442,7 +442,7 @@ def test_launchers_call_the_command(name, tmp_path):
     assert done.returncode == 0, done.stderr
     last = done.stdout.splitlines()[-1]
     assert last.startswith("run quickstart --run-dir /run ü ")
-    assert "inputs.crawl=/c --set inputs.items=/i --set inputs.language_model=/l" in last
+    assert "--data /c --items /i --language-model /l" in last
     assert launch().returncode == 2
 
 

@@ -1,7 +1,8 @@
 """Commands, examples and links of the manual.
 
 Shell blocks are taken line by line. Commands over a finished run are executed on a small one; of every other
-line the options, the recipe and its ``--set`` paths are checked by the real command line and recipe loader.
+line the options, the recipe, its flags and its ``--set`` paths are checked by the real command line and
+recipe loader.
 """
 
 import glob
@@ -18,6 +19,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from lib.flags_as_set import replace_flags, split_line
+from lib.manual_pages import expand_variables
 from typer.main import get_command
 from typer.testing import CliRunner
 
@@ -31,6 +34,8 @@ PAGES["README.md"] = (ROOT / "README.md").read_text("utf-8")
 EXECUTED = {"status", "logs", "explain", "report", "verify", "gc", "cancel", "resume", "inspect", "tokens"}
 """Commands over a run; they are quick once it is complete."""
 PLACEHOLDERS = {"RUN", "RECIPE", "JOB"}
+ANY_RECIPE = "own-model"
+"""Checks the flags of a command that names no particular recipe or run."""
 PROSE = "<p>" + "The quick brown fox jumps over the lazy dog and then rests for a while. " * 8 + "</p>"
 SMALL_RUN = """
 name: small
@@ -60,12 +65,12 @@ jobs:
 
 
 def shell_lines() -> Iterator[tuple[str, str]]:
-    """Page and line of every command in a shell block."""
+    """Page and line of every command in a shell block, with the values of the page's variables."""
     for page, text in sorted(PAGES.items()):
-        for block in re.findall(r"```sh\n(.*?)```", text, re.DOTALL):
-            for line in block.replace("\\\n", " ").splitlines():
-                if line.strip() and not line.startswith("#"):
-                    yield page, line
+        blocks = "".join(re.findall(r"```sh\n(.*?)```", text, re.DOTALL))
+        for line in expand_variables(blocks.replace("\\\n", " ").splitlines()):
+            if line.strip() and not line.startswith("#"):
+                yield page, line
 
 
 def words_of(line: str) -> list[str]:
@@ -84,7 +89,8 @@ def is_executed(words: list[str]) -> bool:
         return False
     if words[0] in ("fields", "schema", "completion"):
         return True
-    if "--set" in words:  # the keys are those of the page's recipe, and would change the run for other tests
+    # Keys and flags are those of the page's recipe, and would change the run for other tests.
+    if "--set" in words or (words[0] == "resume" and split_line(words).flags):
         return False
     runs = [word for word in words if word.startswith("runs/")]
     return words[0] in EXECUTED and all(word.startswith("runs/mine") for word in runs)
@@ -93,6 +99,9 @@ def is_executed(words: list[str]) -> bool:
 LINES = list(shell_lines())
 COMMANDS = {f"{page}: {line}": words_of(line) for page, line in LINES if words_of(line)}
 QUICK = [name for name, words in COMMANDS.items() if is_executed(words)]
+EXAMPLE_FILES = re.findall(
+    r"`([\w/-]+\.(?:py|yaml))`:\n\n```(?:python|yaml)\n(.*?)```", "".join(PAGES.values()), re.DOTALL
+)
 PROGRAMS = [
     pytest.param(line, id=f"{page}: {line}")
     for page, line in LINES
@@ -128,8 +137,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def examples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """The example files of the manual in the current folder, which Python imports from."""
-    pages = PAGES["docs/guide/extend.md"] + PAGES["docs/guide/grpo.md"]
-    for name, text in re.findall(r"`([\w/]+\.(?:py|yaml))`:\n\n```\w+\n(.*?)```", pages, re.DOTALL):
+    for name, text in EXAMPLE_FILES:
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text)
     (tmp_path / "tests").mkdir()
@@ -156,16 +164,37 @@ def test_quick_commands_succeed(line: str, folder: Path, monkeypatch: pytest.Mon
 @pytest.mark.parametrize("line", [line for line in COMMANDS if line not in QUICK])
 @pytest.mark.usefixtures("examples")
 def test_commands_are_understood(line: str) -> None:
-    words = COMMANDS[line]
+    words, page = COMMANDS[line], line.partition(": ")[0]
+    assert not any("$MODEL" in word for word in words), "the page does not set MODEL"
+    recipe = find_recipe_of(page, words) if words[0] == "resume" else parsed(words).get("recipe")
+    for other in commands_of(page):
+        if other[0] == "recipes" and other[-2:] == ["--copy", recipe]:
+            invoke(*other)
+    if recipe == "RECIPE":
+        recipe = None
+    if words[0] in ("run", "plan", "resume") and split_line(words).flags:
+        words = replace_flags(words, recipe or ANY_RECIPE)
     given = parsed(words)
-    recipe, overrides = given.get("recipe"), given.get("overrides") or ()
-    overrides = [*overrides, *recipes.overrides_of_options(given.get("sweep") or ())]
-    if words[0] == "resume" and (ROOT / f"configs/recipes/{Path(words[1]).name}.yaml").exists():
-        recipe = Path(words[1]).name  # a run folder is named after its recipe by default
-    if recipe and recipe != "RECIPE":
+    overrides = [*(given.get("overrides") or ()), *recipes.overrides_of_options(given.get("sweep") or ())]
+    if recipe:
         assert recipes.load_recipe(recipe, overrides, need_inputs=False).jobs
     if scenario := given.get("simulate"):
         assert load_scenario(scenario, given["assume"] or ()).jobs
+
+
+def commands_of(page: str) -> list[list[str]]:
+    return [words for line, words in COMMANDS.items() if line.startswith(f"{page}: ")]
+
+
+def find_recipe_of(page: str, resume: list[str]) -> str | None:
+    """The recipe of the run that a command resumes, if its page or the guide starts that run."""
+    [run] = split_line(resume).arguments or ["RUN"]
+    guide = [words for line, words in COMMANDS.items() if line.startswith("docs/guide/")]
+    for words in [*commands_of(page), *guide]:
+        if words[0] == "run" and {("-o", run), ("--run-dir", run)} & set(itertools.pairwise(words)):
+            return words[1]
+    name = Path(run).name  # a run folder is named after its recipe by default
+    return name if (ROOT / f"configs/recipes/{name}.yaml").exists() else None
 
 
 def parsed(words: list[str]) -> dict[str, Any]:
@@ -220,11 +249,13 @@ def test_the_example_of_a_job_runs(tmp_path: Path) -> None:
     (tmp_path / "pages").mkdir()
     (tmp_path / "pages" / "page.warc.gz").write_bytes(warc_of(PROSE))
     command = ["-m", "tokenmill.cli", "run", "words.yaml", "--run-dir", "run", "--executor", "local"]
-    python(tmp_path, *command, "--set", "inputs.pages=pages/*.warc.gz")
+    python(tmp_path, *command, "--data", "pages/*.warc.gz")
     (output,) = (tmp_path / "run").glob("jobs/words-*/data/words/*.json")
     counts = json.loads(output.read_text())
     assert counts["quick"] == 8
     assert all(len(word) >= 4 for word in counts)
+    script = tmp_path / "run_words.py"
+    script.write_text(script.read_text().replace("sample://pages", "pages"))  # the sample is a download
     assert python(tmp_path, "run_words.py").split() == ["read", "complete", "words", "complete"]
 
 
@@ -234,7 +265,7 @@ def test_the_examples_of_blocks_run(tmp_path: Path) -> None:
     texts = ["Lorem ipsum dolor sit amet, and so on.", "Too short.", "Enough words to be kept by both."]
     (tmp_path / "texts.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
     command = ["-m", "tokenmill.cli", "run", "rules.yaml", "--run-dir", "run", "--executor", "local"]
-    python(tmp_path, *command, "--set", "inputs.documents=texts.jsonl")
+    python(tmp_path, *command, "--data", "texts.jsonl")
     report = json.loads((tmp_path / "run" / "report.json").read_text())
     counters = next(job["counters"] for job in report["jobs"] if job["name"] == "filter")
     dropped = {key: count for key, count in counters.items() if "/dropped/" in key}
@@ -276,7 +307,7 @@ def test_links_lead_somewhere() -> None:
 def test_extras_are_those_of_the_package() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = set(project["optional-dependencies"])
-    assert [name for name in sorted(extras) if f"`{name}`" not in PAGES["docs/guide/install.md"]] == []
+    assert [name for name in sorted(extras) if f"`{name}`" not in PAGES["docs/reference/platforms.md"]] == []
     named = {
         name
         for text in PAGES.values()

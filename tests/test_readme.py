@@ -4,12 +4,16 @@ import re
 from dataclasses import fields
 from pathlib import Path
 
+from lib.manual_pages import list_written_pages
+
 from tokenmill.data.pipeline import BLOCKS
 
 ROOT = Path(__file__).parents[1]
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 # Without the generated pages of docs/reference, which name everything and explain nothing.
-MANUAL = "\n".join([README, *(path.read_text(encoding="utf-8") for path in sorted(ROOT.glob("docs/*.md")))])
+MANUAL = "\n".join(
+    [README, *(path.read_text(encoding="utf-8") for path in list_written_pages(ROOT / "docs"))]
+)
 
 
 def test_the_files_it_names_are_there() -> None:
@@ -25,6 +29,19 @@ def test_the_files_it_names_are_there() -> None:
     )
     assert len(modules) > 8
     assert [name for name in modules if not (ROOT / "src/tokenmill" / name).exists()] == []
+
+
+def test_the_pages_that_messages_and_comments_name_are_there() -> None:
+    patterns = ("src/**/*.py", "src/**/*.json", "configs/**/*.yaml", "slurm/**/*", "launchers/*")
+    files = [path for pattern in patterns for path in ROOT.glob(pattern) if path.is_file()]
+    named = {
+        (path.relative_to(ROOT).as_posix(), page)
+        for path in files
+        for page in re.findall(r"docs/[\w/-]+\.md", path.read_text("utf-8", errors="replace"))
+    }
+    assert len(named) > 50
+    foreign = {"docs/gguf.md", "docs/overrides.md", "docs/spec.md"}  # of ggml, Linguist and git-lfs
+    assert [(file, page) for file, page in named if page not in foreign and not (ROOT / page).exists()] == []
 
 
 def test_every_folder_of_the_package_is_in_the_tree() -> None:

@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 
 import pytest
+from lib.manual_pages import list_written_pages
 
 DOCS = Path(__file__).parents[1] / "docs"
 TERMS = {
@@ -24,8 +25,10 @@ TERMS = {
 
 
 def headings_and_rows() -> str:
-    """Headings and table rows of the manual in lower case, without code blocks and the style guide."""
-    pages = [path.read_text("utf-8") for path in DOCS.glob("*.md") if path.name != "style.md"]
+    """Headings and table rows of the written pages that the search covers, in lower case."""
+    pages = [
+        path.read_text("utf-8") for path in list_written_pages(DOCS) if path.parent.name != "development"
+    ]
     prose = re.sub(r"(?ms)^```.*?^```", "", "\n".join(pages))
     return "\n".join(re.findall(r"(?m)^(?:#+|\|) .*", prose)).lower()
 
@@ -33,4 +36,4 @@ def headings_and_rows() -> str:
 @pytest.mark.parametrize("term", [term for terms in TERMS.values() for term in terms])
 def test_a_term_is_in_a_heading_or_table(term: str) -> None:
     found = term.lower() in headings_and_rows()
-    assert found, f"no heading or table row of docs/*.md has {term!r}"
+    assert found, f"no heading or table row of the guide or the written reference has {term!r}"

@@ -2,6 +2,7 @@
 
 import functools
 import http.server
+import json
 import re
 import shutil
 import subprocess
@@ -69,10 +70,16 @@ def test_a_broken_link_or_anchor_fails_the_build(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("page", PAGES)
 def test_a_page_reads_as_on_github(site: Path, page: str) -> None:
-    """cmark-gfm is GitHub's renderer; docs/development/contributing.md lists what the two read differently."""
+    """cmark-gfm is GitHub's renderer; docs/development/contributing.md lists where the two differ."""
     html = cmarkgfm.github_flavored_markdown_to_html(PAGES[page], Options.CMARK_OPT_UNSAFE)
     article = read_article(site, page)
     assert list(outline(article)) == list(outline(lxml.html.fromstring(f"<div>{html}</div>")))
+
+
+def test_the_search_covers_all_pages_but_those_on_development(site: Path) -> None:
+    items = json.loads((site / "search.json").read_text("utf-8"))["items"]
+    found = {(item["location"].partition("#")[0].rstrip("/") or "index") + ".md" for item in items}
+    assert found == {page for page in PAGES if not page.startswith("development/")}
 
 
 def test_nothing_is_loaded_from_another_host(site: Path) -> None:

@@ -1,8 +1,8 @@
 # Alignment: Eight RLHF methods compared, such as PPO, RLOO and DPO
 #
 # The methods of "Back to Basics" (Ahmadian et al. 2024, arXiv 2402.14740, table 1), from one SFT model and one reward
-# model, with two seeds each (docs/reference/reinforcement-learning.md). Steps, batch size, learning rate and beta are the paper's
-# for Anthropic's HH data. Every on-policy method samples the same number of completions.
+# model, with two seeds each (docs/reference/reinforcement-learning.md). Steps, batch size, learning rate and beta
+# are the paper's for Anthropic's HH data. Every on-policy method samples the same number of completions.
 #
 #     tokenmill run back-to-basics --run-dir runs/basics --model MODEL --conversations ROWS --preferences ROWS
 #

@@ -1,7 +1,8 @@
 # Data: Git checkouts or The Stack to token shards
 #
 # The recipe to use for source code. It keeps the files that a repository's authors wrote and that have a permissive
-# licence, replaces secrets, and puts the files of a repository together in the tokens (docs/reference/code-and-wikipedia.md).
+# licence, replaces secrets, and puts the files of a repository together in the tokens
+# (docs/reference/code-and-wikipedia.md).
 #
 #     tokenmill run code --data CHECKOUTS
 #

@@ -1,6 +1,7 @@
 # Alignment: On-policy distillation from a teacher
 #
-# The student samples answers, and learns the teacher's probabilities of their tokens (docs/reference/reinforcement-learning.md).
+# The student samples answers, and learns the teacher's probabilities of their tokens
+# (docs/reference/reinforcement-learning.md).
 # Both models have the same tokenizer.json.
 #
 #     tokenmill run distill --model STUDENT --teacher TEACHER --data ROWS
@@ -29,7 +30,7 @@ jobs:
     layout: gang
     resources: {tasks: 1, memory_bytes: 8_000_000_000}
 
-benchmarks:  # docs/guide/evaluate.md
+benchmarks:  # docs/reference/evaluation.md
   suite: ""  # none
   models:
     before: {checkpoint: model, tokenizer: examples.tokenizer}

@@ -49,7 +49,7 @@ jobs:
       heldout_sequences: 16
     resources: {tasks: 8, gpus: 1, cpus: 8, memory_bytes: 64_000_000_000, time_seconds: 43_200}
 
-benchmarks:  # docs/guide/evaluate.md
+benchmarks:  # docs/reference/evaluation.md
   suite: ""  # none
   models:
     before: {checkpoint: checkpoint, tokenizer: tokenizer}

@@ -1,6 +1,6 @@
 # Alignment: Merging of a LoRA or QLoRA adapter into the base model
 #
-# Adds an adapter in PEFT's format to a model's weights (docs/guide/fine-tune.md).
+# Adds an adapter in PEFT's format to a model's weights (docs/reference/fine-tuning.md).
 #
 #     tokenmill run merge-adapter --run-dir runs/merged --model MODEL --adapter FOLDER
 #     tokenmill chat runs/merged

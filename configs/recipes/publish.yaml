@@ -1,6 +1,7 @@
 # Data: Parquet files and a data set card, also on the Hub
 #
-# Metadata becomes typed columns. The card has the sources, steps, funnel, opt-outs and licences; see docs/reference/compliance.md.
+# Metadata becomes typed columns. The card has the sources, steps, funnel, opt-outs and licences; see
+# docs/reference/compliance.md.
 #
 #     tokenmill run publish --data runs/web --to FOLDER
 #

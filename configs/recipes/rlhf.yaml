@@ -1,6 +1,7 @@
 # Alignment: RLHF: SFT, a reward model, then RLOO or PPO
 #
-# Reinforcement learning from human feedback (Ouyang et al. 2022, arXiv 2203.02155; docs/reference/reinforcement-learning.md).
+# Reinforcement learning from human feedback (Ouyang et al. 2022, arXiv 2203.02155;
+# docs/reference/reinforcement-learning.md).
 #
 #     tokenmill run rlhf --model MODEL --conversations ROWS --preferences ROWS
 #
@@ -91,7 +92,7 @@ jobs:
     layout: gang
     resources: {tasks: 1, memory_bytes: 6_000_000_000, gpus: "${jobs.policy.resources.gpus:-0}"}
 
-benchmarks:  # docs/guide/evaluate.md
+benchmarks:  # docs/reference/evaluation.md
   suite: ""  # none
   models:
     before: {checkpoint: model, tokenizer: examples.tokenizer}

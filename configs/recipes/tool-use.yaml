@@ -55,7 +55,7 @@ jobs:
     layout: gang
     resources: {tasks: 1, memory_bytes: 6_000_000_000, gpus: "${jobs.policy.resources.gpus:-0}"}
 
-benchmarks:  # docs/guide/evaluate.md
+benchmarks:  # docs/reference/evaluation.md
   suite: ""  # none
   models:
     before: {checkpoint: model, tokenizer: examples.tokenizer}

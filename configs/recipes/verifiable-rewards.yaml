@@ -1,7 +1,7 @@
 # Alignment: GRPO with verifiable rewards (RLVR)
 #
 # Reinforcement learning on answers that a program can check (Shao et al. 2024, arXiv 2402.03300;
-# docs/reference/reinforcement-learning.md).
+# docs/guide/grpo.md).
 #
 #     tokenmill run verifiable-rewards --run-dir runs/maths --model MODEL --data ROWS
 #
@@ -47,7 +47,7 @@ jobs:
     layout: gang
     resources: {tasks: 1, memory_bytes: 6_000_000_000, gpus: "${jobs.policy.resources.gpus:-0}"}
 
-benchmarks:  # docs/guide/evaluate.md
+benchmarks:  # docs/reference/evaluation.md
   suite: ""  # none
   models:
     before: {checkpoint: model, tokenizer: examples.tokenizer}

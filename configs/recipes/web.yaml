@@ -23,7 +23,8 @@ inputs:
   evaluation_sets: []
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []
-  # Finished runs of earlier crawls: their documents, tokenizer and removals count here too (docs/reference/deduplication.md).
+  # Finished runs of earlier crawls: their documents, tokenizer and removals count here too
+  # (docs/reference/deduplication.md).
   earlier: []
 
 options: [language, vocab-size, validation-share]

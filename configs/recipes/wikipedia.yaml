@@ -1,7 +1,8 @@
 # Data: Wikipedia's XML dump to token shards
 #
-# Reads the articles of a dump in any language, with their formulas, tables and code (docs/reference/code-and-wikipedia.md). The quality
-# rules for web pages are left out: they are tuned for English, and would drop lists and short articles.
+# Reads the articles of a dump in any language, with their formulas, tables and code
+# (docs/reference/code-and-wikipedia.md). The quality rules for web pages are left out: they are tuned for English,
+# and would drop lists and short articles.
 #
 #     tokenmill run wikipedia --run-dir runs/wiki --data enwiki-latest-pages-articles-multistream.xml.bz2
 name: wikipedia

@@ -26,7 +26,7 @@ IN_THE_KERNEL = """
 import asyncio
 assert asyncio.get_running_loop()
 again = await asyncio.to_thread(model.generate, "The", max_new_tokens=30, temperature=0.7)
-overrides["jobs.generate.config.max_new_tokens"] = 5
+overrides = {"inputs.documents": "texts", "budget.minutes": 0.1, "jobs.generate.config.max_new_tokens": 5}
 thread = await asyncio.to_thread(tokenmill.run, "own-model", "runs/mine", overrides, executor="local")
 overrides["jobs.train.config"] = {"seed": 1}
 again, thread.state, tokenmill.run("own-model", "runs/mine", overrides, executor="local").state
@@ -45,7 +45,8 @@ def code_of(notebook):
 
 def test_the_page_begins_with_the_notebook_of_at_most_ten_lines():
     code = "\n".join("".join(cell["source"]) for cell in code_of(json.loads(NOTEBOOK)))
-    assert re.search(r"```python\n(.*?)\n```", (DOCS / "api.md").read_text("utf-8"), re.DOTALL)[1] == code
+    page = (DOCS / "reference/api.md").read_text("utf-8")
+    assert re.search(r"```python\n(.*?)\n```", page, re.DOTALL)[1] == code
     assert len(code.splitlines()) <= 10
 
 
@@ -56,8 +57,8 @@ def test_from_a_folder_of_texts_to_a_curve_and_a_sentence(tmp_path):
     for number in range(200):
         sentences = (" ".join(map(chance.choice, WORDS)) + "." for _ in range(12))
         (tmp_path / f"texts/{number}.txt").write_text(" ".join(sentences))
-    assert NOTEBOOK.count('minutes\\": 2}') == 1
-    notebook = json.loads(NOTEBOOK.replace('minutes\\": 2}', 'minutes\\": 0.1}'))
+    assert NOTEBOOK.count("minutes=2)") == 1
+    notebook = json.loads(NOTEBOOK.replace("minutes=2)", "minutes=0.1)"))
     notebook["cells"].append(notebook["cells"][-1] | {"id": "more", "source": IN_THE_KERNEL})
     (tmp_path / "book.ipynb").write_text(json.dumps(notebook))
     done = subprocess.run(

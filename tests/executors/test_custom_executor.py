@@ -1,4 +1,4 @@
-"""The executor of docs/reference/custom-jobs.md passes the contract, and works with the commands over a run."""
+"""The executor of docs/reference/custom-jobs.md passes the contract, and works with a run's commands."""
 
 import importlib
 import json
@@ -48,7 +48,8 @@ class RecordsItsName(Background):
 
 @pytest.fixture(autouse=True)
 def _module(tmp_path, monkeypatch):
-    source = re.findall(r"```python\n(.*?)```", (ROOT / "docs/reference/custom-jobs.md").read_text(), re.DOTALL)[0]
+    page = (ROOT / "docs/reference/custom-jobs.md").read_text()
+    [source] = re.findall(r"`background.py`:\n\n```python\n(.*?)```", page, re.DOTALL)
     (tmp_path / "background.py").write_text(source + FAULTY)
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.setenv("PYTHONPATH", str(SUPPORT), prepend=":")

@@ -181,7 +181,7 @@ def test_launchers_call_the_command(name: str, words: list[str], commands: list[
     )
     assert list(lines) == commands
     assert lines["run"].startswith("chat-model --run-dir /run ü ")
-    assert lines["run"].endswith("--set inputs.conversations=/c --set inputs.preferences=[] --json")
+    assert lines["run"].endswith("--data /d --conversations /c --set inputs.preferences=[] --json")
     assert launch(*words).returncode == 2
 
 

@@ -139,7 +139,7 @@ def test_a_job_names_a_module_that_its_node_lacks(
 
 
 def test_the_manual_quotes_the_example() -> None:
-    manual = "".join(path.read_text("utf-8") for path in EXAMPLE.parents[2].glob("docs/own-model*.md"))
+    manual = (EXAMPLE.parents[2] / "docs/reference/custom-models.md").read_text("utf-8")
     assert (EXAMPLE / "own_ideas" / "layers.py").read_text("utf-8") in manual
     assert textwrap.indent(QUOTED, " " * 6) in manual
     assert textwrap.indent(QUOTED, " " * 6) in Path(RECIPE).read_text("utf-8")

@@ -38,7 +38,9 @@ def test_every_entry_is_in_the_recipe_that_the_docs_name():
         for name in re.findall(r"(?m)^def (run\w*)\(\s*config\b", path.read_text())
     }
     documented = dict(
-        re.findall(r"\| `([\w.]+\.run\w*)` \| `(.+?)` \|", (ROOT / "docs/guide/evaluate.md").read_text())
+        re.findall(
+            r"\| `([\w.]+\.run\w*)` \| `(.+?)` \|", (ROOT / "docs/reference/evaluation.md").read_text()
+        )
     )
     assert "runner.run_merge" in entries
     assert documented.keys() == entries

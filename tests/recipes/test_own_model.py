@@ -99,7 +99,7 @@ def test_the_launcher_calls_the_command(tmp_path: Path) -> None:
         [script, "my texts/*", "/run ü"], capture_output=True, text=True, env=environment, check=False
     )
     assert done.stdout.splitlines() == [
-        "run own-model --run-dir /run ü --executor processes --set inputs.documents=my texts/*",
+        "run own-model --run-dir /run ü --executor processes --data my texts/*",
         "inspect /run ü",
     ]
     assert subprocess.run([script], capture_output=True, check=False).returncode == 2

@@ -185,5 +185,5 @@ def test_launchers_call_the_command(name, tmp_path):
     assert done.returncode == 0, done.stderr
     [line] = [line for line in done.stdout.splitlines() if line.startswith("run ")]
     assert line.startswith("run fineweb --run-dir /run ü ")
-    assert line.endswith("--set inputs.crawl=/c --set inputs.language_model=/l")
+    assert line.endswith("--data /c --language-model /l")
     assert launch().returncode == 2

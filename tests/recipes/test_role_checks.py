@@ -167,7 +167,10 @@ def test_an_entry_keeps_its_role_under_the_name_of_an_earlier_release():
 
 def test_the_manual_lists_every_role():
     table = (
-        (SOURCE.parents[1] / "docs/guide/extend.md").read_text().partition("| role |")[2].partition("\n\n")[0]
+        (SOURCE.parents[1] / "docs/reference/custom-jobs.md")
+        .read_text()
+        .partition("| role |")[2]
+        .partition("\n\n")[0]
     )
     first_cells = "".join(re.findall(r"^\| ([^|]+)", table, re.MULTILINE))
     assert set(re.findall(r"`(\w+)`", first_cells)) == set(ROLES)

@@ -8,7 +8,7 @@ from lib.changed import GitError, affected_tests, changed_files
 
 FILES = {
     "pyproject.toml": "",
-    "docs/data.md": "from tokenmill.storage import read\n",
+    "docs/guide/data.md": "from tokenmill.storage import read\n",
     "configs/recipes/web.yaml": "jobs:\n  a:\n    entry: tokenmill.training.trainer.run\n",
     "src/tokenmill/__init__.py": "",
     "src/tokenmill/storage.py": "",
@@ -20,7 +20,7 @@ FILES = {
     "src/tokenmill/training/trainer.py": "def run():\n    from tokenmill import storage\n",
     "tests/support/runs.py": "import tokenmill.training.trainer\n",
     "tests/test_cli.py": "from tokenmill.cli import app\n",
-    "tests/test_docs.py": 'PAGES = ROOT.glob("docs/*.md")\n',
+    "tests/test_docs.py": 'PAGES = ROOT.glob("docs/**/*.md")\n',
     "tests/test_recipe.py": 'load_recipe("web")\n',
     "tests/data/conftest.py": "",
     "tests/data/test_all.py": "from tokenmill.data.pipeline import BLOCKS\n",
@@ -57,7 +57,7 @@ def root(tmp_path: Path) -> Path:
         ("src/tokenmill/data/pipeline.py", "__init__ test_all test_named test_other"),
         ("src/tokenmill/cli/status.py", "test_cli"),
         ("configs/recipes/web.yaml", "test_recipe"),
-        ("docs/data.md", "test_docs"),
+        ("docs/guide/data.md", "test_docs"),
         ("tools/lib/clock.py", "test_bench"),
         ("tests/data/conftest.py", "test_all test_named test_other"),
         ("tests/test_cli.py", "test_cli"),
@@ -85,9 +85,9 @@ def test_changes_are_those_of_the_branch_committed_or_not(root: Path) -> None:
     git(root, "switch", "work")
     git(root, "mv", "tools/lib/clock.py", "tools/lib/watch.py")
     git(root, "commit", "-m", "moved")
-    (root / "docs/data.md").write_text("edited")
+    (root / "docs/guide/data.md").write_text("edited")
     (root / "new é.md").write_text("")
-    wanted = ["docs/data.md", "new é.md", "tools/lib/clock.py", "tools/lib/watch.py"]
+    wanted = ["docs/guide/data.md", "new é.md", "tools/lib/clock.py", "tools/lib/watch.py"]
     assert changed_files(root, "main") == wanted
     with pytest.raises(GitError, match="merge-base nothing HEAD"):
         changed_files(root, "nothing")

@@ -7,6 +7,7 @@ import sys
 
 import pytest
 import yaml
+from lib.manual_pages import GENERATED_NOTICE
 from lib.program import ROOT
 from lib.releases.history import RELEASES, explain_absence
 from lib.releases.new_names import find_undocumented
@@ -55,11 +56,11 @@ def test_results_may_differ_only_by_rounding_and_further_keys():
 @pytest.mark.parametrize(
     ("page", "text", "is_named"),
     [
-        ("api.md", "| `tokenmill.html.units` | `new` |", True),
-        ("api.md", "```python\ntokenmill.html.units.new()\n```", True),
-        ("api.md", "`tokenmill.html.units` is new, and has `newer`", False),
-        ("api.md", "`new` of `tokenmill.html`", False),
-        ("reference/blocks.md", "`tokenmill.html.units.new`", False),
+        ("reference/api.md", "| `tokenmill.html.units` | `new` |", True),
+        ("reference/api.md", "```python\ntokenmill.html.units.new()\n```", True),
+        ("reference/api.md", "`tokenmill.html.units` is new, and has `newer`", False),
+        ("reference/api.md", "`new` of `tokenmill.html`", False),
+        ("reference/blocks.md", f"`tokenmill.html.units.new`\n\n{GENERATED_NOTICE}\n", False),
     ],
 )
 def test_a_new_name_needs_the_manual_and_a_moved_one_does_not(tmp_path, page, text, is_named):

@@ -1,8 +1,8 @@
 """The input of whole recipes: WARC files of real pages, none of which is there twice.
 
-The pages of the real data come first, where it is at hand (docs/development/contributing.md). Manuals from Debian 12's
-packages fill up to the size; ``apt-get download`` fetches them, and nothing is installed. The pages are dealt
-to the files by their checksums, so that each file is a sample of the whole.
+The pages of the real data come first, where it is at hand (docs/development/contributing.md). Manuals from
+Debian 12's packages fill up to the size; ``apt-get download`` fetches them, and nothing is installed. The
+pages are dealt to the files by their checksums, so that each file is a sample of the whole.
 """
 
 import hashlib

@@ -23,6 +23,7 @@ import numpy as np
 import torch
 import yaml
 from lib import parity_runs
+from lib.manual_pages import list_written_pages
 from lib.program import ROOT, Row, new_row
 from lib.ranks import Ranks, succeeded
 from lib.runs import job_spec, run_cli
@@ -204,7 +205,7 @@ def run(*command: str | Path) -> str:
 
 def write_job(folder: Path, names: Sequence[str]) -> None:
     """Write what the peer is asked: models, a tokenizer, ids."""
-    pages = [path.read_text(encoding="utf-8") for path in sorted(ROOT.glob("docs/*.md"))]
+    pages = [path.read_text(encoding="utf-8") for path in list_written_pages(ROOT / "docs")]
     tokenizer = train(pages, vocab_size=_SIZES["vocab_size"])
     (folder / "tokenizer").mkdir()
     for name, data in {"tokenizer.json": tokenizer.data, **tokenizer.companions()}.items():

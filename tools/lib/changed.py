@@ -134,6 +134,8 @@ def _words_for(name: str) -> set[str]:
         return {path.name}
     if not path.suffix:
         return {f"{path.parent.name}/{path.name}"}
+    if name.startswith("docs/"):  # tests read the manual as a whole, with all its folders
+        return {path.name, path.parent.name, "docs"}
     return {path.name, path.parent.name, *([path.stem] if name.startswith("configs/") else [])}
 
 

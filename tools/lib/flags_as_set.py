@@ -7,6 +7,7 @@ from typer.main import get_command
 
 from tokenmill import config, recipes
 from tokenmill.cli import app
+from tokenmill.cli.recipe_flags import SplitLine
 from tokenmill.recipes.flags.resources import NodeFacts
 from tokenmill.recipes.flags.translation import translate_flags
 
@@ -14,13 +15,20 @@ NODES = NodeFacts(cores_per_node=64, gpus_per_node=4)
 """Stands for the site that an example names, which is the reader's own."""
 
 
-def replace_flags(words: Sequence[str], recipe: str = "") -> list[str]:
-    """Return the words after ``tokenmill`` without flags of the recipe, which ``resume`` must be given."""
+def split_line(words: Sequence[str]) -> SplitLine:
+    """Divide the words of ``run``, ``plan`` or ``resume`` between the command and its recipe."""
     name, *arguments = words
     group: Any = get_command(app)
+    line: SplitLine = group.get_command(None, name).make_context(name, arguments).meta["line"]
+    return line
+
+
+def replace_flags(words: Sequence[str], recipe: str = "") -> list[str]:
+    """Return the words after ``tokenmill`` without flags of the recipe, which ``resume`` must be given."""
+    name = words[0]
     if name not in ("run", "plan", "resume"):
         return list(words)
-    line = group.get_command(None, name).make_context(name, arguments).meta["line"]
+    line = split_line(words)
     values = config.load_yaml(recipes.find_recipe(recipe or line.arguments[0]))
     overrides = translate_flags(values, line.flags, NODES, line.own_options)
     return [name, *line.own_words, *(word for each in overrides for word in ("--set", str(each)))]

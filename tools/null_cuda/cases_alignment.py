@@ -19,6 +19,7 @@ from unittest import mock
 
 import torch
 from lib import alignment_jobs as jobs
+from lib.flags_as_set import replace_flags
 from lib.program import ROOT, new_row
 from lib.tasks import piece_of
 from null_cuda import one_rank
@@ -56,15 +57,32 @@ def numbered(completions: Sequence[str], **_: Any) -> list[float]:
 # The manual's commands
 
 
+_SFT_FLAGS = {
+    "sft": ("LLAMA_8B", "--gpus 8"),
+    "large": ("LLAMA_70B", "--gpus 64"),
+    "qlora": ("LLAMA_70B", "--qlora --gpus 1"),
+}
+"""The guide's command has a small model, and its text gives the flags for these."""
+
+
+def _read_lines() -> Iterator[tuple[str, str]]:
+    """Name of the case and arguments of every fine-tuning for which the manual names GPUs."""
+    guide = (ROOT / "docs/guide/fine-tune.md").read_text()
+    for name, (size, flags) in _SFT_FLAGS.items():
+        assert flags in guide, f"docs/guide/fine-tune.md no longer advises {flags}"
+        yield name, f"run sft --model {size} --data chats.jsonl {flags}"
+    text = (ROOT / "docs/reference/reinforcement-learning.md").read_text().replace("\\\n", " ")
+    for line, recipe in re.findall(r"^tokenmill ((?:run|plan) (\S+) .*gpus.*)", text, re.MULTILINE):
+        if "vllm" not in line:  # its servers cannot run on the stand-in
+            with_files = line.replace("ROWS", "chats.jsonl").replace("PAIRS", "pairs.parquet")
+            yield "maths" if recipe == "grpo" else recipe, with_files
+
+
 def _commands() -> Iterator[tuple[str, str, list[str]]]:
-    """Name of the run folder, recipe and overrides of every command that names GPUs."""
-    for page in ("alignment", "reinforcement-learning"):
-        text = (ROOT / f"docs/{page}.md").read_text().replace("\\\n", " ")
-        for words in map(shlex.split, re.findall(r"^tokenmill (?:run|plan) .*gpus.*", text, re.MULTILINE)):
-            overrides = [words[place + 1] for place, word in enumerate(words) if word == "--set"]
-            if any("vllm" in each for each in overrides):  # its servers cannot run on the stand-in
-                continue
-            yield words[words.index("--run-dir") + 1].removeprefix("runs/"), words[2], overrides
+    """Name of the case, recipe and overrides of each of those commands."""
+    for name, line in _read_lines():
+        words = replace_flags(shlex.split(line))
+        yield name, words[1], [words[place + 1] for place, word in enumerate(words) if word == "--set"]
 
 
 def _write_examples(job: Job, max_tokens: int, tokenizer: jobs.Files) -> jobs.Files:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from lib.manual_pages import list_written_pages
 
 from tokenmill.data.trained.bpe import train_tokenizer
 from tokenmill.data.trained.bpe_words import WordCounter
@@ -41,7 +42,7 @@ def test_words_are_those_of_the_pre_tokenizer(digits: str) -> None:
 
 
 def test_prose_gives_the_same_file() -> None:
-    pages = sorted((Path(__file__).parents[3] / "docs").glob("*.md"))[:15]
+    pages = list_written_pages(Path(__file__).parents[3] / "docs")[:15]
     assert_same_file([page.read_text() for page in pages], TrainOptions(vocab_size=2000))
 
 

@@ -456,7 +456,7 @@ def changed(folder: Path, **values: Any) -> None:
     [
         (
             {"model_type": "llama99"},
-            r"unknown family(.|\n)*docs/model-families\.md(.|\n)*got: llama99",
+            r"unknown family(.|\n)*docs/reference/models\.md(.|\n)*got: llama99",
         ),
         (
             {"hidden_act": "gelu"},

@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+from lib.manual_pages import GENERATED_NOTICE
 from lib.reference.commands import build_command_table, format_commands_page
 from lib.reference.flags import format_flags_page
 from lib.reference.option_pages import format_option_pages
@@ -11,7 +12,6 @@ from lib.reference.schemas import build_recipe_schema, build_site_schema, find_e
 
 _DATA = "src/tokenmill/editing"
 _MAX_COLUMNS = 160
-_NOTICE = "<!-- Generated from the source code: change the docstrings and help texts there. -->"
 
 
 def find_stale_files(root: Path) -> dict[str, str]:
@@ -26,7 +26,7 @@ def find_stale_files(root: Path) -> dict[str, str]:
         **format_option_pages(recipe, site, entries),
     }
     texts = {f"{_DATA}/{name}.json": _format_json(value) + "\n" for name, value in data.items()}
-    texts |= {f"docs/reference/{name}": f"{text}\n\n{_NOTICE}\n" for name, text in pages.items()}
+    texts |= {f"docs/reference/{name}": f"{text}\n\n{GENERATED_NOTICE}\n" for name, text in pages.items()}
     old = {name: (root / name).read_text("utf-8") for name in texts if (root / name).exists()}
     return {name: text for name, text in texts.items() if old.get(name) != text}
 

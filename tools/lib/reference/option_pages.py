@@ -23,9 +23,9 @@ _LEGEND = "A key without a default must be given."
 _INTRODUCTIONS = {
     "recipes.md": "# Recipe options\n\nThe keys of a recipe. The `config` of a job has the options of its "
     "[entry](entries.md).\n`tokenmill fields RECIPE JOB` prints them with a recipe's values.",
-    "sites.md": "# Site options\n\nThe keys of the file that describes [your cluster](../your-cluster.md).\n"
+    "sites.md": "# Site options\n\nThe keys of the file that describes [your cluster](../guide/slurm.md).\n"
     "`tokenmill site NAME` prints the values of a site.",
-    "blocks.md": "# Block options\n\nThe items of `blocks` in a [pipeline](../data.md), by their `kind`.\n"
+    "blocks.md": "# Block options\n\nThe items of `blocks` in a [pipeline](filtering.md), by their `kind`.\n"
     f"`tokenmill fields KIND` prints the same. {_LEGEND}",
     "entries.md": "# Entry options\n\nThe functions that a job names as its `entry`, and the keys of their "
     f"`config`.\n`tokenmill fields ENTRY` prints the same. {_LEGEND}",

@@ -5,6 +5,7 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
+from lib.manual_pages import list_written_pages
 from lib.releases.history import name_module
 
 from tokenmill.moved import current_name
@@ -27,8 +28,8 @@ def find_undocumented(root: Path, released: Mapping[str, str]) -> list[str]:
         *(f"{current_name(module)}.{name}" for module, _, name in parts),
     }
     listed = _list_names({path: text for path, text in sources.items() if released.get(path) != text})
-    # The pages of docs/reference are generated, so a name there is no decision to promise it.
-    pages = [_read_code(page) for page in (*root.glob("README.md"), *root.glob("docs/*.md"))]
+    # A name on a generated page is no decision to promise it.
+    pages = [_read_code(page) for page in (*root.glob("README.md"), *list_written_pages(root / "docs"))]
     return sorted(name for name in listed - promised if not any(_is_named(name, page) for page in pages))
 
 

@@ -1,6 +1,7 @@
 # Data: Parquet files and a data set card, also on the Hub
 #
-# Metadata becomes typed columns. The card has the sources, steps, funnel, opt-outs and licences; see docs/reference/compliance.md.
+# Metadata becomes typed columns. The card has the sources, steps, funnel, opt-outs and licences; see
+# docs/reference/compliance.md.
 #
 #     tokenmill run publish --run-dir runs/publish --set inputs.documents=runs/web --set jobs.publish.config.folder=FOLDER
 #

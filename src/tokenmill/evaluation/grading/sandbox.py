@@ -309,8 +309,8 @@ def refusal_error(result: ProgramResult) -> ConfigError:
         where="sandbox",
         got=result.error,
         fix="use nodes with user namespaces or Landlock, which tokenmill doctor shows, or set isolation to "
-        "best or to a later row of docs/reference/security.md; if root runs this, install Python where every user "
-        "can start it",
+        "best or to a later row of docs/reference/security.md; if root runs this, install Python where "
+        "every user can start it",
     )
 
 

@@ -82,7 +82,9 @@ def describe_unbalanced(model: TransformerConfig, prefix: str = "") -> tuple[str
         fixes |= _usual_balancing(experts)
     if not faults:
         return ()
-    return (f"{'; '.join(faults)}. To change that: {_describe_fix(fixes, prefix)} (docs/reference/models.md)",)
+    return (
+        f"{'; '.join(faults)}. To change that: {_describe_fix(fixes, prefix)} (docs/reference/models.md)",
+    )
 
 
 def _describe_whole(config: str) -> tuple[str, ...]:

@@ -1,4 +1,6 @@
-"""Base classes of token mixers, feed-forwards and norms; docs/reference/custom-models.md has an example. Imports no torch.
+"""Base classes of token mixers, feed-forwards and norms. Imports no torch.
+
+docs/reference/custom-models.md has an example.
 
 A layer is a frozen dataclass of options whose ``build`` makes a torch module. Only ``build`` must be written.
 Class variables state what the module supports, and the other methods have defaults that are measured on the

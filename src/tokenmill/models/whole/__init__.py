@@ -4,7 +4,8 @@
                                                 ├──▶ embed, layers, ───┼── trial: causal? packs? keeps state?
     config.json ──published_config──▶ published ┘    head, forward     └── trace: shapes, memory, FLOPs
 
-docs/reference/custom-models.md states what such a module must have. ``kinds`` is the part that needs no torch.
+docs/reference/custom-models.md states what such a module must have.
+``kinds`` is the part that needs no torch.
 """
 
 __all__: list[str] = []

@@ -151,7 +151,10 @@ class TransformersModel(WholeKind):
             decoding = "it takes tokenmill's attention"
         elif not self.cache:
             decoding += " without a cache"
-        return f"{self.model_type} runs through transformers {self.version}; {decoding} (docs/reference/custom-models.md)"
+        return (
+            f"{self.model_type} runs through transformers {self.version}; {decoding} "
+            "(docs/reference/custom-models.md)"
+        )
 
     def build_whole(self, config: ModelConfig) -> "nn.Module":
         """Let transformers build it."""

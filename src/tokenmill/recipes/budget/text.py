@@ -22,8 +22,9 @@ _WET = re.compile(r"\.wet(\.\w+)?$")
 # Tokens that the filters keep of a stored byte. FineWeb's first filters kept 36 trillion tokens of 96 dumps
 # of Common Crawl (arXiv 2406.17557), and a dump has about 80 TB.
 _OF_PAGES = 0.001
-# Pages that someone has collected are mostly wanted, unlike those of the whole web (docs/reference/scaling.md).
-# These rates are at the low side, since too high a rate would leave needed text unread.
+# Pages that someone has collected are mostly wanted, unlike those of the whole web
+# (docs/reference/scaling.md). These rates are at the low side, since too high a rate would leave
+# needed text unread.
 _OF_OWN_PAGES = {"warc": 0.005, "arc": 0.005, "htm": 0.02, "html": 0.02, "pdf": 0.01}
 _OF_WET = 0.03
 _OF_PARQUET = 0.35

@@ -64,7 +64,7 @@ ROLES: Mapping[str, str] = {
     "generation": "writes text with a model",
     "export": "converts a checkpoint into an external format",
 }
-"""Each role, and what a job with it does. ``docs/guide/extend.md`` lists what a role promises."""
+"""Each role, and what a job with it does. ``docs/reference/custom-jobs.md`` lists what a role promises."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,0 +1,3 @@
+# Users search for tasks and options, and these pages would crowd them out.
+search:
+  exclude: true
