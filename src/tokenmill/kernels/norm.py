@@ -31,7 +31,7 @@ __all__ = ["add_rms_norm", "add_rms_norm_reference", "rms_norm", "rms_norm_refer
 
 MIN_TORCH_WIDTH = 2048
 """torch sums the weight's gradient with a thread block for every 32 columns (layer_norm_kernel.cu), so
-narrower rows leave most of a GPU idle. docs/development/verification.md has the cost."""
+narrower rows leave most of a GPU idle. docs/development/internals.md has the cost."""
 _TILE_VALUES = 2048  # with one narrow row at a time, as of a head, a program would only wait for memory
 _PROGRAMS = 512  # of the backward pass: each adds up its rows' gradient of the weight
 
