@@ -19,6 +19,7 @@ MANUAL = "\n".join(
 def test_the_files_it_names_are_there() -> None:
     named = set(re.findall(r"`((?:tools|configs|slurm|launchers|src|docs|tests)/[\w./-]+)`", MANUAL))
     assert len(named) > 20
+    named.discard("slurm/mine.yaml")  # the reader's own site, which `site mine --probe` writes
     missing = [name for name in named if not (ROOT / name).exists() and "NAME" not in name]
     assert missing == []
     modules = set(

@@ -20,6 +20,8 @@ def test_only_config_parses_overrides() -> None:
     splitters = find_modules(r'(split|partition|find|index)\("\+?="') & find_modules("[Oo]verride")
     other_syntax = {
         "api/evaluation_run.py",  # NAME=MODEL
+        "backends/slurm/scripts/script.py",  # the arguments of srun
+        "cli/parsing/path_values.py",  # NAME=MODEL
         "editing/completion.py",  # a word that is half typed
         "inference/vllm_config.py",  # the arguments of vLLM
         "recipes/sweep/section.py",  # --sweep KEY=A,B

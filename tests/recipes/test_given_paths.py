@@ -105,6 +105,12 @@ def test_addresses_from_a_browser(page, ending, tmp_path):
     assert resolve_dataset(text, "rows", "", tmp_path) == expected
 
 
+@pytest.mark.parametrize("text", ["team/sums#config=main", "team/sums#split=train"])
+def test_a_subset_may_be_named_where_inputs_need_not_exist(text):
+    recipe = load_recipe("read.yaml", [f"inputs.documents={text}"], need_inputs=False)
+    assert recipe.inputs["documents"] == (f"hf://datasets/{text}",)
+
+
 def test_a_subset_must_be_chosen(hub):
     card = b"---\nconfigs: [{config_name: main}, {config_name: socratic}]\n---\n"
     hub.commit("datasets/team/sums", {"README.md": card, "train.jsonl": ROW})

@@ -71,9 +71,8 @@ NO_RESOURCES = ResourceOptions()
 def with_resources(section: str, values: Mapping[str, int], overrides: Sequence[str] | None) -> list[str]:
     """Return overrides that set the resources of a section, followed by those of ``--set``."""
     given = parse_overrides(overrides)
-    for text in given:
-        key = text.partition("=")[0]
-        name = key.rpartition(".")[2]
+    for override in given:
+        key, name = override.key, override.path[-1]
         if name in values and key != "benchmarks.tasks":
             print_warning(f"warning: --set {key} takes precedence over {_OPTIONS[name]}")
     return [

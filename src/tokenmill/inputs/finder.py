@@ -206,7 +206,9 @@ class InputFinder:
         return tuple(self._url(name, text, where, functools.partial(spell, text)) for text in paths)
 
     def _url_unchecked(self, text: str) -> str:
-        location = split_options(text)[0]
+        location, options = split_options(text)
+        if (options.config or options.split) and is_dataset_name(location):  # only the Hub has these
+            return f"hf://datasets/{text}"
         is_named = location.startswith((SCHEME, samples.SCHEME)) or is_paths_file(location)
         if is_named or storage.is_web(location) or storage.is_hub(location):  # no run is there: ask no server
             return input_url(location) + text.removeprefix(location)

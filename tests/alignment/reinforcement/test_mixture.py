@@ -358,9 +358,8 @@ def test_rows_that_are_no_tasks_are_refused():
 
 
 def test_the_manual_shows_the_agent_that_is_trained():
-    assert (ROOT / "tests/examples/agents/guessing.py").read_text() in (
-        ROOT / "docs/guide/grpo.md"
-    ).read_text()
+    page = (ROOT / "docs/guide/grpo.md").read_text()
+    assert (ROOT / "tests/examples/agents/guessing.py").read_text() in page
 
 
 def test_the_agent_of_the_manual_trains_beside_tools_and_is_evaluated(tmp_path, monkeypatch):
