@@ -120,8 +120,16 @@ class TokenmillError(Exception):
         self.tag = tag
         self.names_rank = names_rank
         self.what, self.where, self.expected, self.got, self.fix = what, where, expected, got, fix
-        parts = [("where", where), ("expected", expected), ("got", got), ("fix", fix)]
-        super().__init__("\n".join([what, *(f"  {key}: {value}" for key, value in parts if value)]))
+        super().__init__(self._format())
+
+    def _format(self) -> str:
+        parts = [("where", self.where), ("expected", self.expected), ("got", self.got), ("fix", self.fix)]
+        return "\n".join([self.what, *(f"  {key}: {value}" for key, value in parts if value)])
+
+    def relocate(self, where: str) -> None:
+        """Replace the place; called by outer code that knows the user's name for it."""
+        self.where = where
+        self.args = (self._format(),)
 
     def scope_fix(self, scope: FixScope) -> None:
         """Complete the keys in the fix; called by outer code that knows their place in the recipe."""

@@ -1,10 +1,14 @@
 """``tokenmill evaluate MODEL``, and the section ``benchmarks`` of a recipe."""
 
+import asyncio
+import csv
 import json
 import re
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
+import httpx
 import pytest
 from chat_models import TEMPLATES
 from lib.hub_benchmarks import publish_benchmark
@@ -172,6 +176,9 @@ def test_a_model_of_the_hub_needs_the_network_once(hub, monkeypatch) -> None:
         ("plain --limit -1", "out of range"),
         ("plain --lengths 4k", "not a number of tokens"),
         ("plain --device cuda", "no GPU is visible"),
+        ("plain --tasks perplexity", "--data corpus.jsonl"),
+        ("plain --out scores.xlsx", "fix: --out results.json"),
+        ("plain --output plain/config.json", "holds other data"),
         ("plain plain", "NAME=MODEL"),
         ("./nothing", "no model here"),
         ("own/tokenizer", "no model here"),
@@ -306,3 +313,72 @@ def test_errors_of_a_recipe_name_its_keys() -> None:
         recipes.load_recipe("sft", ["benchmarks.suit=instruct"], need_inputs=False)
     with pytest.raises(ConfigError, match="no section benchmarks"):
         recipes.load_recipe("tokens", ["benchmarks.suite=base"], need_inputs=False)
+
+
+@pytest.mark.not_quick
+def test_perplexity_of_own_documents_goes_into_a_file() -> None:
+    texts = ["Open the door. " * 40, "Push it."]  # the first is longer than the context
+    Path("notes").mkdir()
+    for number, text in enumerate(texts):
+        Path(f"notes/{number}.txt").write_text(text.strip())
+    Path("corpus.jsonl").write_text("".join(json.dumps({"body": text.strip()}) + "\n" for text in texts))
+    words = ["plain", "--data", "corpus.jsonl", "--tasks", "perplexity", "--text-column", "body"]
+    for _ in range(2):
+        assert "in percent" not in evaluate(*words, "--dtype", "fp32", "--output", "scores.json")
+    bits, row = json.loads(Path("scores.json").read_text())
+    assert (bits["metric"], bits["num_items"]) == ("bits_per_byte", 2)
+    assert (row["benchmark"], row["metric"]) == ("corpus_text", "perplexity")
+    evaluate("plain", "--tasks", "notes/,piqa", "--shots", 0, "--limit", 2, "-o", "scores.csv")
+    _, documents, piqa = csv.DictReader(Path("scores.csv").read_text().splitlines())
+    assert float(documents["value"]) == pytest.approx(row["value"], rel=1e-4)
+    assert piqa["benchmark"] == "piqa"
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "export plain out --quantize q8_0",
+        "export plain out --outtype nonsense",
+        "generate plain a --quant nonsense",
+        "generate plain a --temp -1",
+        "evaluate plain --task base",
+    ],
+)
+def test_an_error_names_the_option_as_it_was_typed(line) -> None:
+    assert f"where: {line.split()[-2]}\n" in invoke(*line.split(), code=1).stderr
+
+
+def test_generate_takes_a_system_prompt() -> None:
+    Path("chat/chat_template.jinja").write_text("{% for m in messages %}{{ m.content }}{% endfor %}")
+    [answer] = json.loads(invoke("generate", "chat", "a", "--system", "b", "-n", 1, "--json").stdout)
+    assert answer["prompt"] == [{"role": "system", "content": "b"}, {"role": "user", "content": "a"}]
+
+
+@pytest.mark.not_quick
+def test_a_server_takes_its_name_and_key_from_the_command_line(monkeypatch) -> None:
+    async def ask(application):
+        transport = httpx.ASGITransport(application)
+        async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
+            assert (await client.get("/v1/models")).status_code == 401
+            listed = await client.get("/v1/models", headers={"Authorization": "Bearer sesame"})
+            print(listed.json()["data"][0]["id"])
+
+    monkeypatch.setattr("tokenmill.cli.serve._run", lambda _, served, *rest: asyncio.run(ask(served)))
+    words = ["serve", "plain", "--port", 0, "--served-model-name", "mine", "--api-key"]
+    done = invoke(*words, "sesame")
+    assert done.stdout == "mine\n"
+    assert "other users" in done.stderr
+    refused = invoke(*words, "sesame", "--site", "example", "--dry-run", code=1)
+    assert "--api-key-file" in refused.stderr
+    assert "sesame" not in done.output + refused.output
+    assert "is empty" in invoke(*words, "", code=1).stderr
+    assert "two keys" in invoke(*words, "sesame", "--api-key-file", "key", code=1).stderr
+
+
+def test_metrics_keep_the_columns_of_every_step(monkeypatch) -> None:
+    rows = [{"job": "sft", "step": 1, "loss": 2.5}, {"job": "sft", "step": 2, "heldout_loss": 2.0}]
+    monkeypatch.setattr("tokenmill.cli.report.Run", lambda _: SimpleNamespace(metrics=lambda: rows))
+    assert invoke("metrics", "a", "--csv").stdout == "job,step,loss,heldout_loss\nsft,1,2.5,\nsft,2,,2.0\n"
+    assert "2.5" in invoke("loss", "a").stdout
+    invoke("metrics", "a", "-o", "steps.json")
+    assert json.loads(Path("steps.json").read_text()) == rows

@@ -18,7 +18,7 @@ from tokenmill import storage
 from tokenmill.api.arguments import path_text
 from tokenmill.cli import COMMANDS, app
 from tokenmill.cli.command import TokenmillCommand
-from tokenmill.cli.parsing import other_commands, vocabulary
+from tokenmill.cli.parsing import equivalents, other_commands, vocabulary
 from tokenmill.cli.parsing.path_values import resolve_value
 
 ACCEPTED = [
@@ -92,14 +92,91 @@ ACCEPTED = [
     ("ui --port 9000", "ui --port 9000"),
     ("dashboard runs", "ui runs"),
     ("report sft", "report runs/sft"),
-]
-ANSWERED = [
-    ("train --data my-texts", "run own-model --data my-texts"),
-    ("evaluate runs/sft --suite high-signal --batch_size 8", "evaluate runs/sft --suite high-signal"),
+    (
+        "evaluate a b --tasks arc_easy,gsm8k --apply-chat-template --log-samples --output r.json",
+        "evaluate a b --tasks arc_easy,gsm8k --chat --output-file r.json",
+    ),
+    ("evaluate a --suite high-signal --batch_size 8", "evaluate a --suite high-signal"),
     ("eval --model hf --model_args pretrained=gpt2 --tasks piqa", "evaluate gpt2 --tasks piqa"),
     (
+        "eval --model vllm --model_args pretrained=a,tensor_parallel_size=1,max_model_len=2048",
+        "evaluate a --context 2048",
+    ),
+    (
+        "eval --model_args pretrained=a,dtype=bf16,trust_remote_code=True",
+        "evaluate a --set benchmarks.engine.dtype=bfloat16",
+    ),
+    (
+        "evaluate a --device cuda:0 --batch_size auto --output_path out/",
+        "evaluate a --device cuda --run-dir out/",
+    ),
+    (
+        "evaluate a --gen_kwargs temperature=0.7,max_gen_toks=64",
+        "evaluate a --temperature 0.7 --max-new-tokens 64",
+    ),
+    (
+        "evaluate a --load-in-4bit -o r.csv",
+        "evaluate a --set benchmarks.engine.weights=nf4 --output-file r.csv",
+    ),
+    ("evaluate a --partition gpu --gres gpu:2 -t 30", "evaluate a --partition gpu --gpus 2 --time 30"),
+    ("evaluate a --cpus-per-task 8 --mem 9G", "evaluate a --set benchmarks.resources.cpus=8 --mem 9G"),
+    ("evaluate a --mail-user a@example.org --detach", "evaluate a --notify mailto:a@example.org --detach"),
+    ("evaluate a --dataset c.txt --perplexity", "evaluate a --tasks c.txt --tasks perplexity"),
+    ("compare a b --tasks piqa --limit 9", "evaluate a b --tasks piqa --limit 9"),
+    ("generate -m a -p Hi -n 64 --temp 0.7", "generate a Hi --max-tokens 64 --temperature 0.7"),
+    ("generate -m a -p Hi -c 2048 -t 8 -ngl 99", "generate a Hi --context 2048 --threads 8"),
+    ("generate a Hi -ngl 0 --greedy", "generate a Hi --device cpu --temperature 0"),
+    ("generate a --stream Hi --system-prompt Brief", "generate a Hi --system Brief"),
+    ("generate a --input-file p --batch-size 16 -o q", "generate a --file p --output q"),
+    ("generate a Hi --load-in-8bit --trust-remote-code", "generate a Hi --quantization int8"),
+    ("generate a Hi --gpus 2 --dtype bf16", "generate a Hi --device cuda --tp 2 --dtype bfloat16"),
+    ("chat -m a -cnv --jinja -sys Brief", "chat a --system Brief"),
+    ("chat a --num-ctx 4096 --repeat-penalty 1.1", "chat a --context 4096 --repetition-penalty 1.1"),
+    ("chat a --load_in_4bit True --stream", "chat a --quantization nf4"),
+    ("serve a --enable-prefix-caching --gpu-memory-utilization 0.9", "serve a"),
+    ("serve a --enable-auto-tool-choice --tool-call-parser hermes", "serve a"),
+    ("serve --trust-remote-code a --api_key k --host 0.0.0.0", "serve a --api-key k --host 0.0.0.0"),
+    ("serve -m a -c 4096 --alias mine --metrics", "serve a --context 4096 --served-model-name mine"),
+    ("serve a --enforce-eager --enable-chunked-prefill", "serve a --no-cuda-graphs"),
+    ("serve a --site s --nodes 1 --gpus-per-node 4", "serve a --site s --gpus 4"),
+    ("serve a --gres=gpu:1 --cpus-per-task 8", "serve a --gpus 1 --set jobs.serve.resources.cpus=8"),
+    ("export a --merge-lora merged/ --dtype bf16", "export a merged/ --dtype bfloat16"),
+    ("export a --outfile m.gguf --outtype f32", "export a m.gguf --dtype float32"),
+    ("export a --repo-id me/m --private", "export a hf://me/m"),
+    ("export a b --adapter-only --safe-serialization", "export a b --format adapter"),
+    ("squeue --me --format json", "status --json"),
+    ("status --all -w", "status --watch"),
+    ("logs a --job train --lines 5 -f", "logs a train --tail 5 --follow"),
+    ("ui --logdir a --host localhost --no-browser", "ui a"),
+    ("cancel a --job train -y", "cancel a train"),
+    ("gc a -n --json", "gc a --dry-run --json"),
+    ("metrics sft --format csv", "report runs/sft --metrics --csv"),
+    ("loss a -o l.csv", "report a --metrics --output l.csv"),
+    ("plot a --port 9000", "ui a --port 9000"),
+    ("diff a b", "ui a b"),
+    ("info sft --json", "report runs/sft --json"),
+]
+ANSWERED = [
+    ("serve a --api-key secret --max-num-seqs 8", "serve a --api-key KEY --max-requests 8"),
+    ("serve a --apikey=secret", "serve a --api-key KEY"),
+    ("serv a --api-key=secret", "serve a --api-key KEY"),
+    ("serve a --api-key one secret", "serve MODEL --api-key KEY"),
+    ("evaluate a --api-key secret", "evaluate a --api-key-file api_key"),
+    ("evaluate a --seed 1 --tp 2", "evaluate a --gpus 2"),
+    ("evaluate a --log-samples false", "evaluate a"),
+    ("serve a -ngl 20 -c 8", "serve a"),
+    ("serve a --gres gpu:a100:1", "serve a --gpus 1"),
+    ("chat a Hello --temp 1", "generate --chat a Hello --temperature 1"),
+    ("export a -o m.safetensors", "export a m"),
+    ("repeat a --out r.json", "repeat a --run-dir r"),
+    ("site mine --probe --account x", "site mine --probe"),
+    ("cancel --all", "cancel runs/sft"),
+    ("show dpo", "recipes dpo"),
+    ("stats", "status"),
+    ("train --data my-texts", "run own-model --data my-texts"),
+    (
         "serve runs/sft --served-model-name mine --gpu-memory-utilization 0.8",
-        "serve runs/sft --cache-tokens 65536",
+        "serve runs/sft --served-model-name mine --cache-tokens 65536",
     ),
     ("quantize runs/sft", "export runs/sft model.gguf --quantization q8_0"),
     ("merge runs/sft merged", "export runs/sft merged"),
@@ -173,13 +250,14 @@ def test_a_guess_with_the_same_meaning_is_accepted(guess, meant):
         ("chat a --prompt Hello", "generate --chat a --prompt Hello"),
         ("generate a --temprature 1", "generate a --temperature 1"),
         ("generate --nonsense a", "generate a"),
-        ("serve --trust-remote-code a --api-key secret", "serve a --api-key-file api_key"),
         ("download a/b --repo-type dataset", "fetch hf://datasets/a/b data"),
         ("logs --job train", "logs runs/sft --follow"),
     ],
 )
 def test_another_guess_is_answered_with_a_whole_command(guess, answer):
-    assert f"`tokenmill {answer}`" in invoke(guess, 2).stderr
+    message = invoke(guess, 2).stderr
+    assert f"`tokenmill {answer}`" in message
+    assert "secret" not in message
     parse(answer)
 
 
@@ -261,3 +339,20 @@ def test_frozen_code_gets_the_spellings_of_earlier_releases(monkeypatch):
 def test_wrong_usage_is_json_too(line):
     done = invoke(line, 2)
     assert json.loads(done.stdout)["error"]["what"] in done.stderr
+
+
+def test_no_option_is_passed_over_in_silence():
+    assert all(bool(each.words) != bool(each.note) for each in equivalents.EQUIVALENTS.values())
+    [note] = invoke("evaluate --log_samples a").stderr.splitlines()
+    assert note.startswith("note: --log_samples changes nothing.")
+    assert parse("generate a --stop --stream")["stop"] == ["--stream"]
+    assert "contradict" in invoke("export a hf://a/b --private --public", 2).stderr
+    assert "will be a folder" in invoke("export a model.onnx").stderr
+
+
+def test_wrong_usage_is_answered_in_the_words_that_were_typed():
+    message = invoke("evaluate a --num_fewshot x", 2).stderr
+    assert "'--num_fewshot'" in message
+    assert "tokenmill evaluate [" in message
+    assert "  " not in message
+    assert "`tokenmill --help`" in invoke("xyzzy", 2).stderr

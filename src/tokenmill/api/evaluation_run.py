@@ -73,8 +73,8 @@ class BenchmarkOptions:
         list[str] | None,
         _option(
             "--tasks",
-            "Run these tasks: built-in or lm-eval benchmarks, files of rows as for sft, or YAML files"
-            " that define a task.",
+            "Run these tasks: built-in or lm-eval benchmarks, files of rows as for sft, YAML files"
+            " that define a task, or documents, whose perplexity is measured.",
             "A,B",
         ),
     ] = None
@@ -470,7 +470,9 @@ def _show(
     warnings += [*of_rows, *scorecard.warnings_of(results, "command")]
 
     def text() -> None:
-        print(f"\n{folder.job.config['title']}: scores in percent, with standard errors\n")
+        has_shares = any(row.is_share for row in scorecard.rows_of(results))
+        unit = ": scores in percent, with standard errors" if has_shares else ""
+        print(f"\n{folder.job.config['title']}{unit}\n")
         print_table(*scorecard.table_of(results))
         print()
         for note in scorecard.describe_extremes(results):

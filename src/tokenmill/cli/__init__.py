@@ -8,6 +8,7 @@ is one block on stderr; the exit code is 1, or 2 for wrong usage. The work that 
     command                     the decorator, common options, output and errors
     parsing/                    other names of commands and options, paths, examples
     resources                   ``--gpus``, ``--time`` and ``--mem`` of ``evaluate`` and ``serve``
+    result_files                scores and metrics as JSON or CSV
     queue                       the tasks of a run in SLURM's queue
     pilot, simulation           predictions for ``plan``
     evaluate_models             ``evaluate MODEL``
@@ -27,6 +28,7 @@ from typer.core import TyperGroup
 from tokenmill.api.stream_encoding import adapt_streams
 from tokenmill.cli.command import WANTS_JSON, app, print_json_error, refuse_usage, show_errors
 from tokenmill.cli.parsing.other_commands import advise_command, translate_command
+from tokenmill.cli.parsing.words import suggest
 from tokenmill.environment import use_utf8
 from tokenmill.errors import TokenmillError
 from tokenmill.values import missing_package
@@ -142,7 +144,10 @@ class _LazyGroup(TyperGroup):
             if advice := advise_command(args):
                 refuse_usage(ctx, f"No such command {name!r}. {advice}")
             if near := difflib.get_close_matches(name, COMMANDS, 1, _MIN_TYPO_SIMILARITY):
-                refuse_usage(ctx, f"No such command {name!r}. Did you mean {near[0]!r}?")
+                meant = suggest([*near, *args[1:]])
+                refuse_usage(ctx, f"No such command {name!r}. Did you mean {near[0]!r}? {meant}")
+            if not name.startswith("-"):
+                refuse_usage(ctx, f"No such command {name!r}. Try `tokenmill --help` or `tokenmill recipes`.")
         return super().resolve_command(ctx, args)
 
     def invoke(self, ctx: Any) -> Any:

@@ -6,6 +6,7 @@ import os
 import sys
 import traceback
 from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from dataclasses import dataclass, field, fields, is_dataclass
 from typing import Annotated, Any
 
@@ -20,7 +21,7 @@ from tokenmill.cli.parsing.vocabulary import EXAMPLES
 from tokenmill.cli.parsing.words import CommandLine, find_other_names, is_argument
 from tokenmill.commit import find_commit
 from tokenmill.environment import variables
-from tokenmill.errors import TokenmillError
+from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.control.trust import TRUST_OPTION, trust_scope
 from tokenmill.listing.cache import cached_listings
 from tokenmill.run_folder.secrets import Redactor, secret_values
@@ -65,6 +66,8 @@ app = typer.Typer(
 
 WANTS_JSON = "tokenmill.wants_json"
 """Key of a context's ``meta``: whether an error of usage is also printed as JSON."""
+_LINE_KEY = "tokenmill.command_line"
+_RUNNING_LINE: ContextVar[CommandLine | None] = ContextVar("command_line", default=None)
 
 
 class TokenmillCommand(TyperCommand):
@@ -78,22 +81,41 @@ class TokenmillCommand(TyperCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Rewrite the words as the command declares them, and parse those."""
+        if not ctx.info_name and ctx.parent:  # a group's default command takes its place in the usage line
+            ctx.info_name = ctx.parent.info_name
+            ctx.parent = ctx.parent.parent
         line = CommandLine(self.full_name, self.get_params(ctx), args)
+        ctx.meta[_LINE_KEY] = line
         if line.has("--help", "-h"):
             return super().parse_args(ctx, ["--help"])
         ctx.meta[WANTS_JSON] = line.has("--json")
         if line.has_unknown_options():
             refuse_usage(ctx, line.explain_options())
-        if problem := line.explain_arguments():
+        if problem := line.explain_conflicts() or line.explain_arguments():
             refuse_usage(ctx, problem)
         with filtered_streams(), _exit_on_error(_TrackedOutput(json=line.has("--json"))):
             line.resolve_paths()
         for name in line.list_repeated():  # no error, since scripts append options to override earlier ones
             print_warning(f"warning: {name} is given more than once, and only its last value is used")
+        for note in line.list_notes():
+            print_warning(note)
         if sys.argv[1:2] == [self.name]:
             # A run's frozen code may be started with these, and an earlier release knows no other spellings.
             sys.argv[2:] = line.words()
-        return super().parse_args(ctx, line.words())
+        try:
+            return super().parse_args(ctx, line.words())
+        except typer.BadParameter as error:
+            if typed := line.find_typed_name(error.param):
+                error.param_hint = repr(typed)
+            raise
+
+    def invoke(self, ctx: Any) -> Any:
+        """Run the command with its words at hand, so that an error can name an option as it was typed."""
+        token = _RUNNING_LINE.set(ctx.meta.get(_LINE_KEY))
+        try:
+            return super().invoke(ctx)
+        finally:
+            _RUNNING_LINE.reset(token)
 
     def list_argument_options(self) -> dict[str, Any]:
         """Return the arguments that can be given as options, by the usual name of that option."""
@@ -228,6 +250,9 @@ def _exit_on_error(output: _TrackedOutput) -> Iterator[None]:
     except Exception as error:
         # Only errors lose these: by its name, NUM_TOKENS is a secret too, and a table may show that number.
         hide_in_streams(Redactor(secret_values(variables())).text)
+        line = _RUNNING_LINE.get()
+        if line and isinstance(error, ConfigError):
+            line.rename_option(error)
         if output.json and not output.shown:
             known = error if isinstance(error, TokenmillError) else TokenmillError(str(error))
             print_json_error(type(error).__name__, known)

@@ -1,6 +1,6 @@
 """``tokenmill evaluate MODEL…``."""
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Annotated
 
 import typer
@@ -17,11 +17,26 @@ from tokenmill.api.options import print_warning
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.cli.command import Output
 from tokenmill.cli.resources import NO_RESOURCES, ResourceOptions, with_resources
+from tokenmill.cli.result_files import check_result_file, write_result_file
 from tokenmill.cli.run import serve_torchrun_rank
+from tokenmill.config import parse_overrides
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.benchmarks import MAX_SHARDS
 
 __all__ = ["evaluate_models"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class _CommandOptions(EvaluationRunOptions):
+    output_file: Annotated[
+        str,
+        typer.Option(
+            "--output-file",
+            metavar="FILE",
+            help="Also write the scores to a .json, .jsonl or .csv file. --output with such a name does the "
+            "same.",
+        ),
+    ] = ""
 
 
 def evaluate_models(
@@ -35,7 +50,7 @@ def evaluate_models(
     ],
     *,
     benchmarks: BenchmarkOptions,
-    options: EvaluationRunOptions,
+    options: _CommandOptions,
     resources: ResourceOptions = NO_RESOURCES,
     placement: PlacementOptions,
     telling: NotifyOptions,
@@ -50,6 +65,11 @@ def evaluate_models(
     For their training curves and options side by side: tokenmill ui RUN_A RUN_B
     """
     places = name_models(models)
+    target = getattr(options, "output_file", "")  # released callers pass EvaluationRunOptions
+    if target:
+        check_result_file(target, "--output-file", "benchmark")
+    if options.endpoint and any("engine" in each.path for each in parse_overrides(options.overrides)):
+        print_warning("warning: with --endpoint, engine options such as --dtype have no effect")
     options = _apply_resources(options, resources)
     num_shards = benchmarks.shards or MAX_SHARDS
     if resources.gpus and resources.gpus > num_shards:
@@ -59,10 +79,14 @@ def evaluate_models(
         )
     if not options.dry_run:
         serve_torchrun_rank(placement, options.run_dir or default_run_dir(places, benchmarks.section()))
-    score_models(places, benchmarks, options, placement, telling, output)
+    evaluation = score_models(places, benchmarks, options, placement, telling, output)
+    if target and evaluation.rows:
+        write_result_file(target, evaluation.rows)
+    elif target:
+        print_warning(f"note: {target} is not written, since there are no scores yet")
 
 
-def _apply_resources(options: EvaluationRunOptions, resources: ResourceOptions) -> EvaluationRunOptions:
+def _apply_resources(options: _CommandOptions, resources: ResourceOptions) -> _CommandOptions:
     """Return the options with the resources of the jobs that run a model; each task has one GPU."""
     if options.endpoint and resources != NO_RESOURCES:
         raise ConfigError(

@@ -48,6 +48,9 @@ _MAX_NAMED = 8
 class GenerateOptions(TextOptions):
     """Options of ``generate`` for its answers."""
 
+    system: Annotated[
+        str, typer.Option("--system", help="Begin each chat with this system prompt. It implies --chat.")
+    ] = ""
     output_file: Annotated[
         str,
         typer.Option(
@@ -100,8 +103,9 @@ def generate(
     if prompts and file:
         print_note("warning: --file is not read, because prompts are given as arguments")
     inputs: list[str | Conversation] = list(prompts or _read_prompts(file))
-    if chat:
-        inputs = [_message(prompt) if isinstance(prompt, str) else prompt for prompt in inputs]
+    system = getattr(text_options, "system", "")
+    if chat or system:
+        inputs = [_build_chat(prompt, system) for prompt in inputs]
     with model_options.open(model, output, max_rows=len(inputs)) as (loaded, batcher):
         sequences, results = _print_answers(inputs, Model(loaded, batcher), text_options, output)
         if target:
@@ -171,8 +175,13 @@ def _print_accepted(batcher: "Batcher", options: ModelLoadOptions) -> None:
         print(f"draft: {accepted:.2f} accepted tokens a step, {1 + accepted:.2f} in all", file=sys.stderr)
 
 
-def _message(text: str) -> Conversation:
-    return [{"role": "user", "content": text}]
+def _build_chat(prompt: str | Conversation, system: str) -> Conversation:
+    messages: Conversation = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
+    if not system:
+        return messages
+    if any(message.get("role") == "system" for message in messages):
+        raise InputError("a prompt has its own system message", where="--system", fix="leave out --system")
+    return [{"role": "system", "content": system}, *messages]
 
 
 def _read_prompts(file: str) -> list[str | Conversation]:

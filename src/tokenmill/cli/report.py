@@ -1,17 +1,49 @@
 """``tokenmill report``."""
 
+from typing import Annotated, Any
+
+import typer
+
 from tokenmill import storage
 from tokenmill.api.placement import redactor_of
+from tokenmill.api.runs import Run
 from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.cli.result_files import check_result_file, format_rows, write_result_file
+from tokenmill.errors import ConfigError, InputError
 from tokenmill.operations import report as reports
 from tokenmill.operations.results import print_results
+from tokenmill.operations.tables import print_table
 
 __all__: list[str] = []
 
+_MAIN_COLUMNS = ("job", "step", "learning_rate", "lr", "grad_norm", "reward", "accuracy")
+
 
 @command
-def report(run_dir: RunArgument, *, output: Output) -> None:
+def report(
+    run_dir: RunArgument,
+    *,
+    metrics: Annotated[
+        bool, typer.Option("--metrics", help="Print the loss of each logged training step instead.")
+    ] = False,
+    csv: Annotated[bool, typer.Option("--csv", help="Print all metrics of these steps as CSV.")] = False,
+    file: Annotated[
+        str,
+        typer.Option(
+            "--output", metavar="FILE", help="With --metrics, write them to a .csv, .json or .jsonl file."
+        ),
+    ] = "",
+    output: Output,
+) -> None:
     """Print the results of a run, and write report.html and report.json into its folder."""
+    if csv and (output.json or (file and not file.lower().endswith(".csv"))):
+        raise ConfigError("two formats are asked for", where="--csv", fix="leave out --csv")
+    if metrics or csv:
+        _show_metrics(run_dir, file, output, as_csv=csv)
+        return
+    if file:
+        fix = "leave out --output, or add --metrics for the training's steps"
+        raise ConfigError("the report is written into the run folder", where="--output", fix=fix)
     page = reports.write_report(run_dir, redactor_of(run_dir))
     value = storage.read_json(storage.join(run_dir, "report.json"))
 
@@ -20,3 +52,31 @@ def report(run_dir: RunArgument, *, output: Output) -> None:
         print(f"\n{page}")
 
     output.show(value, text, quiet=page)
+
+
+def _show_metrics(run_dir: str, file: str, output: Output, *, as_csv: bool) -> None:
+    rows = Run(run_dir).metrics()
+    if not rows:
+        raise InputError(
+            "the run has saved no training step", where=run_dir, fix=f"tokenmill status {run_dir}"
+        )
+    if file:
+        check_result_file(file, "--output", "job")
+        write_result_file(file, rows)
+        output.show(rows, lambda: print(file), quiet=file)
+        return
+    text = format_rows(rows, "csv").removesuffix("\n")
+    output.show(rows, lambda: print(text) if as_csv else _print_steps(rows), quiet=text)
+
+
+def _print_steps(rows: list[dict[str, Any]]) -> None:
+    names = dict.fromkeys(["job", "step", *(name for row in rows for name in row)])
+    columns = [name for name in names if name in _MAIN_COLUMNS or name.endswith("loss")]
+    print_table(columns, [[_format_cell(row.get(name)) for name in columns] for row in rows])
+    print("\n--csv prints all metrics, and `tokenmill ui` draws them.")
+
+
+def _format_cell(value: Any) -> str:
+    if value is None:
+        return ""
+    return f"{value:.4g}" if isinstance(value, float) else str(value)

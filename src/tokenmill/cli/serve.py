@@ -7,7 +7,7 @@ import secrets
 import socket
 import sys
 import threading
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -57,6 +57,18 @@ class ServerOptions:
             metavar="FILE",
             help="Require the API key that is in this file. A missing file is created with a new key.",
         ),
+    ] = ""
+    api_key: Annotated[
+        str | None,
+        typer.Option(
+            "--api-key",
+            metavar="KEY",
+            help="Require this API key. Other users can read a command line, so prefer --api-key-file, "
+            "which a SLURM job needs.",
+        ),
+    ] = field(default=None, repr=False)
+    served_model_name: Annotated[
+        str, typer.Option("--served-model-name", metavar="NAME", help="Give the model this name in the API.")
     ] = ""
     max_requests: Annotated[
         int,
@@ -116,6 +128,7 @@ def serve(
     hosts, origins = _items(server_options.allowed_hosts), _origins(server_options.allowed_origins)
     model_options = _apply_gpus(model_options, resources)
     job_options = _apply_limits(job_options, resources)
+    _check_typed_key(server_options, is_job=job_options.check())
     if job_options.check():
         _print_run_origin(model, output)
         if not job_options.dry_run:
@@ -124,8 +137,8 @@ def serve(
         submit(words, job_options.for_ranks(model_options.tp, model_options.device), output)
         return
     host, port, key_file = server_options.host, server_options.port, server_options.api_key_file
-    check_address(host, key_file)
-    key = _key_of(key_file) if key_file else ""
+    check_address(host, server_options.api_key or key_file)
+    key = _key_of(key_file) if key_file else server_options.api_key or ""
     listening = _listen(host, port)  # before the model is loaded, which takes longer
     max_requests = server_options.max_requests
     with listening, model_options.open(model, output, max_rows=max_requests) as (loaded, batcher):
@@ -137,7 +150,8 @@ def serve(
         options = choose_template_options(server_options.chat_template_kwargs, loaded.tuning, output)
         if loaded.tuning.get("system_prompt") and not output.quiet:
             print("The model was trained with a system prompt, which clients must send.", file=sys.stderr)
-        service = Service(loaded, max_requests=max_requests, batcher=batcher)
+        named = replace(loaded, name=server_options.served_model_name or loaded.name)
+        service = Service(named, max_requests=max_requests, batcher=batcher)
         _announce(service, server_options, listening.getsockname()[1])
         app = make_app(
             service,
@@ -148,6 +162,27 @@ def serve(
             sampling_defaults=defaults,
         )
         _run(service, app, listening, "warning" if output.quiet else "info")
+
+
+def _check_typed_key(options: ServerOptions, *, is_job: bool) -> None:
+    """Refuse a key on the command line that would be stored, or would protect nothing; warn of any other."""
+    if options.api_key is None:
+        return
+    if is_job:
+        raise ConfigError(
+            "a job's command is stored in its run folder, so it cannot have a key",
+            where="--api-key",
+            fix="put the key into a file, and give --api-key-file FILE; without either, a key is created",
+        )
+    if options.api_key_file:
+        raise ConfigError("two keys are given", where="--api-key, --api-key-file", fix="leave out --api-key")
+    if not options.api_key.strip():  # as from a variable that is not set
+        raise ConfigError("the key is empty", where="--api-key", fix="--api-key-file api_key creates a key")
+    print(
+        "warning: other users of this machine can read --api-key in the command line; "
+        "--api-key-file FILE keeps the key private",
+        file=sys.stderr,
+    )
 
 
 def _announce(service: "Service", options: ServerOptions, port: int) -> None:

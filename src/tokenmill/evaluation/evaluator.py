@@ -20,10 +20,12 @@ from tokenmill.evaluation.limits import MAX_REFUSED_SHARE
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import DETAILS_VERSION, duplicate_item_error
 from tokenmill.evaluation.scoring import HeldoutText, question_ids
+from tokenmill.evaluation.tasks.conversations import ConversationsConfig
 from tokenmill.evaluation.tasks.core import CORE_TASKS
 from tokenmill.evaluation.tasks.core_items import check_core_model
 from tokenmill.evaluation.tasks.items import REWARD, Item, Problem
 from tokenmill.evaluation.tasks.manager import TaskManager
+from tokenmill.evaluation.tasks.texts import read_texts
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import task_engine
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
@@ -60,6 +62,7 @@ def evaluate_shard(config: EvaluateConfig, task: Task) -> tuple[Record, list[Rec
     questions = [
         *read_items(config, task, manager),
         *_select_shard(task, "heldout", _read_heldout(config, task)),
+        *_read_texts(config, task, manager.warnings),
     ]
     for warning in manager.warnings:
         task.log.warning("%s", warning)
@@ -129,6 +132,18 @@ def read_items(config: EvaluateConfig, task: Task, asker: TaskManager) -> Iterat
     """Items and problems of a shard."""
     files = (asker.read(piece, config.max_items) for piece in task.inputs("items"))
     return _select_shard(task, "items", itertools.chain.from_iterable(files))
+
+
+def _read_texts(config: EvaluateConfig, task: Task, warnings: list[str]) -> Iterator[HeldoutText]:
+    pieces = task.inputs("texts")
+    if not pieces:
+        return
+    tokenizer = load_tokenizer(task.inputs("tokenizer"))
+    options = config.conversations or ConversationsConfig()
+    texts = read_texts(pieces, options, config.max_items, warnings.append)
+    for name, text_id, text in _select_shard(task, "texts", texts):
+        if ids := tokenizer.encode(text):
+            yield HeldoutText(task=name, id=text_id, ids=tuple(ids))
 
 
 def _read_heldout(config: EvaluateConfig, task: Task) -> Iterator[HeldoutText]:

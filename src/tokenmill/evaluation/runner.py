@@ -37,7 +37,7 @@ __all__ = ["run", "run_merge"]
 def ports_of_evaluation(config: EvaluateConfig) -> Ports:
     """Inputs and outputs of ``run``; a suite or benchmark that is not built in requires ``tasks``."""
     model = ("checkpoint", "tokenizer") if config.endpoint is None else ()
-    takes = ("items", "heldout", "shots", "tasks")
+    takes = ("items", "heldout", "shots", "tasks", *(["texts"] if model else []))
     reasons = [
         f"no {what} {name!r} is built in: {nearest(name, known) or 'this input defines it'}"
         for what, names, known in (
@@ -65,8 +65,8 @@ def run(config: EvaluateConfig, task: Task) -> None:
     """Evaluate a model on items, problems and held-out text.
 
     Inputs: ``checkpoint`` and ``tokenizer``, unless the config names an endpoint; ``items``, ``heldout`` or
-    both; ``shots``, few-shot rows; ``tasks``, definitions of benchmarks and suites. An input that is not
-    split between shards is strided over them.
+    both; ``texts``, documents whose perplexity is measured; ``shots``, few-shot rows; ``tasks``, definitions
+    of benchmarks and suites. An input that is not split between shards is strided over them.
 
     Raises:
         ConfigError: a config value is invalid.

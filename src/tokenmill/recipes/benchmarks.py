@@ -16,6 +16,7 @@ from typing import Any
 
 from tokenmill import config, storage
 from tokenmill.config import Place
+from tokenmill.data.formats.reading import ReaderConfig
 from tokenmill.errors import ConfigError, MissingExtraError
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.grading.sandbox import SandboxConfig
@@ -25,10 +26,12 @@ from tokenmill.evaluation.harness.jobs import harness_jobs
 from tokenmill.evaluation.harness.prepare import write_requests
 from tokenmill.evaluation.limits import MAX_REFUSED_SHARE
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
+from tokenmill.evaluation.tasks.conversations import ConversationsConfig
 from tokenmill.evaluation.tasks.items import REWARD, whole_file
 from tokenmill.evaluation.tasks.manager import OTHERS, TaskManager
 from tokenmill.evaluation.tasks.own_files import TaskFiles, TaskKinds, check_task_files, sort_task_files
 from tokenmill.evaluation.tasks.suites import SUITES, Suite
+from tokenmill.evaluation.tasks.texts import PERPLEXITY
 from tokenmill.inputs.finder import InputFinder
 from tokenmill.listing.input_files import InputFile
 from tokenmill.models.import_memory import count_quantized_parameters
@@ -52,6 +55,7 @@ __all__ = ["add_benchmark_jobs"]
 _ITEMS = "benchmark-items"
 _DEFINITIONS = "benchmark-definitions"
 _SHOTS = "benchmark-shots"
+_TEXTS = "benchmark-texts"
 _REQUESTS = "benchmark-requests"
 _PROGRAMMING = ("humaneval", "mbpp")
 """Beginnings of the names of benchmarks that run generated programs."""
@@ -95,10 +99,27 @@ class Benchmarking:
         self._max_new_tokens = options.max_new_tokens or self._suite.generation.max_new_tokens
         self._lengths = options.lengths or self._suite.lengths
         self._own, self._harness = self._choose_tasks()
-        self._files: TaskFiles = sort_task_files(self._own)
+        self._files = self._sort_files()
         self._kinds = TaskKinds()
         self._facts: dict[str, ModelFacts] = {}
         self._written = ""
+
+    def _sort_files(self) -> TaskFiles:
+        options = self._options
+        files = sort_task_files([name for name in self._own if name != PERPLEXITY])
+        reading = ConversationsConfig(columns=options.columns or {}, reader=ReaderConfig(**self._reader()))
+        files.separate_texts(reading, is_asked=PERPLEXITY in self._own)
+        if files.texts and any(model.endpoint is not None for model in options.models.values()):
+            raise ConfigError(
+                "perplexity needs a model's files, not an endpoint",
+                where=", ".join(files.texts),
+                fix="name the model's folder or run, without an endpoint",
+            )
+        return files
+
+    def _reader(self) -> dict[str, Any]:
+        given = {"encoding": self._options.encoding, "sheet": self._options.sheet}
+        return {key: value for key, value in given.items() if value}
 
     def _choose_tasks(self) -> tuple[list[str], list[str]]:
         """Return the built-in benchmarks and the files of rows, and apart from them the harness's tasks."""
@@ -112,7 +133,15 @@ class Benchmarking:
         harness = [name for name in harness if name not in options.skip]
         for name in options.tasks:
             is_path = "." in name or "/" in name
-            if name in BENCHMARKS or (is_path and storage.list_files(storage.absolute(name))):
+            # An included task of the harness may have this name too.
+            is_perplexity = name == PERPLEXITY and not (
+                options.include and name in task_names(options.include)
+            )
+            if (
+                is_perplexity
+                or name in BENCHMARKS
+                or (is_path and storage.list_files(storage.absolute(name)))
+            ):
                 own.append(name)
             elif name in SUITES:
                 fix = self._option("suite", name)
@@ -134,7 +163,7 @@ class Benchmarking:
     def _check_name(self, name: str) -> None:
         """Refuse a name that is no task of the harness, with the nearest of its and ours."""
         bare = name.removeprefix(PREFIX)
-        known = [*BENCHMARKS, *SUITES]
+        known = [*BENCHMARKS, *SUITES, PERPLEXITY]
         try:
             theirs = task_names(self._options.include)
             expected = "or a task of lm-evaluation-harness"
@@ -146,7 +175,9 @@ class Benchmarking:
                 f"unknown task {name!r}",
                 where=self._where("tasks"),
                 expected=f"a benchmark that `tokenmill evaluate tasks` lists, a file, {expected}",
-                fix=config.nearest(bare, {*known, *theirs}),
+                fix=f"write a path as ./{name}"
+                if storage.exists(name)
+                else config.nearest(bare, {*known, *theirs}),
             )
 
     def added_to(self, jobs: Jobs, inputs: Inputs, *, need_inputs: bool) -> tuple[Jobs, Inputs]:
@@ -203,6 +234,7 @@ class Benchmarking:
             "items": (_ITEMS, files.items),
             "tasks": (_DEFINITIONS, files.definitions),
             "shots": (_SHOTS, files.shots),
+            "texts": (_TEXTS, files.texts),
         }
         return {port: (key, paths) for port, (key, paths) in inputs.items() if paths}
 
@@ -226,7 +258,7 @@ class Benchmarking:
             writing["max_refused_share"] = options.max_refused_share
         if options.columns:
             conversations["columns"] = options.columns
-        reader = {key: getattr(options, key) for key in ("encoding", "sheet") if getattr(options, key)}
+        reader = self._reader()
         if reader:
             conversations["reader"] = reader
         if options.chat is False and self._files.has_conversations(options.columns, reader):
@@ -244,7 +276,10 @@ class Benchmarking:
             job = {
                 "inputs": {"checkpoint": model.checkpoint, "tokenizer": model.tokenizer, **inputs},
                 "config": {**self._own_config(), "engine": self._engine()},
-                "sharding": {"mode": "count", "count": self._num_shards(len(self._files.items))},
+                "sharding": {
+                    "mode": "count",
+                    "count": self._num_shards(len(self._files.items + self._files.texts)),
+                },
                 "resources": self._resources(name),
             }
         else:  # one task keeps a server busy, and needs no GPU

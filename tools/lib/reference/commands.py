@@ -36,6 +36,7 @@ _SOURCES: dict[str, str | list[str]] = {
     "hardware": "hardware",
     "simulate": "scenario",
     "executor": list(_EXECUTORS),
+    "served_model_name": [],
     "suite": list(SUITES),
     "controller": list(KINDS),
 }

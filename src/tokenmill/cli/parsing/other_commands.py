@@ -5,6 +5,7 @@ import os
 import re
 from collections.abc import Sequence
 
+from tokenmill.cli.parsing.path_values import find_run
 from tokenmill.cli.parsing.vocabulary import Advice
 from tokenmill.cli.parsing.words import suggest
 
@@ -24,11 +25,14 @@ SAME_COMMANDS = {
     "run verifiable-rewards": ("grpo",),
     "generate": ("complete", "infer", "predict"),
     "export": ("convert",),
-    "ui": ("dashboard",),
+    "ui": ("dashboard", "plot", "curves", "compare", "diff"),
+    "report --metrics": ("metrics", "loss"),
+    "evaluate --tasks=perplexity": ("ppl",),
     "repeat": ("reproduce",),
     "training-summary": ("training_summary",),
 }
 """A command -> the words that mean the same, and are accepted in its place."""
+_SHOWING = "show info stats results summary"
 _ADVICE = {
     "train pretrain": Advice(
         "`own-model` trains a model from scratch, and `sft` fine-tunes one.",
@@ -55,9 +59,10 @@ _ADVICE = {
         "`gc` deletes the files that a run no longer needs; --dry-run only lists them.", "gc <runs> --dry-run"
     ),
     "cache du": Advice("`gc` shows the sizes of runs and caches.", "gc runs --dry-run"),
-    "compare diff plot tensorboard": Advice("", "ui <runs> ..."),
+    "tensorboard": Advice("", "ui <runs> ..."),
     "continue restart retry requeue": Advice("", "resume <RUN> ..."),
-    "show info results": Advice("", "report <RUN>"),
+    _SHOWING: Advice("`report RUN` shows the results of a run, and `status` lists the runs.", "status"),
+    "recipe": Advice("", "recipes <sft>"),
     "init new": Advice("Begin with a copy of a recipe.", "recipes own-model --copy mine.yaml"),
     "estimate validate": Advice("", "plan <RECIPE> ..."),
     "srun launch start": Advice("", "run <RECIPE> ..."),
@@ -79,6 +84,10 @@ def translate_command(words: Sequence[str]) -> list[str]:
     if name == "tail":
         has_count = any(re.match(r"-f?n|--lines|--tail", word) for word in options)
         return ["logs", *rest] if has_count else ["logs", *rest, "--tail", "10"]
+    if name in _SHOWING.split() and arguments and "/" in find_run(arguments[0]):
+        name = "report"
+    if name in ("compare", "diff") and any(re.match("--(task|suite|data|bench)", word) for word in options):
+        name = "evaluate"
     if name == "tokenize":
         return ["run", "tokens", "--data", *rest] if arguments else ["run", "tokens", *rest]
     if name == "push" and len(arguments) == 2:  # `upload` is only advised, since its order is ambiguous
@@ -87,7 +96,7 @@ def translate_command(words: Sequence[str]) -> list[str]:
         if name in names:
             start, dashes, flag = command.partition("--")
             return [*start.split(), *rest, *(dashes + flag).split()]
-    return list(words)
+    return [name, *rest]
 
 
 def advise_command(words: Sequence[str]) -> str:
@@ -103,6 +112,10 @@ def advise_command(words: Sequence[str]) -> str:
         return suggest(["fetch", source, "data"])
     if name in ("quantize", "merge", "download", "pull") and options[:1] == ["--model"]:
         arguments = [*options[1:2], *arguments]
+    if name in _SHOWING.split() and arguments and arguments[0] in list_recipes():
+        name = "recipe"
+    if name == "perplexity" and (arguments or {"-m", "--model"} & set(options)):  # else it is the recipe
+        return suggest(["evaluate", *rest, "--tasks", "perplexity"])
     if name == "train" and "--model" in options:
         name = "finetune"
     if name == "train" and arguments and arguments[0] in list_recipes():

@@ -47,18 +47,18 @@ EXAMPLES = {
     "gc": "gc runs --dry-run",
 }
 
-_OUTPUT = ("--output", "-o", "--out", "--output-dir", "--output-path")
+OUTPUT_NAMES = ("--output", "-o", "--out", "--output-dir", "--output-path")
 _MODEL = ("--model", "-m", "--model-name-or-path", "--model-path", "--checkpoint")
 ARGUMENT_NAMES = {
     "model": _MODEL,
-    "models": (*_MODEL, "--models"),
+    "models": (*_MODEL, "--models", "--pretrained"),
     "prompts": ("--prompt", "-p"),
     "run_dir": ("--run-dir", "--run"),
     "folders": ("--run-dir", "--run", "--logdir"),
     "job": ("--job", "-j"),
     "target": ("--job", "-j"),
     "steps": ("--step", "--steps"),
-    "folder": (*_OUTPUT, "--outfile", "--local-dir"),
+    "folder": (*OUTPUT_NAMES, "--outfile", "--local-dir"),
     "site name": ("--site",),
     "tokens shard": ("--run-dir", "--run"),
 }
@@ -74,13 +74,14 @@ OPTION_NAMES = {
     "--watch": ("-w", "--follow", "-f"),
     "--follow": ("--watch",),
     "--plan": ("--dry-run",),
-    "--output": (*_OUTPUT, "--output-file"),
+    "--output": (*OUTPUT_NAMES, "--output-file"),
     "--max-new-tokens": ("--max-tokens", "--max-gen-toks", "--num-predict", "--n-predict"),
     "--context": ("--max-model-len", "--max-length", "--ctx-size", "--num-ctx"),
     "--tp": ("--tensor-parallel-size", "-tp"),
     "--temperature": ("--temp",),
     "--repetition-penalty": ("--repeat-penalty",),
-    "--system": ("--system-prompt",),
+    "--system": ("--system-prompt", "-sys"),
+    "--served-model-name": ("--alias", "--model-name"),
     "--chat": ("--apply-chat-template", "--use-chat-template"),
     "--quantization": ("--quantize", "--quant"),
     "--no-cuda-graphs": ("--enforce-eager",),
@@ -95,14 +96,14 @@ OPTION_NAMES = {
     "--mem": ("--memory",),
     "--nodes": ("-N",),
     "doctor --ranks-per-node": ("--ntasks-per-node",),
-    "doctor --run-dir": _OUTPUT,
-    "evaluate --run-dir": _OUTPUT,
+    "doctor --run-dir": OUTPUT_NAMES,
+    "evaluate --run-dir": OUTPUT_NAMES,
     "--shots": ("--num-fewshot", "--num-shots", "--few-shot"),
-    "evaluate --tasks": ("--task", "--benchmark", "--benchmarks", "--data"),
+    "evaluate --tasks": ("--task", "--benchmark", "--benchmarks", "--data", "--dataset"),
     "export --dtype": ("--outtype",),
-    "generate --file": ("--prompts", "--prompt-file", "--input", "--data"),
-    "recipes --copy": _OUTPUT,
-    "repeat --run-dir": _OUTPUT,
+    "generate --file": ("--prompts", "--prompt-file", "--input", "--input-file", "--data"),
+    "recipes --copy": OUTPUT_NAMES,
+    "repeat --run-dir": OUTPUT_NAMES,
 }
 """Other names of an option, in every command that has it or in one command. A command's own names win."""
 
@@ -118,44 +119,39 @@ class Advice(NamedTuple):
 
 _MODEL_COMMANDS = "generate chat serve evaluate"
 OPTION_ADVICE = {
-    (_MODEL_COMMANDS, "--batch-size --max-batch-size"): Advice("Batches are formed automatically."),
-    (_MODEL_COMMANDS, "--trust-remote-code"): Advice(
-        "Supported model families need no remote code; --allow-module MODULE allows a custom layer.",
-        is_flag=True,
+    (_MODEL_COMMANDS, "--lora --adapter --peft --lora-modules"): Advice(
+        "A run of --lora has its merged model. For another adapter, see `tokenmill recipes merge-adapter`."
     ),
     ("generate chat serve", "--gpu-memory-utilization"): Advice(
         "The KV cache takes the free GPU memory, unless you limit it in tokens.", "--cache-tokens 65536"
     ),
-    ("generate chat serve", "--load-in-4bit"): Advice("Name the format.", "--quantization nf4", True),
-    ("generate chat serve", "--load-in-8bit"): Advice("Name the format.", "--quantization int8", True),
-    ("generate chat", "--gpus"): Advice("Tensor parallelism splits a model over GPUs.", "--tp {}"),
     ("generate chat", "--do-sample"): Advice("A temperature turns sampling on.", "--temperature 0.8", True),
-    ("generate chat", "--stream"): Advice("A single answer is always streamed.", is_flag=True),
-    ("serve", "--served-model-name"): Advice("The name comes from the model; GET /v1/models shows it."),
-    ("serve", "--max-num-seqs"): Advice("You can limit the open requests.", "--max-requests {}"),
+    ("serve", "--parallel -np --max-num-seqs"): Advice(
+        "You can limit the open requests.", "--max-requests {}"
+    ),
     ("serve", "--max-tokens --max-new-tokens --temperature --top-p --top-k --seed --system"): Advice(
         "Clients choose this in each request."
     ),
     ("serve", "--detach"): Advice("With --site, the command returns once the server answers.", is_flag=True),
-    ("serve evaluate", "--api-key"): Advice(
+    ("evaluate", "--api-key"): Advice(
         "Other users can read a command line, so the key goes into a file.", "--api-key-file api_key"
     ),
-    ("serve evaluate", "--gpus-per-node --data-parallel-size"): Advice("Give the total.", "--gpus {}"),
-    ("serve evaluate", "--nodes --gres"): Advice("Ask for GPUs with --gpus N."),
-    ("evaluate", "--log-samples --save-details"): Advice("Every answer is always saved.", is_flag=True),
-    ("evaluate", "--dtype"): Advice("This is an engine option.", "--set benchmarks.engine.dtype={}"),
-    ("evaluate", "--quantization --weights"): Advice(
-        "This is an engine option.", "--set benchmarks.engine.weights={}"
+    ("evaluate", "--gpus-per-node"): Advice("Give the total.", "--gpus {}"),
+    ("evaluate", "--tensor-parallel-size --tp"): Advice("Each GPU gets the whole model.", "--gpus {}"),
+    ("serve", "--data-parallel-size"): Advice("A server splits one model over its GPUs.", "--gpus {}"),
+    ("evaluate", "--seed"): Advice("The seeds of an evaluation are fixed."),
+    ("serve evaluate", "--nodes --gres"): Advice(
+        "Give the number of GPUs; a site names their type.", "--gpus 1"
     ),
-    ("export", "--private"): Advice("A new repository is private unless you add --public.", is_flag=True),
-    ("export", "--merge --merge-lora"): Advice("An export has the merged weights.", is_flag=True),
-    ("export", "--repo-id --hub-model-id --push-to-hub"): Advice("The Hub is a destination.", "hf://{}"),
-    ("status", "--me --all -a -l"): Advice("All runs in the folder are listed.", is_flag=True),
+    ("export", "--push-to-hub"): Advice("The Hub is a destination.", "hf://{}"),
+    ("status", "-l"): Advice("Name a run to see its details.", is_flag=True),
+    ("cancel", "--all"): Advice("Name each run; `tokenmill status` lists them.", is_flag=True),
+    ("site", "--partition --account --qos"): Advice("Write this into the site file, or give it to `run`."),
     ("status", "--user -u"): Advice("Runs are listed by folder, not by user."),
+    ("ui", "--output -o"): Advice("`tokenmill report RUN` writes the curves into a page."),
     ("ui", "--host"): Advice("The page is served on this machine only; the command prints an ssh tunnel."),
     ("report record alerts sync nodes gc ui tokens", "--job"): Advice("This command covers the whole run."),
-    ("report", "--output -o"): Advice("The report is written into the run folder."),
-    ("gc cancel", "--yes -y --force -f"): Advice("This command asks for no confirmation.", is_flag=True),
+    ("gc cancel", "--force -f"): Advice("This command asks for no confirmation.", is_flag=True),
 }
 """The answer to options that some commands lack, by those commands and options."""
 OTHER_COMMAND = {

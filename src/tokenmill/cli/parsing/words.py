@@ -1,12 +1,14 @@
 """The words of one command, rewritten with the names that the command declares."""
 
 import difflib
+import os
 import re
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from tokenmill.cli.parsing.equivalents import CONTRADICTIONS, DTYPE_NAMES, FILE_NAME, find_equivalents
 from tokenmill.cli.parsing.path_values import resolve_value
 from tokenmill.cli.parsing.vocabulary import (
     ARGUMENT_NAMES,
@@ -16,12 +18,18 @@ from tokenmill.cli.parsing.vocabulary import (
     OTHER_COMMAND,
     Advice,
 )
+from tokenmill.errors import ConfigError
 
 __all__: list[str] = []
 
 _MIN_TYPO_SIMILARITY = 0.8
 """Below it, a similar name usually has another meaning, such as --model and --nodes."""
 _FORMATS = {"json": ["--json"], "table": [], "text": []}
+_SECRET_OPTION = re.compile(r"--?(api.?keys?|(hf.|hub.)?token)")
+_BACKENDS = ("hf", "huggingface", "vllm", "sglang")
+"""Values of lm-eval's --model, beside which --model_args names the model."""
+_CONFIG_KEYS = {"context": "seq_len"}
+"""The parameters that have another name in the config that checks them."""
 
 
 @dataclass
@@ -32,6 +40,8 @@ class _Item:
     value: str | None = None
     parameter: Any = None
     is_joined: bool = False
+    typed: str = ""
+    """The option's name as the user wrote it."""
 
     def words(self) -> list[str]:
         if self.value is None:
@@ -64,8 +74,19 @@ def _find_own_names(parameters: Sequence[Any]) -> dict[str, Any]:
 
 
 def suggest(words: Iterable[str]) -> str:
-    """Return the sentence that offers a command."""
-    return f"Try `{shlex.join(['tokenmill', *words])}`."
+    """Return the sentence that offers a command, with a placeholder for any key."""
+    shown = ["tokenmill"]
+    is_secret = False
+    for word in words:
+        name, equals, _ = word.partition("=")
+        if _SECRET_OPTION.fullmatch(name):
+            shown += [name, "KEY"]
+            is_secret = not equals
+        elif is_secret:
+            is_secret = False
+        else:
+            shown.append(word)
+    return f"Try `{shlex.join(shown)}`."
 
 
 class CommandLine:
@@ -76,7 +97,9 @@ class CommandLine:
         self._arguments = [each for each in parameters if is_argument(each)]
         self._own = _find_own_names(parameters)
         self._known = self._own | find_other_names(command, parameters)
+        self._notes: dict[str, str] = {}
         self._items = list(self._read(list(words)))
+        self._drop_backend()
         self._assign_arguments()
 
     def _read(self, words: list[str]) -> Iterator[_Item]:
@@ -85,11 +108,44 @@ class CommandLine:
             if word == "--":
                 yield from (_Item(value=rest) for rest in words)
                 return
+            typed = word.partition("=")[0]
+            if (rewritten := self._rewrite(word, words)) is not None:
+                for item in self._read(rewritten):
+                    item.typed = typed
+                    yield item
+                continue
             item = self._read_option(word, words) if _is_option(word) else _Item(value=word)
+            if item.name and typed.replace("_", "-") in self._known:
+                item.typed = typed
+            if item.value and item.parameter is not None and item.parameter.name == "dtype":
+                item.value = DTYPE_NAMES.get(item.value.lower(), item.value)
             if item.name == "--format" and item.parameter is None and item.value in _FORMATS:
                 words[:0] = _FORMATS[item.value]
             else:
                 yield item
+
+    def _rewrite(self, word: str, rest: list[str]) -> list[str] | None:
+        """Return our words for an option that has an equivalent, and take its value from ``rest``."""
+        typed, equals, joined = word.partition("=")
+        for equivalent in find_equivalents(self._command, typed.replace("_", "-")):
+            following = rest[0] if rest and not equals else ""
+            takes_next = bool(following) and (equivalent.value or following.lower() in ("true", "false"))
+            value = following if takes_next else joined
+            words = equivalent.rewrite(DTYPE_NAMES.get(value, value) if typed == "--dtype" else value)
+            if words is None:
+                continue
+            if takes_next:
+                rest.pop(0)
+            if equivalent.note:
+                self._notes[typed] = equivalent.note
+            return words
+        return None
+
+    def _drop_backend(self) -> None:
+        for item in list(self._items) if self.has("--pretrained") else ():
+            if item.name in ("--model", "-m") and item.value in _BACKENDS:
+                self._items.remove(item)
+                self._notes[f"{item.name} {item.value}"] = "The model runs in tokenmill's own engine."
 
     def _read_option(self, word: str, rest: list[str]) -> _Item:
         """Return an option, and take its value from the words that follow."""
@@ -130,6 +186,60 @@ class CommandLine:
     def has(self, *names: str) -> bool:
         """Return whether one of these options is given."""
         return any(item.name in names for item in self._items)
+
+    def list_notes(self) -> list[str]:
+        """Return a line for each option that is not needed, and for a folder that is named like a file."""
+        notes = [f"note: {name} changes nothing. {reason}" for name, reason in self._notes.items()]
+        return notes + [f"warning: {item.value} will be a folder" for item in self._find_misnamed_folders()]
+
+    def _find_misnamed_folders(self) -> Iterator[_Item]:
+        for item in self._items:
+            names = () if item.parameter is None else item.parameter.opts
+            is_folder = "folder" in names or "--run-dir" in names
+            path = item.value or ""
+            if is_folder and re.fullmatch(FILE_NAME, path) and not os.path.isdir(path):
+                yield item
+
+    def explain_conflicts(self) -> str:
+        """Return why options that the command knows cannot do what was meant, if so."""
+        for noted, other in CONTRADICTIONS:
+            if noted in self._notes and self.has(other):
+                return f"{noted} and {other} contradict each other. Leave out one of the two."
+        for item in self._find_misnamed_folders():
+            if item.typed and item.typed.replace("_", "-") not in self._own:
+                words = [os.path.splitext(word)[0] if word == item.value else word for word in self.words()]
+                command = suggest([*self._command.split(), *words])
+                return f"{item.typed} names a folder here, but {item.value} looks like a file. {command}"
+        has_extra = any(not item.name for item in self._find_items(None))
+        if has_extra and self.has("--api-key"):  # typer would print the word, which may be a second key
+            return f"A server has one model, name and key. {suggest(['serve', 'MODEL', '--api-key', 'KEY'])}"
+        if has_extra and self._command == "chat" and not self.has("--model"):
+            return f"`generate` answers a single prompt. {suggest(['generate', '--chat', *self.words()])}"
+        return ""
+
+    def find_typed_name(self, parameter: Any) -> str:
+        """Return the name under which a parameter was given last; empty if it was not given by a name."""
+        return next((item.typed for item in reversed(self._find_items(parameter))), "")
+
+    def rename_option(self, error: ConfigError) -> None:
+        """Let an error whose place is one of the given options name it as it was typed."""
+        place = error.where.removeprefix(f"tokenmill {self._command}").lstrip(":, ")
+        for item in reversed(self._items):
+            option = item.parameter
+            if not item.typed or option is None or is_argument(option):
+                continue
+            if place in (option.name, _CONFIG_KEYS.get(option.name), *option.opts):
+                error.relocate(item.typed)
+                if item.typed.replace("_", "-") in self._known:  # an equivalent takes other values
+                    error.fill(error.fix, re.sub(rf"{option.opts[0]}(?![\w-])", item.typed, error.fix))
+                return
+            if (
+                option.name == "overrides"
+                and item.typed != "--set"
+                and str(item.value).split("=")[0] in place
+            ):
+                error.relocate(item.typed)
+                return
 
     def list_repeated(self) -> list[str]:
         """Return the options that take one value and were given several."""
@@ -180,11 +290,9 @@ class CommandLine:
         command = self._command
         lines = []
         words: list[str] = []
-        has_model_args = self.has("--model_args", "--model-args")
         for item in self._items:
             if item.parameter is not None or not item.name:
-                is_backend = has_model_args and item.name == "--model"  # as in lm-eval's --model hf
-                words += [] if is_backend else item.words()
+                words += item.words()
                 continue
             if advice := OTHER_COMMAND.get(f"{self._command} {item.name}"):
                 command = advice.words
@@ -193,15 +301,16 @@ class CommandLine:
                 advice = self._advise(item)
                 words += [word.replace("{}", item.value or "VALUE") for word in shlex.split(advice.words)]
             lines.append(f"No such option: {item.name}. {advice.reason}")
+        if not words and any(each.required for each in self._arguments):
+            return "\n".join([*lines, f"For example: `tokenmill {EXAMPLES[self._command]}`."])
         return "\n".join([*lines, suggest([*command.split(), *words])])
 
     def _advise(self, item: _Item) -> Advice:
         name = item.name.replace("_", "-")
-        model = re.search(r"\b(?:pretrained|model_name)=([^,]+)", item.value or "")
-        if name == "--model-args" and model:
-            return Advice("Name the model directly; its settings are options.", shlex.quote(model[1]))
         if advice := self._find_advice(name):
             return advice
+        if find_equivalents(self._command, name):
+            return Advice("It has no equivalent with this value.")
         value = "" if item.value is None else "{}"
         names = [known.removeprefix("--") for known in self._known if known.startswith("--")]
         if near := difflib.get_close_matches(name.lstrip("-"), names, 1, _MIN_TYPO_SIMILARITY):

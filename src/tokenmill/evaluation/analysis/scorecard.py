@@ -166,7 +166,7 @@ def _centered_row(name: str, models: Models) -> ScorecardRow:
 
 
 def _rows(name: str, models: Models) -> Iterator[ScorecardRow]:
-    """The row of a benchmark; then one for each of its context lengths, and one for pass@k."""
+    """The row of a benchmark; then those of its context lengths, of pass@k, or of a text's other metric."""
     entries = {model: entry for model, result in models.items() if (entry := _entry(result, name))}
     first = next(iter(entries))
     tasks, metrics = _tasks(models[first], name), entries[first]["metrics"]
@@ -186,10 +186,12 @@ def _rows(name: str, models: Models) -> Iterator[ScorecardRow]:
         counts={model: text for model in entries if (text := _counts(models[model], name))},
         is_share=bool(primary) and metric != REWARD,
     )
-    for key, label in _further_metrics(metrics).items():
+    is_text = entries[first].get("kind") == "text"
+    labels = {key: key for key in metrics if key != metric} if is_text else _further_metrics(metrics)
+    for key, label in labels.items():
         found = {model: entry["metrics"].get(key) for model, entry in entries.items()}
         further = {model: _estimate(score) for model, score in found.items() if score}
-        yield ScorecardRow(benchmark=name, metric=label, scores=further, counts={})
+        yield ScorecardRow(benchmark=name, metric=label, scores=further, counts={}, is_share=not is_text)
 
 
 def _further_metrics(metrics: Mapping[str, Any]) -> dict[str, str]:

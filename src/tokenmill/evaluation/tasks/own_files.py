@@ -15,23 +15,23 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.data.formats.reading import ReaderConfig
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.grading.answers import check_judge
 from tokenmill.evaluation.grading.sandbox import Sandbox
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
 from tokenmill.evaluation.tasks.conversations import ConversationsConfig, task_name
 from tokenmill.evaluation.tasks.definitions import read_definition
-from tokenmill.evaluation.tasks.items import PREPARED, REWARD, Item, Problem, whole_file
+from tokenmill.evaluation.tasks.items import PREPARED, REPLY, REWARD, Item, Problem, whole_file
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.evaluation.tasks.suites import Suite
+from tokenmill.evaluation.tasks.texts import PERPLEXITY, ROW_FORMAT, holds_documents
 from tokenmill.listing.locations import list_input
 from tokenmill.run_folder.jobs.job import Piece
 
 __all__: list[str] = []
 
 _YAML = (".yaml", ".yml")
-_ROW_FORMAT = r"\.((jsonl?|csv|tsv)(\.(gz|zst|bz2|xz))?|parquet|arrow|xlsx)"
 _SPLITS = ("", r"\.test", r"\.\d{1,5}", r"\.validation", r"\.dev")
 """Suffixes of a task's name. Only the first that exists is scored, so that splits are not pooled."""
 _log = logging.getLogger("tokenmill.driver")
@@ -45,8 +45,35 @@ class TaskFiles:
     """Names of built-in benchmarks, and paths."""
     definitions: list[str] = field(default_factory=list)
     shots: list[str] = field(default_factory=list)
+    texts: list[str] = field(default_factory=list)
+    """Paths of documents."""
     formats: dict[str, str] = field(default_factory=dict)
     """Pattern of a file's name -> the defined task whose rows it holds."""
+
+    def separate_texts(self, options: ConversationsConfig, *, is_asked: bool) -> None:
+        """Move the paths of documents from the items to the texts; ``is_asked`` if perplexity is a task."""
+        manager = TaskManager("", self.formats, {}, list_pieces(self.definitions), (), options)
+        prefers_text = is_asked or "text" in options.columns
+
+        def is_text(piece: Piece) -> bool:
+            if manager.format_of(piece) != PREPARED:
+                return False
+            if not prefers_text and manager.holds_conversations(piece):
+                return False
+            return holds_documents(piece, options)
+
+        for path in self.items:
+            pieces = [piece for piece in list_pieces([path]) if piece.num_bytes]
+            if pieces and all(map(is_text, pieces)):
+                self.texts.append(path)
+        self.items = [path for path in self.items if path not in self.texts]
+        if is_asked and not self.texts:
+            raise InputError(
+                "perplexity needs documents",
+                expected="text files, or rows with the column text, among the tasks",
+                got=", ".join(self.items),
+                fix=f"tokenmill evaluate MODEL --tasks {PERPLEXITY} --data corpus.jsonl --text-column text",
+            )
 
     def has_conversations(self, columns: Mapping[str, str] | None, reader: Mapping[str, Any]) -> bool:
         """Return whether a file among the items has the rows that fine-tuning reads."""
@@ -60,6 +87,7 @@ class TaskKinds:
     """The kinds of the tasks, which decide a model's template and API."""
 
     has_conversations: bool = False
+    has_texts: bool = False
     with_choices: list[str] = field(default_factory=list)
     """The tasks that are scored by log-probabilities."""
 
@@ -79,7 +107,7 @@ def check_task_files(files: TaskFiles, config: EvaluateConfig, option: Callable[
     for name in filter(manager.lacks_shots, dict.fromkeys(files.formats.values())):
         fix = f"put {name}.train.jsonl beside its definition, or ask without examples: {option('shots', 0)}"
         raise ConfigError("a task has no rows for its few-shot examples", where=name, fix=fix)
-    kinds = TaskKinds()
+    kinds = TaskKinds(has_texts=bool(files.texts))
     names = [name for name in files.items if name in BENCHMARKS]
     judges: set[str] = set()
     task_urls: dict[str, str] = {}
@@ -97,6 +125,8 @@ def check_task_files(files: TaskFiles, config: EvaluateConfig, option: Callable[
         judges |= {item.judge for item in items if isinstance(item, Problem) and not is_prepared}
         kinds.with_choices += dict.fromkeys(item.task for item in items if isinstance(item, Item))
     kinds.with_choices += [name for name in names if manager.options_of(name).formulation != "generative"]
+    if files.texts and (config.as_chat or config.asks):
+        _log.warning("perplexity is measured on plain text, without a chat template or few-shot examples")
     _check_judges(judges, kinds, config, option)
     for warning in manager.warnings:
         _log.warning("%s", warning)
@@ -108,7 +138,8 @@ def _check_judges(
 ) -> None:
     if REWARD in judges and config.writing.reward is None:
         raise ConfigError("the judge reward has no function", fix=option("judge", "MODULE.FUNCTION"))
-    if config.conversations and not kinds.has_conversations and REWARD not in judges:
+    is_for_texts = kinds.has_texts and config.conversations and config.conversations.judge == REPLY
+    if config.conversations and not (kinds.has_conversations or is_for_texts) and REWARD not in judges:
         raise ConfigError(
             "no task has a use for a judge, names of columns, an encoding or a sheet",
             where=", ".join(option(name, "…") for name in ("judge", "columns", "encoding", "sheet")),
@@ -171,7 +202,7 @@ def _find_rows(task: str, definition_url: str, given: Sequence[str], *, is_only:
 
 
 def _match_names(names: Sequence[str], task: str, split_pattern: str) -> list[str]:
-    return [name for name in names if re.fullmatch(re.escape(task) + split_pattern + _ROW_FORMAT, name)]
+    return [name for name in names if re.fullmatch(re.escape(task) + split_pattern + ROW_FORMAT, name)]
 
 
 def _choose_split(names: Sequence[str], task: str) -> list[str]:

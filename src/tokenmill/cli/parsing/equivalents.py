@@ -1,0 +1,123 @@
+"""Options of other programs that our own options can express, or that ask for what always happens."""
+
+import re
+from typing import NamedTuple
+
+from tokenmill.cli.parsing.vocabulary import OUTPUT_NAMES
+
+__all__: list[str] = []
+
+FILE_NAME = r"(?i:.*\.(?:jsonl?|[ct]sv|html|md|txt|ya?ml|parquet|xlsx|out|log|safetensors|bin|pt|onnx|zip))"
+"""Matches a name that is not meant as a folder."""
+DTYPE_NAMES = {
+    "bf16": "bfloat16",
+    **dict.fromkeys(("f16", "fp16", "half"), "float16"),
+    **dict.fromkeys(("f32", "fp32", "float"), "float32"),
+}
+_ANY = r"([^-].*)"
+_COUNT = r"(\d+)"
+_SETTINGS = r"(\w+=[^,]+(?:,\w+=[^,]+)*),?"
+
+
+class Equivalent(NamedTuple):
+    """The meaning of an option. It has either words or a note, so that nothing is dropped in silence."""
+
+    words: str = ""
+    """Our words for it; ``{}`` stands for the first group of ``value``."""
+    value: str = ""
+    """The pattern of the values that have this meaning; empty for a flag."""
+    note: str = ""
+    """The reason why the option is not needed."""
+
+    def rewrite(self, value: str) -> list[str] | None:
+        """Return our words for the option, or None if this value has another meaning."""
+        match = re.fullmatch(self.value or "|[Tt]rue", value)
+        if match is None:
+            return None
+        if self.value == _SETTINGS:
+            return [f"--{setting}" for setting in match[1].split(",")]
+        return [word.format(*match.groups()) for word in self.words.split()]
+
+
+_LOADING = "generate chat serve"
+_MODELS = f"{_LOADING} evaluate"
+_ENGINE = "--set benchmarks.engine"
+EQUIVALENTS = {
+    (_MODELS, "--batch-size --max-batch-size"): Equivalent(
+        value=r"\d+|auto(:\d+)?", note="Batches are formed automatically."
+    ),
+    (_MODELS, "--trust-remote-code"): Equivalent(
+        note="Supported model families need no remote code; --allow-module MODULE allows a custom layer."
+    ),
+    (_MODELS, "--enable-prefix-caching"): Equivalent(note="Prefixes are cached if the model allows it."),
+    (_MODELS, "--enable-chunked-prefill"): Equivalent(note="Long prompts are always read in chunks."),
+    # A smaller share is meant to leave memory to other programs, so it must not be passed over.
+    (_MODELS, "--gpu-memory-utilization"): Equivalent(
+        value=r"0?\.9\d*|1(\.0)?", note="The KV cache is sized from the free GPU memory."
+    ),
+    (_LOADING, "--n-gpu-layers --gpu-layers -ngl"): Equivalent(
+        value=r"99|[1-9]\d\d+|-1|all", note="If a GPU is used, it has all layers."
+    ),
+    (_LOADING, "-ngl --n-gpu-layers --gpu-layers"): Equivalent("--device cpu", "0"),
+    (_LOADING, "-c"): Equivalent("--context {}", r"(0|512|\d{4,})"),  # a small number may be sbatch's CPUs
+    (_LOADING, "--load-in-4bit"): Equivalent("--quantization nf4"),
+    (_LOADING, "--load-in-8bit"): Equivalent("--quantization int8"),
+    ("chat serve", "--jinja"): Equivalent(note="Chats always use the model's own template."),
+    ("generate chat", "-n"): Equivalent("--max-new-tokens {}", _COUNT),
+    ("generate chat", "-t"): Equivalent("--threads {}", r"([2-9]|\d\d+)"),  # 0 and 1 may be temperatures
+    ("generate chat", "--gpus"): Equivalent("--device cuda --tp {}", r"([1-9]\d*)"),
+    ("generate chat", "--stream"): Equivalent(note="A single answer is always streamed."),
+    ("generate chat", "--greedy"): Equivalent("--temperature 0"),
+    ("chat", "--interactive --conversation -i -cnv"): Equivalent(note="A chat is always a conversation."),
+    ("serve", "--cont-batching"): Equivalent(note="Batching is always continuous."),
+    ("serve", "--metrics"): Equivalent(note="GET /metrics is always served."),
+    ("serve", "--enable-auto-tool-choice"): Equivalent(note="A request may always offer tools."),
+    ("serve", "--tool-call-parser --reasoning-parser"): Equivalent(
+        value=_ANY, note="The format is detected from the model."
+    ),
+    ("serve", "--nodes -N"): Equivalent(value="1", note="A server always runs on one node."),
+    ("serve", "--gpus-per-node"): Equivalent("--gpus {}", _COUNT),
+    ("serve", "--cpus-per-task"): Equivalent("--set jobs.serve.resources.cpus={}", _COUNT),
+    ("serve evaluate", "--gres"): Equivalent("--gpus {}", r"gpu:(\d+)"),
+    ("evaluate", "--data-parallel-size"): Equivalent("--gpus {}", _COUNT),
+    ("evaluate", "--tensor-parallel-size --tp"): Equivalent(value="1", note="Each task has the whole model."),
+    ("evaluate", "--cpus-per-task"): Equivalent("--set benchmarks.resources.cpus={}", _COUNT),
+    ("evaluate", "--mail-user"): Equivalent("--notify mailto:{}", _ANY),
+    ("evaluate", "--log-samples --save-details"): Equivalent(
+        note="Every answer is always saved in the run folder."
+    ),
+    ("evaluate", "--model-args --gen-kwargs"): Equivalent("--KEY=VALUE", _SETTINGS),
+    ("evaluate", "--device"): Equivalent("--device cuda", "cuda:0"),
+    ("evaluate", "--dtype"): Equivalent(_ENGINE + ".dtype={}", _ANY),
+    ("evaluate", "--quantization --quantize --weights"): Equivalent(_ENGINE + ".weights={}", _ANY),
+    ("evaluate", "--load-in-4bit"): Equivalent(_ENGINE + ".weights=nf4"),
+    ("evaluate", "--load-in-8bit"): Equivalent(_ENGINE + ".weights=int8"),
+    ("evaluate", "--perplexity"): Equivalent("--tasks perplexity"),
+    ("evaluate", "--text-column"): Equivalent('--columns {{"text":"{}"}}', r"([\w.][\w. -]*)"),
+    ("evaluate", " ".join(OUTPUT_NAMES)): Equivalent("--output-file {}", f"({FILE_NAME})"),
+    ("export", "--merge --merge-lora --merge-adapter"): Equivalent(
+        note="Every format but adapter has the merged weights."
+    ),
+    ("export", "--private"): Equivalent(note="A new repository is private unless you add --public."),
+    ("export", "--safe-serialization"): Equivalent(note="A folder always has safetensors files."),
+    ("export", "--adapter-only --lora-only"): Equivalent("--format adapter"),
+    ("export", "--repo-id --hub-model-id"): Equivalent("--output hf://{}", r"(?:hf://)?(\w[\w.-]*/[\w.-]+)"),
+    ("status", "--me --all -a"): Equivalent(note="All runs in the folder are listed."),
+    ("report", "--format"): Equivalent("--csv", "csv"),
+    ("ui", "--host"): Equivalent(value=r"localhost|127\.0\.0\.1", note="The page is always on localhost."),
+    ("ui", "--no-browser"): Equivalent(note="The command only prints the address."),
+    ("cancel", "--yes -y"): Equivalent(note="This command asks for no confirmation."),
+    ("gc", "-n"): Equivalent("--dry-run"),
+}
+"""By commands and options. The first that fits the value applies, before any other reading of the name."""
+CONTRADICTIONS = [("--private", "--public")]
+"""An option that is only noted, and the one that would make it untrue."""
+
+
+def find_equivalents(command: str, name: str) -> list[Equivalent]:
+    """Return the meanings that an option can have in a command."""
+    return [
+        equivalent
+        for (commands, names), equivalent in EQUIVALENTS.items()
+        if command in commands.split() and name in names.split()
+    ]
