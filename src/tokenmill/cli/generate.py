@@ -97,9 +97,7 @@ def generate(
 
     target = getattr(text_options, "output_file", "")  # released callers pass TextOptions
     if target and storage.exists(target):
-        raise InputError(
-            "the output file exists already", where=target, fix="name a new file, or remove this one"
-        )
+        raise InputError("the output file exists already", where=target, fix="name a new file, or remove it")
     if prompts and file:
         print_note("warning: --file is not read, because prompts are given as arguments")
     inputs: list[str | Conversation] = list(prompts or _read_prompts(file))

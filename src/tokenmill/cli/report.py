@@ -16,7 +16,7 @@ from tokenmill.operations.tables import print_table
 
 __all__: list[str] = []
 
-_MAIN_COLUMNS = ("job", "step", "learning_rate", "lr", "grad_norm", "reward", "accuracy")
+_MAIN_COLUMNS = ("job", "step", "learning_rate", "reward", "accuracy")
 
 
 @command

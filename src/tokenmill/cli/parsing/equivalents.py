@@ -9,11 +9,7 @@ __all__: list[str] = []
 
 FILE_NAME = r"(?i:.*\.(?:jsonl?|[ct]sv|html|md|txt|ya?ml|parquet|xlsx|out|log|safetensors|bin|pt|onnx|zip))"
 """Matches a name that is not meant as a folder."""
-DTYPE_NAMES = {
-    "bf16": "bfloat16",
-    **dict.fromkeys(("f16", "fp16", "half"), "float16"),
-    **dict.fromkeys(("f32", "fp32", "float"), "float32"),
-}
+DTYPE_NAMES = {"bf16": "bfloat16", "f32": "float32", "fp32": "float32", "float": "float32"}
 _ANY = r"([^-].*)"
 _COUNT = r"(\d+)"
 _SETTINGS = r"(\w+=[^,]+(?:,\w+=[^,]+)*),?"
@@ -88,8 +84,10 @@ EQUIVALENTS = {
     ),
     ("evaluate", "--model-args --gen-kwargs"): Equivalent("--KEY=VALUE", _SETTINGS),
     ("evaluate", "--device"): Equivalent("--device cuda", "cuda:0"),
-    ("evaluate", "--dtype"): Equivalent(_ENGINE + ".dtype={}", _ANY),
-    ("evaluate", "--quantization --quantize --weights"): Equivalent(_ENGINE + ".weights={}", _ANY),
+    ("evaluate", "--dtype"): Equivalent(_ENGINE + ".dtype={}", "(auto|float32|bfloat16)"),
+    ("evaluate", "--quantization --quantize --weights"): Equivalent(
+        _ENGINE + ".weights={}", "(int8|int4|nf4)"
+    ),
     ("evaluate", "--load-in-4bit"): Equivalent(_ENGINE + ".weights=nf4"),
     ("evaluate", "--load-in-8bit"): Equivalent(_ENGINE + ".weights=int8"),
     ("evaluate", "--perplexity"): Equivalent("--tasks perplexity"),

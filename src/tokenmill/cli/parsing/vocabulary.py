@@ -139,6 +139,10 @@ OPTION_ADVICE = {
     ("evaluate", "--gpus-per-node"): Advice("Give the total.", "--gpus {}"),
     ("evaluate", "--tensor-parallel-size --tp"): Advice("Each GPU gets the whole model.", "--gpus {}"),
     ("serve", "--data-parallel-size"): Advice("A server splits one model over its GPUs.", "--gpus {}"),
+    ("evaluate", "--dtype"): Advice("The engine lacks this data type.", "--dtype bfloat16"),
+    ("evaluate", "--quantization --quantize --weights"): Advice(
+        "Choose int8, int4 or nf4.", "--quantization int8"
+    ),
     ("evaluate", "--seed"): Advice("The seeds of an evaluation are fixed."),
     ("serve evaluate", "--nodes --gres"): Advice(
         "Give the number of GPUs; a site names their type.", "--gpus 1"

@@ -300,7 +300,9 @@ class CommandLine:
             else:
                 advice = self._advise(item)
                 words += [word.replace("{}", item.value or "VALUE") for word in shlex.split(advice.words)]
-            lines.append(f"No such option: {item.name}. {advice.reason}")
+            is_known = find_equivalents(self._command, item.name.replace("_", "-"))
+            problem = "Unsupported value of" if is_known else "No such option:"
+            lines.append(f"{problem} {item.name}. {advice.reason}")
         if not words and any(each.required for each in self._arguments):
             return "\n".join([*lines, f"For example: `tokenmill {EXAMPLES[self._command]}`."])
         return "\n".join([*lines, suggest([*command.split(), *words])])
@@ -310,7 +312,7 @@ class CommandLine:
         if advice := self._find_advice(name):
             return advice
         if find_equivalents(self._command, name):
-            return Advice("It has no equivalent with this value.")
+            return Advice("Nothing here has that meaning.")
         value = "" if item.value is None else "{}"
         names = [known.removeprefix("--") for known in self._known if known.startswith("--")]
         if near := difflib.get_close_matches(name.lstrip("-"), names, 1, _MIN_TYPO_SIMILARITY):
