@@ -13,13 +13,14 @@ inputs:
   model: null          # OWNER/NAME on the Hub, a run, a Hugging Face folder, a GGUF file or a checkpoint
   tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
   preferences: null    # rows with prompt, chosen and rejected; try sample://preferences
+  eval_data: []        # validation rows; without them, a share of the data is held out
 
 options: [beta, loss-type, lr, epochs, steps, batch-size, max-length, lora, lora-rank, qlora, suite, report-to]
 
 jobs:
   examples:
     entry: tokenmill.alignment.prepare.run
-    inputs: {rows: preferences, tokenizer: tokenizer}
+    inputs: {rows: preferences, tokenizer: tokenizer, heldout_rows: eval_data}
     config: {kind: preferences, max_tokens: 1024}
     sharding: {over: rows}
   # Other losses and learning rates in the same run folder reuse its result.

@@ -17,13 +17,14 @@ inputs:
   model: null          # OWNER/NAME on the Hub, a run, a Hugging Face folder, a GGUF file or a checkpoint
   tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
   conversations: null  # JSON lines, CSV or Parquet: rows with messages, or with prompt and completion; try sample://chat
+  eval_data: []        # validation rows; without them, a share of the data is held out
 
 options: [lr, epochs, steps, batch-size, max-length, lora, lora-rank, qlora, chat-template, suite, report-to, seed]
 
 jobs:
   examples:
     entry: tokenmill.alignment.prepare.run
-    inputs: {rows: conversations, tokenizer: tokenizer}
+    inputs: {rows: conversations, tokenizer: tokenizer, heldout_rows: eval_data}
     config: {kind: conversations, max_tokens: 2048}
     sharding: {over: rows}
   sft:

@@ -14,6 +14,7 @@ inputs:
   model: null          # OWNER/NAME on the Hub, a run, a Hugging Face folder, a GGUF file or a checkpoint
   tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
   problems: null       # rows with prompt or question, and answer; try sample://maths
+  eval_data: []        # validation rows; without them, a share of the data is held out
 
 options: [reward, lr, steps, batch-size, num-generations, max-new-tokens, temperature, beta, lora, suite, report-to,
           seed]
@@ -21,7 +22,7 @@ options: [reward, lr, steps, batch-size, num-generations, max-new-tokens, temper
 jobs:
   examples:
     entry: tokenmill.alignment.prepare.run
-    inputs: {rows: problems, tokenizer: tokenizer}
+    inputs: {rows: problems, tokenizer: tokenizer, heldout_rows: eval_data}
     config: {kind: prompts, max_tokens: 512, columns: {prompt: question}}
     sharding: {over: rows}
   policy:

@@ -128,6 +128,8 @@ class TuningConfig(ModelOptions):
     """Decay to a tenth of the rate: linear, cosine or wsd; constant; or a class, as in a pretraining."""
     warmup_share: float = 0.03
     """Share of the steps in which the rate rises."""
+    num_warmup_steps: int | None = added(None)
+    """Steps in which the rate rises, in place of that share; at most all steps."""
     optimizer: OptimizerConfig = field(default_factory=OptimizerConfig)
     """AdamW, Muon or a ``torch.optim`` class."""
     lora: LoraConfig | None = None
@@ -170,6 +172,7 @@ class TuningConfig(ModelOptions):
         check_range(self, "checkpoint_every_seconds", "straggler_seconds", at_least=0, finite=True)
         check_range(self, "slow_step_factor", "slow_step_seconds", at_least=0)
         check_range(self, "warmup_share", at_least=0, at_most=1)
+        check_range({"num_warmup_steps": self.num_warmup_steps or 0}, at_least=0)
         if self.nf4 and self.lora is None:
             raise ConfigError(
                 "weights of four bits cannot learn",
@@ -186,6 +189,16 @@ class TuningConfig(ModelOptions):
     def steps_for(self, num_examples: int) -> int:
         """Number of steps."""
         return self.num_steps or math.ceil(self.num_epochs * num_examples / self.batch_size)
+
+    def count_warmup_steps(self, num_steps: int) -> int:
+        """Return the step at which the learning rate reaches its peak.
+
+        >>> [TuningConfig(num_warmup_steps=each).count_warmup_steps(100) for each in (None, 0, 20, 500)]
+        [3, 1, 20, 100]
+        """
+        if self.num_warmup_steps is None:
+            return max(1, round(self.warmup_share * num_steps))
+        return max(1, min(self.num_warmup_steps, num_steps))
 
     def is_measured(self, step: int, num_steps: int) -> bool:
         """Whether the held-out examples are measured after a step.

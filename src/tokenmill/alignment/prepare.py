@@ -1,9 +1,12 @@
 """The job that makes examples of rows.
 
 rows, tokenizer ──run──▶ examples, tokenizer with its chat template
+
+All rows of the optional input ``heldout_rows`` are held out.
 """
 
 import hashlib
+import itertools
 import math
 import re
 from collections import Counter
@@ -113,7 +116,14 @@ class PrepareConfig:
 
 
 @role("examples", tokenizer_from="tokenizer")
-@ports(lambda _: Ports(needs=("rows", "tokenizer"), gives=("examples", "tokenizer"), packages=("jinja2",)))
+@ports(
+    lambda _: Ports(
+        needs=("rows", "tokenizer"),
+        takes=("heldout_rows",),
+        gives=("examples", "tokenizer"),
+        packages=("jinja2",),
+    )
+)
 @workload(lambda _: Workload(over="rows", max_shard_bytes=16_000_000, outputs={"tokenizer": 0}))
 def run(config: PrepareConfig, task: Task) -> None:
     """Tokenize the shard's rows.
@@ -125,6 +135,8 @@ def run(config: PrepareConfig, task: Task) -> None:
     tokenizer, shown = _tokenizer(config, task), list[Example]()
     origin: dict[str, Any] = dict.fromkeys(PROMPT_SETTINGS)
     examples = _examples(config, task, tokenizer, origin)
+    if task.shard.index == 0 and task.inputs("heldout_rows"):
+        examples = itertools.chain(examples, _read_heldout(config, task, tokenizer))
     if config.kind == "labelled":
         examples = _with_mismatched(list(examples), config.max_tokens)
     heldout_lines: list[bytes] = []  # they wait for their header, which needs all rows
@@ -189,6 +201,21 @@ def _examples(
     """Examples of the shard, each with whether it is held out; it fills in ``origin`` on the way."""
     pieces = task.inputs("rows") if config.all_splits else _training_pieces(task)
     origin["files"] = sorted({piece.name for piece in pieces if not paths.is_description(piece.name)})
+    return _encode_rows(config, task, tokenizer, pieces, origin)
+
+
+def _read_heldout(config: PrepareConfig, task: Task, tokenizer: Tokenizer) -> Iterator[tuple[bool, Example]]:
+    """Examples of the input ``heldout_rows``; a training split beside a test split is left out."""
+    pieces = task.inputs("heldout_rows")
+    if {"train", "test"} <= {_split_of(piece.name) for piece in pieces}:
+        task.log.warning("The files of the training split in --eval-data are not read")
+        pieces = tuple(piece for piece in pieces if _split_of(piece.name) != "train")
+    return _encode_rows(replace(config, heldout_share=1.0, heldout_column=""), task, tokenizer, pieces, {})
+
+
+def _encode_rows(
+    config: PrepareConfig, task: Task, tokenizer: Tokenizer, pieces: tuple[Piece, ...], origin: dict[str, Any]
+) -> Iterator[tuple[bool, Example]]:
     encoder = RowEncoder(
         tokenizer, as_chat=config.as_chat, max_tokens=config.max_tokens, options=config.chat_template_kwargs
     )

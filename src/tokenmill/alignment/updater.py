@@ -55,7 +55,7 @@ class Updater:
         self._schedule = LearningRateSchedule(  # in steps: examples differ in length
             shape=config.schedule,
             peak=config.learning_rate,
-            warmup_tokens=max(1, round(config.warmup_share * num_steps)),
+            warmup_tokens=config.count_warmup_steps(num_steps),
             total_tokens=num_steps,
         )
 

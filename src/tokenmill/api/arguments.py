@@ -105,6 +105,13 @@ class PlacementKeywords(TypedDict, total=False):
     qos: str
     constraint: str
     reservation: str
+    gpu_type: str
+    exclude: str
+    nodelist: str
+    begin: str
+    mail_user: str
+    mail_type: str
+    exclusive: bool
 
 
 @contextlib.contextmanager

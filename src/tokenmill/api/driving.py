@@ -167,6 +167,7 @@ def start_run(
     loaded = run.recipe
     estimates: dict[str, JobEstimate] = {}
     if not run.is_recorded:
+        loaded = placement.assume_hardware(loaded)
         loaded, estimates = fit_recipe(loaded, run.file, run_dir, manner.hardware, run.overrides)
     loaded = _use_cores(loaded, run, executor, placement)
     if run.file or run.is_recorded:  # evaluate has no file, and names the weights itself

@@ -402,6 +402,8 @@ def _find_named_hardware(recipe: Recipe, name: str, run_dir: str) -> Hardware | 
     if name not in ("", _MEASURED):
         return load_hardware(name)
     recorded = read_run_hardware(storage.absolute(run_dir))
+    if recipe.hardware and not (recorded and recorded.device_name == recipe.hardware.device_name):
+        recorded = recipe.hardware  # the type that SLURM is asked for
     if not (recipe.budget and recipe.budget.hardware):
         return recorded
     # A record of the budget's own GPU is the user's refinement of it, such as a larger reserve.

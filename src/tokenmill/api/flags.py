@@ -1,15 +1,18 @@
 """The flags of a recipe in a command or a Python call, and the machines that they are for."""
 
 import os
+import sys
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from tokenmill import config, system
-from tokenmill.api.options import print_warning
+from tokenmill.api.options import Output, print_warning
 from tokenmill.api.placement import PlacementOptions, make_executor, site_of
+from tokenmill.differences import flatten
 from tokenmill.recipes.flags.resources import NodeFacts
 from tokenmill.recipes.flags.translation import translate_flags
 from tokenmill.recipes.flags.typed import TypedFlag
+from tokenmill.recipes.keys.outline import read_mapping
 from tokenmill.recipes.keys.standard import RESOURCE_OPTIONS, find_standard_name
 from tokenmill.run_folder.jobs.job import Resources
 
@@ -23,6 +26,7 @@ def resolve_flags(
     *,
     own: Collection[str],
     is_plan: bool,
+    command: Sequence[str] = (),
 ) -> list[config.Override]:
     """Return the overrides that flags stand for; ``own`` has the options of the command itself.
 
@@ -44,7 +48,41 @@ def resolve_flags(
                 "warning: --time is SLURM's time limit, and stops nothing here. --partition NAME or "
                 "--site NAME submits to SLURM; --steps N shortens a training, or --minutes N in own-model"
             )
-    return translate_flags(values, flags, nodes, own)
+    notes: list[str] = []
+    overrides = translate_flags(values, flags, nodes, own, note=notes.append, command=command)
+    for note in notes:
+        print_note(note)
+    has_gpu_budget = any(each.key == "budget.gpus" and each.value for each in overrides)
+    if (
+        has_gpu_budget
+        and placement.hardware_name
+        and not read_mapping(values.mapping, "budget").get("hardware")
+    ):
+        overrides.insert(0, config.Override.from_value("budget.hardware", placement.hardware_name))
+    return overrides
+
+
+def print_note(text: str) -> None:
+    """Say how a flag was understood."""
+    print(f"note: {text}", file=sys.stderr)
+
+
+def print_flag_values(overrides: Sequence[config.Override], output: Output) -> None:
+    """Print what flags have set, by job. Call it after loading the recipe, which hides its secrets."""
+    jobs: dict[str, list[str]] = {}
+    for override in overrides:
+        for keys, value in list(flatten(override.value, override.path)) or [(override.path, {})]:
+            if keys[0] == "inputs":
+                continue
+            job, path = (keys[1], keys[3:] or keys[2:]) if keys[0] == "jobs" else ("recipe", keys)
+            text = "on" if value == {} else config.format_value(value, override.key)
+            jobs.setdefault(str(job), []).append(f"{'.'.join(map(str, path))}={text}")
+    groups: dict[str, list[str]] = {}
+    for job, values in jobs.items():
+        groups.setdefault(" ".join(values), []).append(job)
+    if groups and not (output.quiet or output.json):
+        parts = [f"{values} ({', '.join(names)})" for values, names in groups.items()]
+        print(f"flags set: {'; '.join(parts)}", file=sys.stderr)
 
 
 def read_keyword_flags(keywords: Mapping[str, Any]) -> list[TypedFlag]:

@@ -29,9 +29,11 @@ from tokenmill.executors.sites.conflicts import describe_older_reading
 from tokenmill.executors.sites.site import Site, site_file_values
 from tokenmill.executors.sites.user_settings import with_user_settings
 from tokenmill.executors.worker import redactor
+from tokenmill.inputs.named_files import load_hardware, named_files
 from tokenmill.operations.cost import Prices, record_prices
 from tokenmill.recipes.loading import locate_site
 from tokenmill.run_folder.files.events import warn_once
+from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.secrets import Redactor
 from tokenmill.run_folder.secrets.declared import run_redactor
 
@@ -77,6 +79,50 @@ class SbatchOptions:
         str | None,
         typer.Option("--reservation", metavar="NAME", help="SLURM reservation in which all jobs run."),
     ] = None
+    gpu_type: Annotated[
+        str | None, typer.Option("--gpu-type", metavar="NAME", help="SLURM's name of the GPUs, such as a100.")
+    ] = None
+    exclude: Annotated[
+        str | None, typer.Option("--exclude", "-x", metavar="NODES", help="Nodes that no SLURM job may use.")
+    ] = None
+    nodelist: Annotated[
+        str | None, typer.Option("--nodelist", metavar="NODES", help="Nodes that each SLURM job asks for.")
+    ] = None
+    begin: Annotated[
+        str | None,
+        typer.Option("--begin", metavar="TIME", help="Earliest start on SLURM, such as 22:00 or now+2hours."),
+    ] = None
+    mail_user: Annotated[
+        str | None, typer.Option("--mail-user", metavar="ADDRESS", help="Receiver of SLURM's mails.")
+    ] = None
+    mail_type: Annotated[
+        str | None,
+        typer.Option(
+            "--mail-type", metavar="EVENTS", help="Events of each job that SLURM mails, such as END,FAIL."
+        ),
+    ] = None
+    exclusive: Annotated[
+        bool | None, typer.Option("--exclusive/--no-exclusive", help="Give each SLURM job whole nodes.")
+    ] = None
+
+    def __post_init__(self) -> None:
+        if self.begin:
+            object.__setattr__(self, "begin", command_line.pin_time(self.begin) or self.begin)
+
+    @property
+    def hardware_name(self) -> str:
+        """The described hardware that the GPU type or a required feature names; empty if there is none."""
+        names = (self.gpu_type or self.constraint or "").lower().split("&")
+        return next(
+            (name for name in names if name not in ("", "cpu") and name in named_files("configs/hardware")),
+            "",
+        )
+
+    def assume_hardware(self, recipe: Recipe) -> Recipe:
+        """Return a recipe whose jobs with GPUs are planned for the type that these options ask for."""
+        if self.hardware_name and any(job.resources.mean_gpus for job in recipe.jobs):
+            return replace(recipe, hardware=load_hardware(self.hardware_name))
+        return recipe
 
     @property
     def sbatch_options(self) -> dict[str, Any]:
@@ -186,27 +232,34 @@ def _list_options(placement: PlacementOptions) -> list[str]:
     return [*(name for name in ("site", "workers") if getattr(placement, name)), *placement.sbatch_options]
 
 
+def _spell(option: str) -> str:
+    return f"--{option.replace('_', '-')}"
+
+
 def _check_options(placement: PlacementOptions, cls: Any) -> None:
     for option in _list_options(placement):
         if not _takes_option(cls, option):
             owners = [key for key, each in _EXECUTORS.items() if _takes_option(each, option)]
             raise ConfigError(
-                f"this executor has no option --{option}",
-                where=f"--{option}",
+                f"this executor has no option {_spell(option)}",
+                where=_spell(option),
                 expected=f"--executor {' or '.join(owners)}",
                 got=f"--executor {placement.executor_name}",
             )
     for option, value in placement.sbatch_options.items():
         # The parser takes the next option for a missing value, and a line break would end an #SBATCH line.
-        if value.startswith(("-", "=")) or not value.isprintable():
+        if str(value).startswith(("-", "=")) or not str(value).isprintable():
             fix = "to print less, write --quiet; -q is --qos, as for sbatch" if option == "qos" else ""
             raise ConfigError(
-                f"--{option} needs a name",
-                where=f"--{option}",
-                expected=f"--{option} NAME",
+                f"{_spell(option)} needs a name",
+                where=_spell(option),
+                expected=f"{_spell(option)} NAME",
                 got=repr(value),
                 fix=fix,
             )
+    if placement.begin and not command_line.pin_time(placement.begin):
+        expected = "HH:MM, YYYY-MM-DD[THH:MM], now+2hours, noon, midnight or tomorrow"
+        raise ConfigError("not a time", where="--begin", expected=expected, got=placement.begin)
 
 
 def load_placed_site(placement: PlacementOptions) -> Site | None:
@@ -376,7 +429,10 @@ def use_frozen_code(run_dir: str, placement: PlacementOptions, command: str) -> 
     Raises:
         ConfigError: the frozen code is older than the options of ``sbatch``.
     """
-    words = [f"--{name}={value}" for name, value in placement.sbatch_options.items()]
+    words = [
+        _spell(name if value else f"no_{name}") if isinstance(value, bool) else f"{_spell(name)}={value}"
+        for name, value in placement.sbatch_options.items()
+    ]
     if words and lacks_module(run_dir, command_line.__name__):
         raise ConfigError(
             "the run's frozen code is from a release that does not have this option",
@@ -409,7 +465,7 @@ def _warn_of_queued_jobs(run_dir: str, placement: PlacementOptions) -> None:
         return
     old = _read_sbatch_options(run_dir)
     new = _select_set_options(placement)
-    if changed := sorted({f"--{name}" for name, _ in old.items() ^ new.items()}):
+    if changed := sorted({_spell(name) for name, _ in old.items() ^ new.items()}):
         run = shlex.quote(run_dir)
         warn_once(
             f"the change of {', '.join(changed)} applies to jobs that are submitted from now on. "

@@ -21,7 +21,7 @@ from tokenmill.api.estimates import (
     print_estimates,
 )
 from tokenmill.api.options import Output, print_warning
-from tokenmill.api.placement import site_of
+from tokenmill.api.placement import PlacementOptions, site_of
 from tokenmill.api.tracking import with_tracking
 from tokenmill.api.used_weights import print_commits
 from tokenmill.errors import MissingExtraError
@@ -122,6 +122,7 @@ def load_for_plan(
     hardware: str,
     output: Output,
     view: PlanView | None = None,
+    placement: PlacementOptions | None = None,
 ) -> Recipe:
     """Load a recipe and check it as a run would; warn of how it differs from the one in the run folder."""
     view = view or PlanView()
@@ -135,6 +136,7 @@ def load_for_plan(
             print(line, file=sys.stderr)
     for sentence in [*changed_jobs(loaded, run_dir), *notes, *describe_lost_values(full)]:
         view.warn(sentence)
+    loaded = placement.assume_hardware(loaded) if placement else loaded
     loaded, _ = fit_recipe(loaded, recipe, run_dir, hardware, full, warn=view.warn)
     if view.has_details:
         print_commits(loaded, run_dir, output)

@@ -114,7 +114,7 @@ def plan(
     with called_from_python(where):
         name = path_text(recipe, "recipe")
         given = [*_resolve_keywords(name, options, PlanKeywords, placement), *_with_sweep(overrides, sweep)]
-        loaded = load_for_plan(name, folder, given, hardware, output)
+        loaded = load_for_plan(name, folder, given, hardware, output, placement=placement)
         _refuse_main_module(loaded, placement)
         return show_plan(output, loaded, folder, make_executor(placement, only_look=True), hardware)
 

@@ -43,7 +43,20 @@ _OTHER_USERS_OF_RUNS = ("alerts", "attach", "doctor", "logs", "serve", "status",
 """Commands that may reach ``confirm_run``, besides those that have the options of an executor."""
 _NOT_SUBMITTING = ("cancel", "explain", "gc", "nodes")
 """These lack the options of sbatch, or ``cancel --partition NAME`` would seem to select tasks."""
-_SBATCH_OPTIONS = ("account", "partition", "qos", "constraint", "reservation")
+_SBATCH_OPTIONS = (
+    "account",
+    "partition",
+    "qos",
+    "constraint",
+    "reservation",
+    "gpu_type",
+    "exclude",
+    "nodelist",
+    "begin",
+    "mail_user",
+    "mail_type",
+    "exclusive",
+)
 _TRUST_PARAMETER = inspect.Parameter(
     "trust_run",
     inspect.Parameter.KEYWORD_ONLY,
@@ -169,7 +182,10 @@ def command(
         is_trusted = values.pop(_TRUST_PARAMETER.name, False)
         arguments = dict(values)
         for key, kind in groups.items():
-            given = {item.name: values.pop(item.name) for item in fields(kind) if item.name in values}
+            names = {item.name for item in fields(kind)} - (
+                parameters.keys() - groups.keys()
+            )  # nodes has its own --exclude
+            given = {name: values.pop(name) for name in names if name in values}
             values[key] = _TrackedOutput(**given) if key == "output" else kind(**given)
         output = values["output"]
         if output.json or output.quiet:

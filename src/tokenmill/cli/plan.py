@@ -15,6 +15,8 @@ from tokenmill.api.estimates import (
     print_estimates,
     quiet_estimates,
 )
+from tokenmill.api.flags import print_flag_values
+from tokenmill.api.output_file import check_output_file
 from tokenmill.api.placement import PlacementOptions, make_executor
 from tokenmill.api.plan_view import PlanView, load_for_plan, show_plan
 from tokenmill.cli.command import (
@@ -23,9 +25,8 @@ from tokenmill.cli.command import (
     RunOption,
     SetOption,
     SweepOption,
-    choose_run_dir,
 )
-from tokenmill.cli.recipe_flags import read_flag_overrides, recipe_command
+from tokenmill.cli.recipe_flags import current_line, read_flag_overrides, recipe_command
 from tokenmill.cli.simulation import SimulationOptions, show_simulation
 from tokenmill.config import parse_overrides
 from tokenmill.errors import ConfigError
@@ -68,7 +69,7 @@ def plan(
     It takes the flags of `run`, which `tokenmill plan RECIPE --help` lists.
     """
     is_default_folder = run_dir is None
-    run_dir = choose_run_dir(recipe, run_dir)
+    run_dir = current_line().choose_run_dir(recipe, run_dir)
     of_flags = read_flag_overrides(recipe, placement, is_plan=True)
     overrides = [*of_flags, *parse_overrides(overrides), *recipes.overrides_of_options(foresight.sweep or ())]
     has_pilot = rehearsal.pilot or rehearsal.pilot_share > 0
@@ -78,7 +79,7 @@ def plan(
         return
     if foresight.only_layouts:
         loaded = recipes.load_recipe(recipe, overrides, need_inputs=False)
-        predicted = estimate_jobs(loaded, foresight.hardware)
+        predicted = estimate_jobs(placement.assume_hardware(loaded), foresight.hardware)
         output.show(
             plain_estimates(predicted), lambda: print_estimates(predicted), quiet_estimates(predicted)
         )
@@ -87,7 +88,10 @@ def plan(
     is_brief = output.is_brief(details=foresight.details or has_pilot)
     view = PlanView(has_details=not is_brief)
     with view.keeping_log():
-        loaded = load_for_plan(recipe, run_dir, overrides, foresight.hardware, output, view)
+        loaded = load_for_plan(recipe, run_dir, overrides, foresight.hardware, output, view, placement)
+        print_flag_values(of_flags, output)
+        if path := current_line().output_file:
+            check_output_file(loaded, run_dir, path)
         if is_default_folder:
             _warn_of_other_inputs(loaded, run_dir, view)
         if not has_pilot:

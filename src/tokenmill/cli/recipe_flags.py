@@ -11,13 +11,17 @@ from typing import Any
 import typer
 
 from tokenmill import config, recipes
-from tokenmill.api.flags import resolve_flags
+from tokenmill.api.flags import print_note, resolve_flags
 from tokenmill.api.placement import PlacementOptions
-from tokenmill.cli.command import TokenmillCommand, command, refuse_usage, show_errors
+from tokenmill.cli.command import TokenmillCommand, choose_run_dir, command, refuse_usage, show_errors
 from tokenmill.cli.parsing.words import find_other_names, is_argument
 from tokenmill.cli.recipe_text import print_recipe_help
+from tokenmill.recipes.flags.resources import split_gpu_type
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.keys.standard import ALL_OPTIONS, find_standard_name
+from tokenmill.recipes.loading import expand_shorthand
+from tokenmill.run_folder.secrets.declared import build_redactor
+from tokenmill.run_folder.secrets.streams import hide_in_streams
 
 __all__: list[str] = []
 
@@ -25,6 +29,8 @@ _OPTION = re.compile(r"--([^\s=]+)(?:=(.*))?|-([A-Za-z])=?(\S+)?", re.DOTALL)
 _ASSIGNMENT = re.compile(r"([A-Za-z][\w.-]*)=(.*)", re.DOTALL)
 """A flag as Hydra and torchtune take it."""
 _RUN_DIR_NAMES = ("--output-dir", "--output", "--out-dir", "--out", "--save-dir", "-o")
+_FILE_ENDING = re.compile(r"[^/]\.[A-Za-z]{2,}$")
+"""Only letters count, since a folder may be called llama-1.2b or model.v2."""
 _LOG_FILE = re.compile(r"%[jJx]|\.(out|log)$")
 
 
@@ -38,12 +44,43 @@ class SplitLine:
     own_options: tuple[str, ...] = ()
     log_file: str = ""
     """A value of ``--output`` that is meant as for sbatch, and not as the run folder."""
+    output_file: str = ""
+    """A value of ``--output`` that names a file."""
+    shorthand: str = ""
+    """The name, such as kto, that was typed for a recipe with flags."""
+    job_name: TypedFlag | None = None
+    typed: tuple[str, ...] = ()
+    """The whole command."""
+
+    def choose_run_dir(self, recipe: str, run_dir: str | None) -> str:
+        """Return the run's folder, and say how the names in the command were understood."""
+        if self.shorthand:
+            print_note(f"{self.shorthand} is short for {' '.join(expand_shorthand(self.shorthand))}")
+        if self.job_name is None:
+            return choose_run_dir(self.shorthand or recipe, run_dir)
+        folder = choose_run_dir(self.job_name.read_word(), run_dir)
+        effect = f"names the run folder {folder}" if run_dir is None else "has no effect beside --run-dir"
+        print_note(f"{self.job_name} {effect}; the names of SLURM jobs are fixed")
+        return folder
+
+    def add_flag(self, flag: TypedFlag) -> None:
+        """Add a flag, or the parts of it that are not for the command itself."""
+        if flag.name in ("job-name", "job_name", "J") and "--run-dir" in self.own_options:
+            self.job_name = flag
+            return
+        if "--gpu-type" in self.own_options:
+            flag, gpu_type = split_gpu_type(flag)
+            self.own_words += ["--gpu-type", gpu_type] if gpu_type else []
+        self.flags.append(flag)
 
     def resolve(
         self, values: config.Values, placement: PlacementOptions, *, is_plan: bool
     ) -> list[config.Override]:
         """Return the overrides that the flags stand for in a recipe."""
-        return resolve_flags(values, self.flags, placement, own=self.own_options, is_plan=is_plan)
+        hide_in_streams(build_redactor([{flag.name: list(flag.words)} for flag in self.flags], {}, ()).text)
+        return resolve_flags(
+            values, self.flags, placement, own=self.own_options, is_plan=is_plan, command=self.typed
+        )
 
 
 # The commands' functions are released with their parameters, so the flags reach them beside those.
@@ -84,8 +121,7 @@ def split_words(words: Sequence[str], takes_value: Mapping[str, bool]) -> SplitL
             word = f"-{word}"  # vLLM's -tp is not sbatch's -t with the value p
         match = _OPTION.fullmatch(word) or (_ASSIGNMENT.fullmatch(word) if line.arguments else None)
         if not match:
-            line.own_words.append(word)
-            line.arguments.append(word)
+            _add_argument(line, word)
             continue
         name, *attached = [part for part in match.groups() if part is not None]
         flag = TypedFlag(name, tuple(attached))
@@ -93,8 +129,11 @@ def split_words(words: Sequence[str], takes_value: Mapping[str, bool]) -> SplitL
         if option in _RUN_DIR_NAMES and "--run-dir" in takes_value:
             option = "--run-dir"
             line.log_file = next(filter(_LOG_FILE.search, attached or rest[:1]), line.log_file)
+            if any(_FILE_ENDING.search(path) and not os.path.isdir(path) for path in attached or rest[:1]):
+                line.output_file = (attached or rest).pop(0)
+                continue
         if option not in takes_value:
-            line.flags.append(flag if attached else _take_values(flag, rest, has_recipe=bool(line.arguments)))
+            line.add_flag(flag if attached else _take_values(flag, rest, has_recipe=bool(line.arguments)))
         elif takes_value[option]:
             line.own_words += [option, *(attached or [rest.pop(0) for _ in rest[:1]])]
         elif line.arguments and rest[:1] in (["true"], ["True"]):  # as TRL's switches are written
@@ -103,6 +142,18 @@ def split_words(words: Sequence[str], takes_value: Mapping[str, bool]) -> SplitL
         else:
             line.own_words.append("=".join([option, *attached]))
     return line
+
+
+def _add_argument(line: SplitLine, word: str) -> None:
+    """Add a word that is no option; a shorthand in the place of the recipe is written out."""
+    is_recipe = not line.arguments and "--sweep" in line.own_options  # the argument of resume is a run
+    if is_recipe and (words := expand_shorthand(word)):
+        line.shorthand = word
+        word = words[0]
+        # With its value, a switch contradicts a typed "false" and is not replaced by it.
+        line.flags += [TypedFlag(option[2:], tuple(words[2:]) or ("true",)) for option in words[1:2]]
+    line.own_words.append(word)
+    line.arguments.append(word)
 
 
 def _take_values(flag: TypedFlag, rest: list[str], *, has_recipe: bool) -> TypedFlag:
@@ -128,6 +179,9 @@ class RecipeCommand(TokenmillCommand):
         for name, each in find_other_names(self.full_name, self.params).items():
             takes_value[name] = is_argument(each) or not each.is_flag
         line = ctx.meta["line"] = split_words(args, takes_value)
+        line.typed = ("tokenmill", str(self.name), *args)
+        if self.name == "resume" and (line.job_name or line.output_file):
+            refuse_usage(ctx, "Only `run` takes --job-name and --output FILE. Repeat that command with them.")
         names_recipe = bool(line.arguments) and self.name != "resume"
         if names_recipe and not set(ctx.help_option_names).isdisjoint(line.own_words):
             with show_errors(debug=False):

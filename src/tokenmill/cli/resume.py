@@ -16,6 +16,7 @@ from tokenmill.api.driving import (
     releasing,
     start_run,
 )
+from tokenmill.api.flags import print_flag_values
 from tokenmill.api.notifications import NotifyOptions, load_notify_options
 from tokenmill.api.options import DetailsOption
 from tokenmill.api.placement import PlacementOptions, load_placement, use_frozen_code
@@ -82,7 +83,8 @@ def resume(
     if overrides:
         read_command(run_dir)  # without one, the run's frozen code may not know the option
     chosen = load_placement(run_dir, PlacementOptions(**given))
-    overrides = [*_resolve_flags(run_dir, chosen, is_plan=dry_run), *overrides]
+    of_flags = _resolve_flags(run_dir, chosen, is_plan=dry_run)
+    overrides = [*of_flags, *overrides]
     if not update_code and not dry_run:
         use_frozen_code(run_dir, chosen, "resume")
     with use_repeated_modules(run_dir):
@@ -99,6 +101,8 @@ def resume(
                 keeps_code=not update_code,
                 retry_failed=True,
             )
+        if dry_run:
+            print_flag_values(of_flags, output)
         manner = RunMode(
             dry_run=dry_run, detach=detach, controller=controller, keep_old_inputs=keeps_old, details=details
         )

@@ -8,7 +8,9 @@ import typer
 from tokenmill import recipes, storage
 from tokenmill.api.changes import refuse_other_inputs
 from tokenmill.api.driving import RunMode, load_run, start_run
+from tokenmill.api.flags import print_flag_values
 from tokenmill.api.notifications import NotifyOptions
+from tokenmill.api.output_file import check_output_file, write_output_file
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.backends.torchrun import serve_if_rank
 from tokenmill.cli.command import (
@@ -17,9 +19,8 @@ from tokenmill.cli.command import (
     RunOption,
     SetOption,
     SweepOption,
-    choose_run_dir,
 )
-from tokenmill.cli.recipe_flags import read_flag_overrides, recipe_command
+from tokenmill.cli.recipe_flags import current_line, read_flag_overrides, recipe_command
 from tokenmill.config import parse_overrides
 from tokenmill.run_folder.files.paths import is_run
 
@@ -51,7 +52,8 @@ def run(
     """
     of_flags = read_flag_overrides(recipe, placement, is_plan=manner.dry_run)
     overrides = [*of_flags, *parse_overrides(overrides), *recipes.overrides_of_options(manner.sweep or ())]
-    folder = choose_run_dir(recipe, run_dir)
+    line = current_line()
+    folder = line.choose_run_dir(recipe, run_dir)
     if not manner.dry_run:
         serve_torchrun_rank(placement, folder)
     loaded = load_run(recipe, folder, overrides, manner, output)
@@ -60,7 +62,16 @@ def run(
         refuse_other_inputs(loaded.recipe, folder)
         if not (output.quiet or output.json):
             print(f"run folder: {folder}{', which is continued' if is_begun else ''}", file=sys.stderr)
+    if line.output_file:
+        is_detached = manner.detach or manner.controller != "process"
+        check_output_file(loaded.recipe, folder, line.output_file, is_detached=is_detached)
+    if manner.dry_run:
+        print_flag_values(of_flags, output)
     start_run(loaded, manner, placement, telling, output)
+    if line.output_file and not manner.dry_run:
+        count = write_output_file(folder, line.output_file)
+        if not output.quiet:
+            print(f"documents in {line.output_file}: {count:,}", file=sys.stderr)
 
 
 def serve_torchrun_rank(placement: PlacementOptions, run_dir: str) -> None:

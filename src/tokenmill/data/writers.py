@@ -83,7 +83,7 @@ class LineSink:
             self._sink.write(self._compressor.compress(data) if self._compressor else data)
 
 
-def _open_writer(sink: ByteSink, config: WriterConfig) -> DocumentWriter | LineSink | TableSink:
+def open_writer(sink: ByteSink, config: WriterConfig) -> DocumentWriter | LineSink | TableSink:
     match config.format:
         case "documents":
             return DocumentWriter(sink, level=config.level)
@@ -143,7 +143,7 @@ class PortWriter:
                 self._output, layout, level=self._config.level, warn=self._task.log.warning
             )
         else:
-            self._sink = _open_writer(self._output, self._config)
+            self._sink = open_writer(self._output, self._config)
         self._has_file = True
 
     def _close(self) -> None:

@@ -28,6 +28,7 @@ from tokenmill.recipes.external_models import (
     with_import_memory,
 )
 from tokenmill.recipes.flags.declared import read_options
+from tokenmill.recipes.given_inputs.heldout_rows import use_heldout_rows
 from tokenmill.recipes.given_inputs.models import use_models_of_runs
 from tokenmill.recipes.given_inputs.paths import expand_paths, resolve_data_names
 from tokenmill.recipes.given_inputs.token_shards import use_shards_of_runs
@@ -75,21 +76,29 @@ _OTHER_NAMES = {
     "finetune": "sft",
     "fine-tune": "sft",
     "tokenize": "tokens",
+    "deduplicate": "dedup",
+    "minhash": "dedup",
+    "reward": "reward-model",
     "continued-pretraining": "continue-pretraining",
 }
 """The usual name of a task -> its recipe. A user's own recipe of that name comes first."""
+_SHORTHANDS = {
+    "lora peft": "sft --lora",
+    "qlora": "sft --qlora",
+    "kto orpo simpo ipo": "dpo --loss-type {name}",
+    "rloo": "verifiable-rewards --method rloo",
+    "pretrain pretraining": "own-model",
+    "crawl commoncrawl common-crawl": "web",
+    "generate infer inference": "batch",
+}
+"""Names that ``run`` and ``plan`` take for a recipe with flags."""
 _TASKS = {
-    "lora peft": "sft --model MODEL --data ROWS --lora",
-    "qlora": "sft --model MODEL --data ROWS --qlora",
-    "kto orpo simpo ipo": "dpo --model MODEL --data ROWS --loss-type {name}",
-    "ppo rloo": "rlhf --model MODEL --data ROWS --preferences PAIRS --method {name}",
-    "reward reward-model": "rlhf --model MODEL --data ROWS --preferences PAIRS",
-    "train pretrain pretraining gpt2": "own-model --data TEXTS",
-    "crawl commoncrawl common-crawl": "web --data WARC",
+    **_SHORTHANDS,
+    "ppo": "rlhf --model MODEL --data ROWS --preferences PAIRS --method ppo",
+    "train gpt2": "own-model --data TEXTS",
     # Without the switch, plain text would be parsed as HTML, and lose what follows a "<".
-    "dedup deduplicate minhash filter clean": "web --data DOCUMENTS --only-html",
+    "filter clean": "web --data DOCUMENTS --only-html",
     "tokenizer": "tokens --data DOCUMENTS --vocab-size 32000",
-    "generate infer inference": "batch --model MODEL --data ROWS",
 }
 """Names of tasks -> the recipe that does them, with its flags."""
 
@@ -186,6 +195,7 @@ PASSES: tuple[Callable[[RecipeDraft], RecipeDraft], ...] = (
     align_bloom_jobs,
     align_publishing_jobs,
     label_kto_examples,
+    use_heldout_rows,
     # After the new defaults, which English keeps, and before the budget, which estimates a crawl's yield.
     _apply_language,
     # Before the budget, which lists the documents.
@@ -404,6 +414,18 @@ def load_outline(values: config.Values) -> Recipe:
 def list_recipes() -> dict[str, str]:
     """Return the file of each recipe by its name: the shipped ones, and those in ``./configs/recipes``."""
     return named_files(_RECIPES)
+
+
+def expand_shorthand(name: str) -> list[str]:
+    """Return the recipe and the flags that a name stands for; nothing if it is no shorthand, or a recipe.
+
+    >>> expand_shorthand("kto"), expand_shorthand("dpo")
+    (['dpo', '--loss-type', 'kto'], [])
+    """
+    for names, words in _SHORTHANDS.items():
+        if name in names.split() and name not in list_recipes():
+            return words.format(name=name).split()
+    return []
 
 
 def find_recipe(name: str) -> str:

@@ -69,6 +69,8 @@ class ContinuedConfig:
     """Training options. Steps, batch size, learning rate and warm-up are chosen unless they are set here."""
     warmup_share: float = added(0.05)
     """Share of the steps in which the learning rate rises, unless the trainer's schedule has a number."""
+    num_passes: float = added(1.0)
+    """Epochs over the new text, in place of a number of tokens or steps."""
 
     def __post_init__(self) -> None:
         check_range(self, "replay_share", at_least=0, below=1)
@@ -81,7 +83,12 @@ class ContinuedConfig:
                 got=str(self.budget_tokens),
             )
         has_steps = self.trainer.num_steps != TrainerConfig.num_steps
-        if self.num_tokens and (has_steps or "num_steps" in self.trainer.explicit_defaults):
+        has_steps = has_steps or "num_steps" in self.trainer.explicit_defaults
+        check_range(self, "num_passes", above=0, finite=True)
+        if self.num_passes != 1 and (self.num_tokens or has_steps):
+            fix = "keep one of --epochs, --steps and --budget-tokens"
+            raise ConfigError("several budgets are given", where="num_passes", fix=fix)
+        if self.num_tokens and has_steps:
             raise ConfigError(
                 "several budgets are given",
                 where="budget_tokens",
@@ -121,7 +128,7 @@ def _choose_training(
             got="none",
             fix="--general DOCUMENTS",
         )
-    num_tokens = config.num_tokens or math.ceil(text_tokens / (1 - share))
+    num_tokens = config.num_tokens or math.ceil(config.num_passes * text_tokens / (1 - share))
     batch_size = trainer.parallel.mesh(num_ranks).dp * trainer.microbatch_size
     while 2 * batch_size * trainer.seq_len <= min(num_tokens / _MIN_STEPS, _MAX_BATCH_TOKENS):
         batch_size *= 2

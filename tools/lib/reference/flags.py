@@ -4,6 +4,7 @@ from collections.abc import Mapping
 
 from lib.reference.markdown import format_code, format_table, format_text, join_blocks
 
+from tokenmill.recipes.flags.built_in import BUILT_IN
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.keys.standard import INPUT_OPTIONS, RESOURCE_OPTIONS, STANDARD_OPTIONS, StandardOption
 
@@ -21,7 +22,14 @@ def format_flags_page() -> str:
         "Options": STANDARD_OPTIONS,
         "Resources, as in sbatch": RESOURCE_OPTIONS,
     }
-    return join_blocks(_HEAD, *(f"## {title}\n\n{_format_flags(part)}" for title, part in parts.items()))
+    sections = [f"## {title}\n\n{_format_flags(part)}" for title, part in parts.items()]
+    rows = [
+        (", ".join(format_code(f"--{name}") for name in each.names.split()), format_text(each.fact))
+        for each in BUILT_IN
+    ]
+    return join_blocks(
+        _HEAD, *sections, "## Accepted, but not needed", format_table(("flag", "reason"), rows)
+    )
 
 
 def _format_flags(options: Mapping[str, StandardOption]) -> str:

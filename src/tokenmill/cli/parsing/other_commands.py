@@ -35,7 +35,8 @@ _ADVICE = {
         "run own-model --data <my-texts> ...",
     ),
     "finetune fine-tune tune": Advice("", "run sft --model <MODEL> --data <chats.jsonl> ..."),
-    "dedup deduplicate filter": Advice(
+    "dedup deduplicate": Advice("", "run dedup --data <corpus.jsonl> ..."),
+    "filter": Advice(
         "This is a step of the data recipes. Copy one, delete the jobs that you do not need, and run it.",
         "recipes own-model --copy mine.yaml",
     ),

@@ -69,6 +69,17 @@ def _describe_options(jobs: Sequence[Job], site: Site) -> Iterator[str]:
             f"{typed} also applies to the jobs without GPUs ({_join(on_cpus)}). To place them elsewhere, "
             "use a site with the sections cpu_jobs and gpu_jobs instead"
         )
+    flags = {name.replace("_", "-") for name in site.for_kind(has_gpus=True).flags}
+    if "gpu_type" in options and len(on_cpus) == len(jobs):
+        yield "--gpu-type has no effect, since no job has GPUs; add --gpus N"
+    elif "gpu_type" in options and flags & {"gres", "gpus", "gpus-per-node", "gpus-per-task"}:
+        yield f"--gpu-type has no effect, since the flags of site {site.name} ask for the GPUs"
+    if "mail_user" in options and "mail-type" not in flags:
+        yield "--mail-user has no effect without --mail-type, such as END,FAIL"
+    if "mail_type" in options and len(jobs) > 1:
+        yield "SLURM mails about each job of the run; --notify mailto:ADDRESS reports on the run as a whole"
+    for name in sorted(options.keys() & {"exclusive", "nodelist"}) if len(jobs) > 1 else ():
+        yield f"--{name} applies to each job of the run, also to the small ones"
     for job in jobs if "constraint" in options else ():
         if any(part.constraint for part in job.resources.parts):
             yield f"--constraint does not replace the constraints in jobs.{job.name}.resources.parts"

@@ -5,6 +5,8 @@ Only the overrides are saved with a run, so nothing after this package knows of 
     typed         a flag as it was typed, and its value for a key
     declared      the section ``options``, and the flags that the help and completion list
     resources     the flags of sbatch
+    built_in      flags that ask for what always happens
+    computed      flags from which the values of others follow
     translation   from flags to overrides
 """
 

@@ -5,8 +5,9 @@ the jobs that run a model; without those, all jobs. ``--job`` names others.
 """
 
 import math
+import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from tokenmill.config import Override
@@ -14,6 +15,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.quantities import parse_duration, parse_size
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.keys.outline import RecipeOutline, read_mapping
+from tokenmill.recipes.keys.standard import find_standard_name
 
 __all__: list[str] = []
 
@@ -103,23 +105,25 @@ def _read_numbers(job: Mapping[str, Any]) -> dict[str, int]:
     return {key: value for key, value in read_mapping(job, "resources").items() if isinstance(value, int)}
 
 
+def split_gpu_type(flag: TypedFlag) -> tuple[TypedFlag, str]:
+    """Return a flag without the type of its GPUs, and that type.
+
+    >>> [str(each) for each in split_gpu_type(TypedFlag("gres", ("gpu:a100",)))]
+    ['--gres gpu:1', 'a100']
+    """
+    prefix = "gpu:" if flag.name == "gres" else ""
+    match = re.fullmatch(rf"{prefix}([\w.-]*[A-Za-z][\w.-]*)(?::(\d+))?", " ".join(flag.words))
+    if not match or not (prefix or match[2]) or find_standard_name(flag.name) not in _GPU_COUNTS:
+        return flag, ""
+    return replace(flag, words=(prefix + (match[2] or "1"),), python_value=""), match[1]
+
+
 def _read_count(flag: TypedFlag, *, at_least: int) -> int:
-    text = flag.read_word()
-    if flag.name == "gres":
-        text = "1" if text == "gpu" else text.removeprefix("gpu:")
-    gpu_type, _, number = text.rpartition(":")
-    if gpu_type and number.isdecimal():
-        option = "--gpus-per-node" if flag.name == "gres" else flag.option
-        raise ConfigError(
-            "only a number of GPUs can be given here",
-            where=str(flag),
-            fix=f"{option} {number}; choose their type with --partition or --constraint, or with "
-            f"gpu_type: {gpu_type} in your site file",
-        )
-    if not text.isdecimal() or int(text) < at_least:
-        expected = f"a whole number of at least {at_least}"
-        raise ConfigError("not a count", where=str(flag), expected=expected, got=text, fix=f"{flag.option} 2")
-    return int(text)
+    count, gpu_type = split_gpu_type(flag)
+    if gpu_type:  # the command line has moved it already
+        fix = f"{flag.name}={count.read_count(at_least=0)}, gpu_type={gpu_type!r}"
+        raise ConfigError("the type of the GPUs has its own keyword", where=str(flag), fix=fix)
+    return flag.read_count(at_least=at_least)
 
 
 class _Request:

@@ -4,15 +4,20 @@ A flag is the first of these that the recipe has: one of its own options, an inp
 standard option, or a key of ``--set``.
 """
 
+import contextlib
 import difflib
+import os
 import re
-from collections.abc import Collection, Sequence
+import shlex
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 from tokenmill import config
 from tokenmill.config import Override
 from tokenmill.errors import ConfigError
+from tokenmill.recipes.flags.built_in import describe_built_in
+from tokenmill.recipes.flags.computed import TOKEN_COUNT, compute_flags, is_computed, read_tokens
 from tokenmill.recipes.flags.declared import list_flags, name_input_flags, read_options
 from tokenmill.recipes.flags.resources import NodeFacts, translate_resources
 from tokenmill.recipes.flags.typed import TypedFlag
@@ -31,6 +36,15 @@ from tokenmill.recipes.overrides import RECIPE_KEYS
 
 __all__: list[str] = []
 
+_OWN_NAMES = {
+    "eval-data": "heldout",
+    "system-prompt": "system",
+    "prompt-template": "prompt",
+    "tokenizer-name": "tokenizer",
+    "tokenizer-name-or-path": "tokenizer",
+    "tokenizer-model": "tokenizer",
+}
+"""Names of other tools -> the input or the declared option that means the same, where a recipe has it."""
 _PEFT_LAYERS = {
     "q_proj": "query",
     "k_proj": "key",
@@ -43,26 +57,41 @@ _PEFT_LAYERS = {
 
 
 def translate_flags(
-    values: config.Values, flags: Sequence[TypedFlag], nodes: NodeFacts, own: Collection[str] = ()
+    values: config.Values,
+    flags: Sequence[TypedFlag],
+    nodes: NodeFacts,
+    own: Collection[str] = (),
+    *,
+    note: Callable[[str], object] = lambda _: None,
+    command: Sequence[str] = (),
 ) -> list[Override]:
     """Return the overrides that flags stand for in a recipe file; ``own`` has the command's own options.
+
+    ``note`` is called for each flag that is not taken literally. ``command`` has the typed words, which an
+    error repeats with their typos corrected.
 
     Raises:
         ConfigError: a flag is unknown (with the tag ``unknown_flag``), fits several jobs, or has a wrong
             value.
     """
-    translator = _Translator(RecipeOutline(values), own)
+    translator = _Translator(RecipeOutline(values), own, note)
     merged = translator.merge_repeats(flags)
     resources = {name: flag for name, flag in merged.items() if translator.is_resource(name)}
     others = {name: flag for name, flag in merged.items() if name not in resources}
     job_flag = resources.pop("job", None)
     jobs = job_flag.read_items() if job_flag else []
-    overrides = [each for name, flag in others.items() for each in translator.translate(name, flag, jobs)]
+    overrides: list[Override] = []
+    for name, flag in others.items():
+        with translator.collecting_errors():
+            overrides += translator.translate(name, flag, jobs)
     overrides = _join_trackers(overrides)
-    # These come last, since --tp decides how many GPUs a task of an inference job has.
-    overrides += translate_resources(
-        RecipeOutline(preview_overrides(values, overrides)), resources, jobs, nodes
-    )
+    # These come later, since --tp decides how many GPUs a task of an inference job has.
+    with translator.collecting_errors():
+        outline = RecipeOutline(preview_overrides(values, overrides))
+        overrides += translate_resources(outline, resources, jobs, nodes)
+    with translator.collecting_errors():
+        overrides = translator.add_computed(overrides, others, jobs)
+    translator.raise_errors(command)
     for job in jobs:
         if not any(each.path[:2] == ("jobs", job) for each in overrides):
             raise ConfigError(
@@ -86,9 +115,12 @@ def _join_trackers(overrides: list[Override]) -> list[Override]:
 class _Translator:
     """The meanings of flags in one recipe."""
 
-    def __init__(self, outline: RecipeOutline, own: Collection[str]) -> None:
+    def __init__(self, outline: RecipeOutline, own: Collection[str], note: Callable[[str], object]) -> None:
         self.outline = outline
         self.own = own
+        self.note = note
+        self.errors: list[ConfigError] = []
+        self.corrections: dict[str, str] = {}
         self.declared = {name: option for name, option in read_options(outline.values).items() if option}
         self.inputs = name_input_flags(outline)
         for name in self.declared:
@@ -98,13 +130,67 @@ class _Translator:
                     f"--{name} is an option of the command", where=where, fix="choose another name"
                 )
 
+    @contextlib.contextmanager
+    def collecting_errors(self) -> Iterator[None]:
+        """Keep the error of a flag, so that one answer names all that are wrong."""
+        try:
+            yield
+        except ConfigError as error:
+            self.errors.append(error)
+
+    def raise_errors(self, command: Sequence[str]) -> None:
+        """Raise the kept errors as one, with the right command if all of them are typos."""
+        if not self.errors:
+            return
+        error = self.errors[0]
+        if len(self.errors) > 1:
+            what = "\n".join(
+                [f"{len(self.errors)} flags cannot be used", *(f"- {each}" for each in self.errors)]
+            )
+            is_usage = any(each.tag == "unknown_flag" for each in self.errors)
+            error = ConfigError(what, tag="unknown_flag" if is_usage else "")
+        parts = [word.partition("=") for word in command]
+        if len(self.corrections.keys() & {name for name, _, _ in parts}) == len(self.errors):
+            words = [self.corrections.get(name, name) + sign + value for name, sign, value in parts]
+            error.add_note(f"try `{shlex.join(words)}`")
+        raise error
+
+    def add_computed(
+        self, overrides: list[Override], flags: Mapping[str, TypedFlag], jobs: Sequence[str]
+    ) -> list[Override]:
+        """Return the overrides with those that are computed from several flags and the recipe's values."""
+        outline = RecipeOutline(preview_overrides(self.outline.values, overrides))
+        standard = {name: flag for name, flag in flags.items() if name not in {*self.declared, *self.inputs}}
+        names = [name for name in standard if is_computed(self.outline, name, jobs)]
+        added = []
+        for name, value in compute_flags(outline, standard, names, jobs, self.note).items():
+            added += self.translate(name, TypedFlag(name, (config.format_value(value, name),)), jobs)
+        replaced = {each.path for each in added}
+        return [*(each for each in overrides if each.path not in replaced), *added]
+
+    def _choose_meaning(self, name: str, flag: TypedFlag) -> str:
+        """Return the name of the flag that a word with several meanings stands for in this recipe."""
+        if name in self.declared:
+            return name
+        text = " ".join(flag.words)
+        if name == "tokens" and TOKEN_COUNT.fullmatch(text) and not os.path.exists(text):
+            return "train-tokens" if self.outline.select_jobs("training") else name
+        if name in self.inputs:
+            return name
+        name = find_standard_name(name) or name
+        if name == "max-tokens" and not self.outline.select_jobs("examples"):
+            if self.outline.select_jobs("pretraining"):
+                return "train-tokens"
+            if self.outline.find_targets(STANDARD_OPTIONS["max-new-tokens"]):
+                return "max-new-tokens"
+        known = {*self.declared, *self.inputs}
+        return _OWN_NAMES[name] if name not in known and _OWN_NAMES.get(name) in known else name
+
     def merge_repeats(self, flags: Sequence[TypedFlag]) -> dict[str, TypedFlag]:
         """Return the flags by their names. One that is given twice, in any spelling, has all the values."""
         merged: dict[str, TypedFlag] = {}
         for flag in flags:
-            name = flag.name.replace("_", "-")
-            if name not in self.declared and name not in self.inputs:
-                name = find_standard_name(name) or name
+            name = self._choose_meaning(flag.name.replace("_", "-"), flag)
             if name in self.inputs and name not in self.declared:
                 name = self.inputs[name].replace("_", "-")
             first = merged.setdefault(name, replace(flag, words=()))
@@ -121,6 +207,13 @@ class _Translator:
             return [self._assign(self._expand(key, flag), flag) for key in self.declared[name].keys]
         if name in self.inputs:
             return [self._assign(("inputs", self.inputs[name]), flag)]
+        if is_computed(self.outline, name, jobs):
+            return []
+        if fact := describe_built_in(self.outline, name, flag):
+            self.note(fact)
+            return []
+        if name == "max-tokens" and self.outline.select_jobs("examples"):
+            self.note(f"{flag} is taken as --max-length, so longer rows are dropped")
         if name in STANDARD_OPTIONS and (targets := self.outline.find_targets(STANDARD_OPTIONS[name], jobs)):
             return self._translate_standard(name, flag, targets, jobs)
         key = self._spell_key(flag.name)
@@ -194,13 +287,14 @@ class _Translator:
     def _refuse_unknown(self, name: str, flag: TypedFlag) -> ConfigError:
         known = [*self.own, *list_flags(self.outline)]
         for standard, option in STANDARD_OPTIONS.items():
-            if self.outline.find_targets(option):
+            if self.outline.find_targets(option) or is_computed(self.outline, standard, ()):
                 known += [f"--{each}" for each in (standard, *option.aliases.split())]
         known += [f"--{path[-1].replace('_', '-')}" for path in self.outline.keys if len(path) > 3]
         # Only a slip of the finger is corrected. A name that is merely similar has another meaning.
         near = difflib.get_close_matches(f"--{name}", set(known) - {f"--{name}"}, 1, 0.85)
         fix = find_advice(name)
         if not fix and near:
+            self.corrections[flag.option] = near[0]
             fix = f"did you mean {replace(flag, name=near[0].lstrip('-'))}?"
         usual = [each for each in list_flags(self.outline) if each[2:] not in RESOURCE_OPTIONS]
         recipe = self.outline.values.mapping.get("name")
@@ -234,6 +328,10 @@ def _find_item_schema(parent: OptionKey | None) -> Schema:
 def _in_own_words(name: str, flag: TypedFlag) -> TypedFlag:
     """Return a flag whose values are those of its key, where TRL and PEFT write them differently."""
     items: list[Any]
+    if name == "train-tokens":
+        return replace(flag, words=(str(read_tokens(flag)),))
+    if name == "optimizer" and flag.words in (("adamw_torch",), ("adamw_torch_fused",)):
+        return replace(flag, words=("adamw",))
     if name == "reward":
         functions = [re.sub(r"(\.py)?:", ".", item) for item in flag.read_items()]
         items = [{"kind": "function", "function": function} for function in functions]

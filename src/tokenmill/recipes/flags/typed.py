@@ -53,6 +53,18 @@ class TypedFlag:
             )
         return first
 
+    def read_count(self, *, at_least: int = 1) -> int:
+        """Return its one value as a whole number."""
+        text = self.read_word()
+        if self.name == "gres":
+            text = "1" if text == "gpu" else text.removeprefix("gpu:")
+        if not text.isdecimal() or int(text) < at_least:
+            expected = f"a whole number of at least {at_least}"
+            raise ConfigError(
+                "not a count", where=str(self), expected=expected, got=text, fix=f"{self.option} 2"
+            )
+        return int(text)
+
     def read_items(self) -> list[str]:
         """Return its values, which spaces or commas separate."""
         return [item.strip() for word in self.read_words() for item in word.split(",") if item.strip()]

@@ -40,13 +40,51 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
         "learning-rate max-lr peak-lr",
     ),
     "epochs": StandardOption(
-        "N", "Passes over the data.", "training:num_epochs", "num-epochs num-train-epochs"
+        "N", "Passes over the data.", "training:num_epochs,num_passes", "num-epochs num-train-epochs"
     ),
     "steps": StandardOption(
         "N", "Optimizer steps.", "training:num_steps", "num-steps max-steps train-iters train-steps max-iters"
     ),
     "batch-size": StandardOption(
         "N", "Sequences per step, over all GPUs.", "training:batch_size", "global-batch-size train-batch-size"
+    ),
+    "per-device-train-batch-size": StandardOption(
+        "N",
+        "The batch size is this x accumulation steps x data parallel ranks.",
+        aliases="per-device-batch-size",
+    ),
+    "gradient-accumulation-steps": StandardOption(
+        "N",
+        "Multiplies the batch; --batch-size beside it counts one device.",
+        aliases="grad-accum grad-accum-steps gradient-accumulation",
+    ),
+    "train-tokens": StandardOption(
+        "N",
+        "Tokens of a pretraining, such as 10M; also --tokens or --max-tokens.",
+        "training:budget_tokens",
+        "num-tokens total-tokens token-budget",
+    ),
+    "layers": StandardOption(
+        "N", "Layers of a new model.", "pretraining:model.num_layers", "num-layers n-layer n-layers"
+    ),
+    "hidden-size": StandardOption(
+        "N", "Width of a new model.", "pretraining:model.hidden_size", "d-model n-embd"
+    ),
+    "heads": StandardOption(
+        "N", "Attention heads.", "pretraining:model.num_heads", "num-heads num-attention-heads n-head n-heads"
+    ),
+    "kv-heads": StandardOption(
+        "N", "Key and value heads.", "pretraining:model.num_kv_heads", "num-kv-heads num-query-groups"
+    ),
+    "head-dim": StandardOption("N", "Width of a head.", "pretraining:model.head_dim"),
+    "intermediate-size": StandardOption(
+        "N", "Width of the MLP.", "pretraining:model.intermediate_size", "ffn-hidden-size"
+    ),
+    "min-lr": StandardOption("RATE", "Last learning rate of a pretraining."),
+    "adam-beta1": StandardOption("BETA", "Decay of Adam's first moment.", "training:optimizer.beta1"),
+    "adam-beta2": StandardOption("BETA", "Decay of Adam's second moment.", "training:optimizer.beta2"),
+    "load-best-model-at-end": StandardOption(
+        "", "Keep the weights with the best validation.", "training:keep_best"
     ),
     "microbatch-size": StandardOption(
         "N", "Sequences per forward pass on one GPU.", "training:microbatch_size", "micro-batch-size"
@@ -67,9 +105,14 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
         "size:seq_len training:seq_len examples:max_tokens",
         "seq-length sequence-length context-length block-size",
     ),
-    "warmup-ratio": StandardOption("SHARE", "Share of the steps that warm up.", "training:warmup_share"),
+    "warmup-ratio": StandardOption(
+        "SHARE", "Share of the steps that warm up.", "training:warmup_share", "lr-warmup-fraction"
+    ),
     "warmup-steps": StandardOption(
-        "N", "Steps of linear warm-up.", "training:schedule.warmup_steps", "lr-warmup-iters"
+        "N",
+        "Steps of linear warm-up.",
+        "training:schedule.warmup_steps training:num_warmup_steps",
+        "lr-warmup-iters warmup-iters",
     ),
     "schedule": StandardOption(
         "NAME",
@@ -254,7 +297,14 @@ INPUT_OPTIONS: Mapping[str, StandardOption] = {
         "MODEL", "The model to start from.", aliases="model-name-or-path model-name model-path base-model"
     ),
     "data": StandardOption(
-        "DATA", "The recipe's main input.", aliases="dataset dataset-name data-path data-dir train-file input"
+        "DATA",
+        "The recipe's main input.",
+        aliases="dataset dataset-name data-path data-dir train-file train-data input",
+    ),
+    "eval-data": StandardOption(
+        "DATA",
+        "Validation rows, or token shards.",
+        aliases="eval-dataset validation-file validation-data val-data valid-data-path",
     ),
 }
 
@@ -281,15 +331,13 @@ ALL_OPTIONS = {**INPUT_OPTIONS, **STANDARD_OPTIONS, **RESOURCE_OPTIONS}
 _NAMES = {alias: name for name, option in ALL_OPTIONS.items() for alias in (name, *option.aliases.split())}
 
 _ADVICE = {
-    "per-device-train-batch-size gradient-accumulation-steps grad-accum": "--batch-size N is the batch of a "
-    "whole step (per device x GPUs x accumulation steps); gradients are accumulated as needed",
+    "layers hidden-size heads": "only a new model takes sizes, as in own-model; adapters take "
+    "--lora-target-modules",
+    "train-tokens": "a fine-tuning takes --epochs N or --steps N",
     "microbatch-size": "a fine-tuning takes --microbatch-tokens N",
-    "epochs": "a pretraining takes --steps N, own-model takes --minutes N, and continue-pretraining takes "
-    "--budget-tokens 500M",
+    "epochs": "a pretraining takes --steps N or --tokens 500M, and own-model also --minutes N",
     "minutes hours": "own-model and chat-model take --minutes N, and other trainings take --steps N; --time "
     "HH:MM:SS is SLURM's time limit",
-    "warmup-steps": "a fine-tuning takes --warmup-ratio 0.1",
-    "warmup-ratio": "a pretraining takes --warmup-steps N",
     "lora lora-rank lora-alpha qlora": "LoRA is for fine-tuning: tokenmill run sft --model MODEL "
     "--data ROWS --lora",
     "model": "to train an existing model on text: tokenmill run continue-pretraining --model MODEL "
@@ -306,7 +354,7 @@ _ADVICE = {
     "resume resume-from-checkpoint": "leave it out: the same command continues a run, as does "
     "tokenmill resume RUN",
     "push-to-hub hub-model-id": "after the run: tokenmill export RUN hf://OWNER/NAME",
-    "eval-dataset eval-data validation-file val-data": "--validation-share 0.1 holds out a part of "
+    "eval-data": "--validation-share 0.1 holds out a part of "
     "the data; to score other rows afterwards: tokenmill evaluate RUN --tasks ROWS.jsonl",
     "dataset-config subset split dataset-train-split": "add it to the input: --data "
     "'OWNER/NAME#config=SUBSET#split=SPLIT'",
@@ -317,11 +365,14 @@ _ADVICE = {
     "text: tokenmill run continue-pretraining --model MODEL --data TEXTS --text-column NAME",
     "token hf-token hub-token": "other users can read a command line, so set the variable HF_TOKEN instead",
     "dry-run": "leave it out: a plan runs nothing",
-    "mail-user mail-type": "--notify mailto:ADDRESS",
     "array": "--ntasks N sets the number of workers, which share the input among themselves",
-    "exclude x": "for a run that has begun: tokenmill nodes RUN --exclude NODES",
-    "exclusive nodelist begin dependency": "write further flags of sbatch into your site file, as in "
-    "flags: {exclusive: true}",
+    "dependency": "write further flags of sbatch into your site file, as in flags: {nice: 100}",
+    "error e": "leave it out: tokenmill logs RUN shows the output and the errors",
+    "dedup": "first: tokenmill run dedup --data DOCUMENTS; then give --data runs/dedup",
+    "trust-remote-code": "leave it out: the supported model families need no remote code",
+    "use-vllm": "leave it out: tokenmill samples with its own engine",
+    "overwrite overwrite-output-dir": "leave it out: changed jobs run again, and another --run-dir begins anew",
+    "max-prompt-length": "--max-length N drops longer rows",
     "requeue": "leave it out: a run is resubmitted after time limits, preemptions and lost nodes",
     "slurm cluster": "--partition NAME or --site NAME submits to SLURM",
 }

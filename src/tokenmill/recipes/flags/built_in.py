@@ -1,0 +1,65 @@
+"""Flags of other tools that ask for what tokenmill always does. They get a note, and cannot be turned off."""
+
+from typing import NamedTuple
+
+from tokenmill.errors import ConfigError
+from tokenmill.recipes.flags.typed import TypedFlag
+from tokenmill.recipes.keys.outline import RecipeOutline
+
+__all__: list[str] = []
+
+
+class BuiltIn(NamedTuple):
+    """A behaviour that has no switch."""
+
+    names: str
+    role: str
+    """The role of the jobs that have it, as in ``StandardOption.keys``."""
+    fact: str
+    values: str = "true yes 1"
+    """The values that ask for it."""
+
+
+_ATTENTION = "attention uses torch's fused kernels, which include FlashAttention, wherever they fit"
+BUILT_IN = (
+    BuiltIn("packing padding-free", "examples", "rows are packed without padding where the model allows it"),
+    BuiltIn("packing", "pretraining", "documents are packed into sequences"),
+    BuiltIn("completion-only-loss assistant-only-loss", "examples", "only the answers count in the loss"),
+    BuiltIn(
+        "resume auto-resume resume-from-checkpoint skip-completed",
+        "*",
+        "the same command continues a run where it stopped, and another --run-dir begins anew",
+        "true yes 1 auto latest",
+    ),
+    BuiltIn("requeue", "*", "on SLURM, a run is resubmitted after time limits, preemptions and lost nodes"),
+    BuiltIn("dedup deduplicate minhash", "minhash", "this recipe deduplicates with MinHash", "true minhash"),
+    BuiltIn("flash-attention flash-attn use-flash-attn use-flash-attention", "training", _ATTENTION),
+    BuiltIn("attn-implementation", "training", _ATTENTION, "sdpa flash_attention_2"),
+    BuiltIn("do-train", "training", "this recipe trains"),
+    BuiltIn("do-eval", "training", "a training measures its held-out data"),
+    BuiltIn("eval-strategy evaluation-strategy", "training", "validation goes by --eval-steps N", "steps"),
+    BuiltIn("save-strategy", "training", "checkpoints go by --save-steps N", "steps"),
+    BuiltIn("shuffle", "training", "a training shuffles its data"),
+    BuiltIn("lora-dropout", "examples", "adapters have no dropout", "0 0.0"),
+)
+
+
+def describe_built_in(outline: RecipeOutline, name: str, flag: TypedFlag) -> str:
+    """Return the note for a flag that asks for what the recipe does anyway; empty for any other flag.
+
+    Raises:
+        ConfigError: the flag asks for the opposite.
+    """
+    positive = name.removeprefix("no-")
+    for each in BUILT_IN:
+        if positive not in each.names.split() or not outline.select_jobs(each.role):
+            continue
+        # A job's own option of this name comes first, unless it is a choice and none is made.
+        keys = [key for path, key in outline.keys.items() if path[-1] == positive.replace("-", "_")]
+        word = " ".join(flag.words).lower() or "true"
+        if any("enum" not in key.schema or word != "true" for key in keys):
+            return ""
+        if name != positive or word not in each.values.split():
+            raise ConfigError(f"{flag} is not possible: {each.fact}", where=str(flag), fix="leave it out")
+        return f"{flag} is not needed: {each.fact}"
+    return ""

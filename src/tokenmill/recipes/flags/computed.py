@@ -1,0 +1,224 @@
+"""Flags that have no key in a recipe, but from which the values of other flags follow."""
+
+import math
+import re
+from collections.abc import Callable, Mapping, Sequence
+from fractions import Fraction
+from typing import Any
+
+from tokenmill.errors import ConfigError
+from tokenmill.recipes.flags.typed import TypedFlag
+from tokenmill.recipes.keys.outline import RecipeOutline, read_mapping
+from tokenmill.recipes.keys.standard import STANDARD_OPTIONS
+
+__all__: list[str] = []
+
+TOKEN_COUNT = re.compile(r"(\d+(?:_\d+)*(?:\.\d+)?(?:e\d\d?)?)([KMBT]?)", re.IGNORECASE)
+_PER_DEVICE = "per-device-train-batch-size"
+_ACCUMULATION = "gradient-accumulation-steps"
+_SIZES = {
+    "layers": "num_layers",
+    "hidden-size": "hidden_size",
+    "heads": "num_heads",
+    "kv-heads": "num_kv_heads",
+    "head-dim": "head_dim",
+    "intermediate-size": "intermediate_size",
+}
+_HEAD_DIM = 64
+_TRL_BATCH_SIZE = 8
+# The trainer's defaults, for a token budget in a recipe that would choose these only while it runs.
+_SEQ_LEN = 256
+_RANK_BATCH_SIZE = 16
+
+
+def read_tokens(flag: TypedFlag) -> int:
+    """Return a flag's number of tokens.
+
+    >>> read_tokens(TypedFlag("tokens", ("1.5b",))), read_tokens(TypedFlag("tokens", ("2e6",)))
+    (1500000000, 2000000)
+    """
+    match = TOKEN_COUNT.fullmatch(flag.read_word())
+    count = int(Fraction(match[1]) * 1000 ** " KMBT".index(match[2].upper() or " ")) if match else 0
+    if not count:
+        raise ConfigError("not a number of tokens", where=str(flag), fix=f"{flag.option} 500M")
+    return count
+
+
+def _read_number(flag: TypedFlag) -> Fraction:
+    if not re.fullmatch(r"\d*\.?\d+(e-?\d\d?)?", flag.read_word()):
+        raise ConfigError("not a number of at least 0", where=str(flag), fix=f"{flag.option} 0.1")
+    return Fraction(flag.read_word())
+
+
+def is_computed(outline: RecipeOutline, name: str, jobs: Sequence[str]) -> bool:
+    """Return whether a standard option needs ``compute_flags`` in this recipe."""
+    if name in (_PER_DEVICE, _ACCUMULATION):
+        return bool(outline.select_jobs("training"))
+    if name in _SIZES:
+        trainings = outline.select_jobs("pretraining")
+        return any("model" not in read_mapping(outline.jobs[job], "config") for job in trainings)
+    if name in ("train-tokens", "warmup-ratio", "min-lr", "hours"):
+        has_job = bool(outline.select_jobs("size" if name == "hours" else "pretraining"))
+        return has_job and not outline.find_targets(STANDARD_OPTIONS[name], jobs)
+    return False
+
+
+def compute_flags(
+    outline: RecipeOutline,
+    flags: Mapping[str, TypedFlag],
+    names: Sequence[str],
+    jobs: Sequence[str],
+    note: Callable[[str], object],
+) -> dict[str, Any]:
+    """Return the values that follow from the flags with these ``names``, by standard name or full key.
+
+    The ``outline`` has the values of all other flags already.
+
+    Raises:
+        ConfigError: flags contradict each other, or a number that is needed is only known at run time.
+    """
+    computed = {name: flags[name] for name in names}
+    if not computed:
+        return {}
+    trainings = outline.select_jobs("training")
+    trainings = [job for job in trainings if job in jobs] or trainings
+    where = " ".join(map(str, computed.values()))
+    if "budget" in outline.values.mapping or not trainings:
+        raise ConfigError("this recipe's budget sizes its trainings", where=where, fix="--minutes N")
+    if len(trainings) > 1:
+        fix = f"choose with --job {trainings[0]}"
+        raise ConfigError("this fits several jobs", where=where, got=", ".join(trainings), fix=fix)
+    training = _Training(outline, trainings[0], flags, note)
+    if computed.keys() & {_PER_DEVICE, _ACCUMULATION}:
+        training.compute_batch()
+    if computed.keys() & _SIZES.keys():
+        training.compute_model()
+    # In this order, since the steps follow from the batch, and the warm-up from the steps.
+    rules = {
+        "train-tokens": training.compute_steps,
+        "warmup-ratio": training.compute_warmup,
+        "min-lr": training.compute_final_rate,
+        "hours": training.compute_minutes,
+    }
+    for name, rule in rules.items():
+        if name in computed:
+            rule(computed[name])
+    return training.values
+
+
+class _Training:
+    """One training of a recipe, and the values that have been computed for it."""
+
+    def __init__(
+        self, outline: RecipeOutline, job: str, flags: Mapping[str, TypedFlag], note: Callable[[str], object]
+    ) -> None:
+        self.outline = outline
+        self.job = job
+        self.flags = flags
+        self.note = note
+        self.prefix = f"jobs.{job}.{outline.kinds[job].options_key}"
+        self.values: dict[str, Any] = {}
+
+    def _read(self, name: str, default: int | None = None) -> Any:
+        """Return the number that a standard option has so far."""
+        value: Any = None
+        for path in self.outline.find_targets(STANDARD_OPTIONS[name], [self.job])[:1]:
+            value = self.outline.values.mapping
+            for key in path:
+                value = value.get(key) if isinstance(value, Mapping) else None
+        value = self.values.get(name) or value or default
+        if not isinstance(value, int | float):
+            raise ConfigError(
+                f"another flag is computed from --{name}, which is no fixed number in this recipe",
+                where=f"job {self.job}",
+                fix=f"add --{name} {STANDARD_OPTIONS[name].metavar}",
+            )
+        return value
+
+    def _set(self, name: str, value: float, source: TypedFlag) -> None:
+        if name in self.flags:
+            where = f"{source} {self.flags[name]}"
+            raise ConfigError("two flags give the same value", where=where, fix="keep one of them")
+        self.values[name] = value
+
+    def _count_replicas(self) -> int:
+        tasks = read_mapping(self.outline.jobs[self.job], "resources").get("tasks") or 1
+        if not isinstance(tasks, int):
+            fix = "add --gpus N or --ntasks N"
+            raise ConfigError("the number of ranks is not known", where=f"job {self.job}", fix=fix)
+        return max(1, tasks // int(math.prod(self._read(axis, 1) for axis in ("tp", "pp", "cp"))))
+
+    def compute_batch(self) -> None:
+        """Multiply as transformers does. Beside accumulation steps alone, ``--batch-size`` is a device's."""
+        total = self.flags.get("batch-size")
+        device = self.flags.get(_PER_DEVICE) or self.flags.get("microbatch-size")
+        if total and not device and not total.name.startswith("global"):
+            device, total = total, None
+        size = device.read_count() if device else self._read("microbatch-size", _TRL_BATCH_SIZE)
+        replicas = self._count_replicas()
+        steps = max(1, total.read_count() // (size * replicas)) if total else 1
+        if _ACCUMULATION in self.flags:
+            steps = self.flags[_ACCUMULATION].read_count()
+        if total and not device:
+            size = max(1, total.read_count() // (steps * replicas))
+        batch = size * steps * replicas
+        product = f"{size} per device x {steps} accumulated x {replicas} data parallel = {batch}"
+        if total and total.read_count() != batch:
+            fix = f"leave {total.option} out"
+            raise ConfigError("the batch sizes contradict each other", where=str(total), got=product, fix=fix)
+        self.values["batch-size"] = batch
+        if not self.outline.find_targets(STANDARD_OPTIONS["microbatch-size"], [self.job]):
+            product += "; memory depends on --microbatch-tokens instead"
+        elif device is None or device is not self.flags.get("microbatch-size"):
+            self._set("microbatch-size", size, device or self.flags[_ACCUMULATION])
+        self.note(f"the batch of a step is {product}")
+
+    def compute_model(self) -> None:
+        """Change the sizes of the model; with a new width, the others get Llama's proportions."""
+        given = {key: self.flags[name] for name, key in _SIZES.items() if name in self.flags}
+        where = " ".join(map(str, given.values()))
+        if "checkpoint" in read_mapping(self.outline.jobs[self.job], "inputs"):
+            fix = f"for a new model: tokenmill run own-model --data TEXTS {where}"
+            raise ConfigError("a trained model keeps its sizes", where=where, fix=fix)
+        sizes = {key: flag.read_count() for key, flag in given.items()}
+        if width := sizes.get("hidden_size"):
+            heads = sizes.setdefault("num_heads", max(1, width // sizes.get("head_dim", _HEAD_DIM)))
+            if "head_dim" not in sizes and width % (2 * heads):
+                what = f"the hidden size does not divide into {heads} heads of an even width"
+                raise ConfigError(what, where=where, fix=f"--hidden-size {heads * _HEAD_DIM}")
+            sizes.setdefault("head_dim", width // heads)
+            sizes.setdefault("intermediate_size", math.ceil(8 * width / (3 * _HEAD_DIM)) * _HEAD_DIM)
+        if "num_heads" in sizes:
+            sizes.setdefault("num_kv_heads", sizes["num_heads"])
+        self.values |= {f"{self.prefix}.model_changes.{key}": size for key, size in sizes.items()}
+        if others := [f"{key} {size}" for key, size in sizes.items() if key not in given]:
+            self.note(f"with {where}, the model gets {', '.join(others)}")
+        if self.outline.select_jobs("size"):
+            self.note(
+                "the other options are chosen for the model that fits --minutes, so the time will differ"
+            )
+
+    def compute_steps(self, flag: TypedFlag) -> None:
+        """Take as many steps as reach a number of tokens."""
+        batch = self._read("batch-size", _RANK_BATCH_SIZE * self._count_replicas())
+        seq_len = self._read("seq-len", _SEQ_LEN)
+        steps = math.ceil(read_tokens(flag) / (batch * seq_len))
+        self._set("steps", steps, flag)
+        self.values |= {"batch-size": batch, "seq-len": seq_len}
+        self.note(f"{flag} is --steps {steps} with --batch-size {batch} and --seq-len {seq_len}")
+
+    def compute_warmup(self, flag: TypedFlag) -> None:
+        """Round up, as transformers does."""
+        steps = math.ceil(_read_number(flag) * self._read("steps"))
+        self._set("warmup-steps", steps, flag)
+        self.note(f"{flag} of {self._read('steps')} steps is --warmup-steps {steps}")
+
+    def compute_final_rate(self, flag: TypedFlag) -> None:
+        """Express the last learning rate as a share of the peak."""
+        ratio = float(_read_number(flag) / Fraction(str(self._read("lr"))))
+        self.values[f"{self.prefix}.schedule.min_ratio"] = ratio
+        self.note(f"{flag} is {ratio:g} times the peak of {self._read('lr'):g}")
+
+    def compute_minutes(self, flag: TypedFlag) -> None:
+        """Convert hours."""
+        self._set("minutes", float(60 * _read_number(flag)), flag)
