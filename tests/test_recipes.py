@@ -93,7 +93,7 @@ def test_the_recipe_of_a_run_reads_back(recipe_path, crawl):
 @pytest.mark.parametrize(
     ("change", "where", "parts"),
     [
-        ([], "line 2: inputs.crawl", ["not given", "--crawl PATH"]),
+        ([], "line 2: inputs.crawl", ["not given", "--data PATH"]),
         (["inputs.crawl=/no/where"], "inputs.crawl", ["not there", "/no/where"]),
         (["inputs.crawl=[]"], "inputs.crawl", ["empty list"]),
         (["inputs.crawl=3"], "inputs.crawl", ["not there", "/3"]),

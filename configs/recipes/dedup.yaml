@@ -30,4 +30,5 @@ jobs:
   dedup:
     entry: tokenmill.data.dedup.minhash.run_filter
     inputs: {documents: documents, clusters: clusters.clusters}
+    config: {reader: {input: documents}}
     sharding: {over: documents}

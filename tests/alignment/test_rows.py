@@ -188,3 +188,14 @@ def test_the_format_of_examples(tmp_path):
     )
     [example] = Examples(pieces, "train", ["labelled"], "x").read([0])
     assert (example.prompt, vars(example.answers[0])) == ([1], answer)
+
+
+def test_validation_rows_are_held_out_and_never_trained_on(small, tmp_path):
+    rows = [{"prompt": f"say {number}", "completion": "a"} for number in range(5)]
+    train = write_rows(tmp_path / "train.jsonl", rows[:3])
+    both = (*train, *write_rows(tmp_path / "val.jsonl", rows[3:]))
+    config = {"chat_template": "plain", "heldout_share": 0}
+    inputs = {"rows": train, "heldout_rows": both, "tokenizer": small["conversations"]["tokenizer"]}
+    written = run_job("prepare", config, tmp_path / "out", **inputs)["examples"]
+    counts = {"heldout" in each.name: len(Path(each.url).read_bytes().splitlines()[1:]) for each in written}
+    assert counts == {False: 3, True: 2}

@@ -160,7 +160,7 @@ def test_a_larger_heldout_share_is_advised_only_where_it_helps(train, heldout, h
     evidence = replace(worsened([1, 2], [1, 2]), num_train_rows=train, num_heldout_rows=heldout)
     advice = describe_details(evidence)[-1]
     assert "Add rows" in advice
-    assert ("heldout_share=0.2" in advice) == helps
+    assert ("--validation-share 0.2" in advice) == helps
 
 
 @pytest.mark.parametrize(

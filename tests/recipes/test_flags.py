@@ -9,6 +9,7 @@ from typer.testing import CliRunner
 
 import tokenmill
 from tokenmill import config, recipes
+from tokenmill.api.placement import PlacementOptions, load_placed_site
 from tokenmill.cli import app
 from tokenmill.cli.recipe_flags import split_words
 from tokenmill.editing.completion import complete
@@ -67,6 +68,24 @@ def project(tmp_path, monkeypatch):
 
 
 SAME = {
+    "sft --packing --resume --attn_implementation sdpa --logging_steps 10": "",
+    "llama-135m --packing best_fit": "packing=best_fit",
+    "sft --batch-size 2 --grad-accum 8": "sft.batch_size=16",
+    "sft --per_device_train_batch_size 2 --grad-accum 3 -n8 --tp 2": (
+        "sft.batch_size=24 sft.tasks=8 parallel.tp=2"
+    ),
+    "llama-135m --micro-batch-size 4 --grad-accum 2": "microbatch_size=4 batch_size=64",
+    "llama-135m --global-batch-size 64 --grad-accum 2": "microbatch_size=4 batch_size=64",
+    "llama-135m --tokens 10B --warmup-ratio 0.01 --min-lr 3e-4": (
+        "num_steps=9537 warmup_steps=96 min_ratio=0.1"
+    ),
+    "sft --warmup-steps 7": "num_warmup_steps=7",
+    "continue-pretraining --epochs 2": "num_passes=2",
+    "continue-pretraining --max-tokens 1e6": "budget_tokens=1000000",
+    "own-model --hours 0.5": "budget.minutes=30",
+    "llama-135m --layers 6 --hidden-size 192": "'model_changes={num_layers: 6, hidden_size: 192, "
+    "num_heads: 3, num_kv_heads: 3, head_dim: 64, intermediate_size: 512}'",
+    "batch --max-tokens 16": "max_new_tokens=16",
     "sft --lr 1e-4 --epochs=2": "sft.learning_rate=1e-4 sft.num_epochs=2",
     "sft --learning_rate 1e-4 --num_train_epochs 2": "sft.learning_rate=1e-4 sft.num_epochs=2",
     "sft lr=1e-4 --lora epochs=2": "sft.learning_rate=1e-4 sft.num_epochs=2 lora.rank=16",
@@ -144,14 +163,28 @@ REFUSED = {
     "sft --nodes 2 --gpus 5": "do not fill",
     "sft -N 2 --gpus-per-node 8 --gpus 8": "do not fill",
     "sft --gpus-per-node 8 --ntasks-per-node 1": "leave --ntasks-per-node out",
-    "sft --gres gpu:a100:4": "--gpus-per-node 4; .* gpu_type: a100",
+    "sft --gres gpu:a100:4": "gpu_type='a100'",
     "sft --gpus many": "not a count",
     "sft --mem 0": "give an amount",
     "sft --mem 1G --mem-per-cpu 1G": "two ways",
     "sft --lr 1e-4 --learning-rate 1e-5": "takes one value",
     "sft --model ''": "needs a value",
     "sft --lora 16": "is a switch",
-    "sft --per_device_train_batch_size 4": "--batch-size N",
+    "sft --per_device_train_batch_size 4 --grad-accum 2 --batch-size 32": "contradict",
+    "sft --grad-accum 3 --global-batch-size 32": "contradict",
+    "sft --grad-accum 0": "not a count",
+    "sft --no-packing": "not possible",
+    "sft --completion_only_loss False": "not possible",
+    "sft --resume-from-checkpoint old/step-5": "not possible",
+    "sft --lora-dropout 0.1": "no dropout",
+    "sft --layers 6": "only a new model",
+    "tokens --dedup": "run dedup",
+    "continue-pretraining --layers 6": "keeps its sizes",
+    "own-model --warmup-ratio 0.1": "add --steps N",
+    "own-model --hidden-size 100 --heads 3": "does not divide",
+    "llama-8b --tokens 1B --steps 5": "keep one",
+    "rlhf --grad-accum 2": "--job sft",
+    "sft --colour red --gpus many --no-packing": "(?s)3 flags.*--colour.*--no-packing.*not a count",
     "sft --epoch 2": r"did you mean --epochs 2\?",
     "sft --detatch": r"did you mean --detach\?",
     "sft --name mine": "--run-dir runs/NAME",
@@ -161,7 +194,7 @@ REFUSED = {
     "llama-8b --model gpt2": "run continue-pretraining",
     "rlhf --lr 1e-4": "--job sft",
     "tokens --gpus 2": "--ntasks N",
-    "lora --data a": "tokenmill run sft .* --lora",
+    "lora --data a": "tokenmill run sft --lora",
 }
 
 
@@ -191,7 +224,7 @@ def test_the_command_for_a_task_loads(task):
     with pytest.raises(ConfigError) as caught:
         recipes.find_recipe(task)
     recipe = load(caught.value.fix.removeprefix("tokenmill run "))
-    if task == "dedup":
+    if task == "filter":
         assert '"only_html": true' in json.dumps([config.plain(job.config) for job in recipe.jobs])
 
 
@@ -212,7 +245,78 @@ def test_every_declared_option_has_a_key_and_every_standard_option_a_recipe():
                 assert {tuple(key.split(".")) for key in own.keys} <= outline.keys.keys(), (recipe, name)
             else:
                 assert name in fitting, (recipe, name)
+    used |= {"per-device-train-batch-size", "gradient-accumulation-steps", "min-lr"}  # these have no key
     assert used == STANDARD_OPTIONS.keys()
+
+
+@pytest.mark.parametrize(
+    ("words", "recipe", "flags", "folder"),
+    [
+        ("kto --lr 1", "dpo", ["--loss-type kto", "--lr 1"], "runs/kto"),
+        ("lora -J mine", "sft", ["--lora true"], "runs/mine"),
+    ],
+)
+def test_a_shorthand_is_a_recipe_with_flags(words, recipe, flags, folder):
+    line = split_words(words.split(), {"--run-dir": True, "--sweep": True})
+    assert (line.own_words, list(map(str, line.flags))) == ([recipe], flags)
+    assert line.choose_run_dir(recipe, None) == folder
+
+
+def test_validation_rows_replace_the_share():
+    job = load("dpo --eval-dataset val.jsonl").jobs[0]
+    assert (job.inputs["heldout_rows"], job.config["heldout_share"]) == ("eval_data", 0)
+    assert "heldout_rows" not in load("dpo").jobs[0].inputs
+
+
+@pytest.mark.usefixtures("project")
+def test_a_plan_says_how_it_has_understood_the_flags():
+    shown = invoke("plan own.yaml --data a.jsonl --keep 0.5 --resume")
+    assert "flags set: blocks.sample.share=0.5 (read)" in shown
+    assert "--resume is not needed" in shown
+    assert "plan own.yaml --keep=1 --text-column a`" in invoke("plan own.yaml --keeep=1 --text-colum a", 2)
+
+
+@pytest.mark.usefixtures("project")
+def test_further_options_of_sbatch_reach_the_script():
+    flags = [
+        "--exclusive",
+        "--exclude=n1",
+        "--nodelist=n2",
+        "--mail-user=me",
+        "--mail-type=END",
+        "--begin=2099-01-01",
+    ]
+    shown = invoke(f"plan own.yaml --data a.jsonl --job read --gres gpu:a100:1 {' '.join(flags)}")
+    for flag in (*flags, "--gpus-per-task=a100:1"):
+        assert f"#SBATCH {flag}" in shown
+    assert "not a time" in invoke("plan own.yaml --data a.jsonl --begin soon", 1)
+    controller = load_placed_site(
+        PlacementOptions(exclusive=True, nodelist="n2", exclude="n1")
+    ).for_controller()
+    assert controller.flags == {"exclude": "n1"}
+
+
+@pytest.mark.parametrize(("constraint", "name"), [("A100&ib", "a100"), ("a100|h100", ""), ("a100_40gb", "")])
+def test_only_a_certain_type_of_gpu_is_assumed(constraint, name):
+    assert PlacementOptions(constraint=constraint).hardware_name == name
+
+
+def test_an_output_with_an_ending_is_a_file(project):
+    command = "run own.yaml --data a.jsonl b.jsonl --executor local --output"
+    assert "--output all.jsonl" in invoke(f"{command} all.csv", 1)
+    assert "exists already" in invoke(f"{command} a.jsonl", 1)
+    assert "without --detach" in invoke(f"{command} all.jsonl --detach", 1)
+    assert "no file of documents" in invoke("run tokens --data a.jsonl --output tokens.bin", 1)
+    invoke(f"{command} all.jsonl")
+    assert [json.loads(line)["id"] for line in (project / "all.jsonl").read_text().splitlines()] == ["a", "b"]
+
+
+@pytest.mark.not_quick
+def test_the_recipe_dedup_keeps_one_of_two_copies(project):
+    texts = ["one two three four five six seven"] * 2 + ["a quite different text of some words"]
+    (project / "c.jsonl").write_text("".join(json.dumps({"body": text}) + "\n" for text in texts))
+    invoke("run dedup --data c.jsonl --text-column body --threshold 0.8 -o kept.parquet --executor local")
+    assert [each.text for each in tokenmill.read_documents("kept.parquet")] == texts[1:]
 
 
 def read_identities(folder):

@@ -125,13 +125,13 @@ def test_wrong_uses_are_answered(cache):
     ("name", "given", "ending"),
     [
         ("sft", "", "--model NAME .*"),
-        ("sft", "model tokenizer", "--conversations PATH .* --conversations sample://chat"),
-        ("dpo", "model tokenizer", "--preferences sample://preferences"),
-        ("verifiable-rewards", "model tokenizer", "--problems sample://maths"),
-        ("own-model", "", "--documents sample://pages"),
-        ("chat-model", "", "--documents sample://pages"),
+        ("sft", "model tokenizer", "--data PATH .* --data sample://chat"),
+        ("dpo", "model tokenizer", "--data sample://preferences"),
+        ("verifiable-rewards", "model tokenizer", "--data sample://maths"),
+        ("own-model", "", "--data sample://pages"),
+        ("chat-model", "", "--data sample://pages"),
         ("quickstart", "crawl", "--items sample://items"),
-        ("tokens", "", r"--documents PATH \(.*\)"),
+        ("tokens", "", r"--data PATH \(.*\)"),
     ],
 )
 def test_a_missing_input_names_its_flag_and_a_sample(name, given, ending):

@@ -246,7 +246,7 @@ def _check_count(num_prompts: int) -> None:
             where="input examples",
             expected="2 or more",
             got=str(num_prompts),
-            fix="raise heldout_share in the job that prepares them, or check the rewards",
+            fix="raise --validation-share, or check the rewards",
         )
 
 

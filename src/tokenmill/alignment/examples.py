@@ -235,7 +235,8 @@ class Examples:
                 where="input examples",
                 expected="the port examples of a job with the entry tokenmill.alignment.prepare.run",
                 got=", ".join(piece.name for piece in pieces[:4]) or "no files",
-                fix="that job's report says why rows were dropped; raise max_tokens or lower heldout_share",
+                fix="that job's report says why rows were dropped; raise --max-length or lower "
+                "--validation-share",
             )
 
     def __len__(self) -> int:

@@ -16,7 +16,7 @@ def check_output_file(recipe: Recipe, run_dir: str, path: str, *, is_detached: b
     """Raise ConfigError unless the file can be written once the run is complete."""
     where = f"--output {shlex.quote(path)}"
     last = recipe.in_order()[-1]
-    if "documents" not in last.kind.contents.values():
+    if "writer" not in last.config or last.config.get("format") == "openai":
         run = shlex.quote(run_dir)
         command = f"tokenmill report {run}"
         if any(job.kind.is_training for job in recipe.jobs):
@@ -45,7 +45,7 @@ def write_output_file(run_dir: str, path: str) -> int:
 
     options = build(WriterConfig, {"format": _find_format(path)}, path)
     count = 0
-    with storage.open_atomic(storage.absolute(path)) as file:
+    with storage.OutputFile(storage.absolute(path)) as file:
         writer = open_writer(file, options)
         for document in read_documents(run_dir):
             writer.write(document)

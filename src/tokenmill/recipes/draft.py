@@ -34,6 +34,8 @@ class RecipeDraft:
     name: str = ""
     tracking: Mapping[str, Any] | None = None
     secrets: Mapping[str, str] = field(default_factory=dict)
+    data_input: str = ""
+    """The input that ``--data`` gives."""
     optional_inputs: frozenset[str] = frozenset()
     """Inputs that are an empty list in the file, and so may stay without paths."""
     overrides: tuple[Override, ...] = ()

@@ -33,6 +33,7 @@ from tokenmill.recipes.given_inputs.models import use_models_of_runs
 from tokenmill.recipes.given_inputs.paths import expand_paths, resolve_data_names
 from tokenmill.recipes.given_inputs.token_shards import use_shards_of_runs
 from tokenmill.recipes.given_tokenizer import use_given_tokenizers
+from tokenmill.recipes.keys.outline import RecipeOutline
 from tokenmill.recipes.keys.short import describe_short_keys, expand_overrides, preview_overrides
 from tokenmill.recipes.kto import label_kto_examples
 from tokenmill.recipes.overrides import (
@@ -358,6 +359,7 @@ def read_draft(
         place=values.place,
         need_inputs=need_inputs,
         edition=edition,
+        data_input=RecipeOutline(values).data_input,
         optional_inputs=frozenset(optional),
         overrides=tuple(parsed),
         pending_overrides=pending,

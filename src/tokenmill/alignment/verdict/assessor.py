@@ -88,7 +88,7 @@ class Assessor:
                     where=f"jobs.{self._session.task.job.name}.config.{name}",
                     expected="held-out rows, heldout_examples above 0, and ranks that can measure them",
                     got=f"{len(subject.heldout):,} held-out rows, heldout_examples {config.heldout_examples}",
-                    fix="--set jobs.examples.config.heldout_share=0.2, or leave the option out",
+                    fix="--validation-share 0.2, or leave the option out",
                 )
 
     @property

@@ -122,7 +122,7 @@ def _advise_more_rows(evidence: TuningEvidence) -> str:
     expected = _ADVISED_SHARE * (evidence.num_train_rows + evidence.num_heldout_rows)
     if expected < 1.5 * max(MIN_QUESTIONS, evidence.num_heldout_rows):
         return "Add rows."
-    return f"Add rows, or hold out more of them: --set jobs.examples.config.heldout_share={_ADVISED_SHARE}"
+    return f"Add rows, or hold out more of them: --validation-share {_ADVISED_SHARE}"
 
 
 def format_interval(change: Change) -> str:

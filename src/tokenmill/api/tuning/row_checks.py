@@ -80,7 +80,7 @@ def _check_job(node: Node, importer: Node, run_url: str) -> None:
         share = max(_ADVISED_SHARE, min(2 * options.heldout_share, (1 + options.heldout_share) / 2))
         print_warning(
             "warning: No row is held out for validation, so nothing will show whether the training helps. "
-            f"Add rows, or hold out more of them: --set jobs.{job.name}.config.heldout_share={share:g}"
+            f"Add rows, or hold out more of them: --validation-share {share:g}"
         )
 
 

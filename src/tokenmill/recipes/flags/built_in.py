@@ -17,7 +17,7 @@ class BuiltIn(NamedTuple):
     """The role of the jobs that have it, as in ``StandardOption.keys``."""
     fact: str
     values: str = "true yes 1"
-    """The values that ask for it."""
+    """The values that ask for it; ``N`` is any whole number."""
 
 
 _ATTENTION = "attention uses torch's fused kernels, which include FlashAttention, wherever they fit"
@@ -40,6 +40,10 @@ BUILT_IN = (
     BuiltIn("eval-strategy evaluation-strategy", "training", "validation goes by --eval-steps N", "steps"),
     BuiltIn("save-strategy", "training", "checkpoints go by --save-steps N", "steps"),
     BuiltIn("shuffle", "training", "a training shuffles its data"),
+    BuiltIn("shuffle", "tokens", "documents are shuffled within each token shard"),
+    BuiltIn("append-eod", "tokens", "each document ends in the end-of-text token"),
+    BuiltIn("logging-steps", "examples", "a fine-tuning logs every step", "N"),
+    BuiltIn("per-device-eval-batch-size", "training", "validation is batched like the training", "N"),
     BuiltIn("lora-dropout", "examples", "adapters have no dropout", "0 0.0"),
 )
 
@@ -59,7 +63,8 @@ def describe_built_in(outline: RecipeOutline, name: str, flag: TypedFlag) -> str
         word = " ".join(flag.words).lower() or "true"
         if any("enum" not in key.schema or word != "true" for key in keys):
             return ""
-        if name != positive or word not in each.values.split():
+        is_asked = word.isdecimal() if each.values == "N" else word in each.values.split()
+        if name != positive or not is_asked:
             raise ConfigError(f"{flag} is not possible: {each.fact}", where=str(flag), fix="leave it out")
         return f"{flag} is not needed: {each.fact}"
     return ""

@@ -14,7 +14,7 @@ from tokenmill.recipes.keys.standard import STANDARD_OPTIONS
 __all__: list[str] = []
 
 TOKEN_COUNT = re.compile(r"(\d+(?:_\d+)*(?:\.\d+)?(?:e\d\d?)?)([KMBT]?)", re.IGNORECASE)
-_PER_DEVICE = "per-device-train-batch-size"
+PER_DEVICE = "per-device-train-batch-size"
 _ACCUMULATION = "gradient-accumulation-steps"
 _SIZES = {
     "layers": "num_layers",
@@ -52,7 +52,7 @@ def _read_number(flag: TypedFlag) -> Fraction:
 
 def is_computed(outline: RecipeOutline, name: str, jobs: Sequence[str]) -> bool:
     """Return whether a standard option needs ``compute_flags`` in this recipe."""
-    if name in (_PER_DEVICE, _ACCUMULATION):
+    if name in (PER_DEVICE, _ACCUMULATION):
         return bool(outline.select_jobs("training"))
     if name in _SIZES:
         trainings = outline.select_jobs("pretraining")
@@ -89,7 +89,7 @@ def compute_flags(
         fix = f"choose with --job {trainings[0]}"
         raise ConfigError("this fits several jobs", where=where, got=", ".join(trainings), fix=fix)
     training = _Training(outline, trainings[0], flags, note)
-    if computed.keys() & {_PER_DEVICE, _ACCUMULATION}:
+    if computed.keys() & {PER_DEVICE, _ACCUMULATION}:
         training.compute_batch()
     if computed.keys() & _SIZES.keys():
         training.compute_model()
@@ -151,7 +151,7 @@ class _Training:
     def compute_batch(self) -> None:
         """Multiply as transformers does. Beside accumulation steps alone, ``--batch-size`` is a device's."""
         total = self.flags.get("batch-size")
-        device = self.flags.get(_PER_DEVICE) or self.flags.get("microbatch-size")
+        device = self.flags.get(PER_DEVICE)
         if total and not device and not total.name.startswith("global"):
             device, total = total, None
         size = device.read_count() if device else self._read("microbatch-size", _TRL_BATCH_SIZE)
@@ -169,7 +169,7 @@ class _Training:
         self.values["batch-size"] = batch
         if not self.outline.find_targets(STANDARD_OPTIONS["microbatch-size"], [self.job]):
             product += "; memory depends on --microbatch-tokens instead"
-        elif device is None or device is not self.flags.get("microbatch-size"):
+        else:
             self._set("microbatch-size", size, device or self.flags[_ACCUMULATION])
         self.note(f"the batch of a step is {product}")
 

@@ -17,12 +17,12 @@ from tokenmill import config
 from tokenmill.config import Override
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.flags.built_in import describe_built_in
-from tokenmill.recipes.flags.computed import TOKEN_COUNT, compute_flags, is_computed, read_tokens
+from tokenmill.recipes.flags.computed import PER_DEVICE, TOKEN_COUNT, compute_flags, is_computed, read_tokens
 from tokenmill.recipes.flags.declared import list_flags, name_input_flags, read_options
 from tokenmill.recipes.flags.resources import NodeFacts, translate_resources
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.keys.options import OptionKey
-from tokenmill.recipes.keys.outline import RecipeOutline
+from tokenmill.recipes.keys.outline import RecipeOutline, read_mapping
 from tokenmill.recipes.keys.schema import Schema
 from tokenmill.recipes.keys.short import expand_overrides, preview_overrides
 from tokenmill.recipes.keys.standard import (
@@ -36,6 +36,11 @@ from tokenmill.recipes.overrides import RECIPE_KEYS
 
 __all__: list[str] = []
 
+_MEANINGS = {
+    "max-tokens": {"examples": "max-tokens", "pretraining": "train-tokens"},
+    "num-buckets": {"minhash": "num-bands"},
+}
+"""A word -> the flag that it means, by the first of these roles that a job of the recipe has."""
 _OWN_NAMES = {
     "eval-data": "heldout",
     "system-prompt": "system",
@@ -45,6 +50,11 @@ _OWN_NAMES = {
     "tokenizer-model": "tokenizer",
 }
 """Names of other tools -> the input or the declared option that means the same, where a recipe has it."""
+_OWN_VALUES = {
+    ("optimizer", "adamw_torch"): "adamw",
+    ("optimizer", "adamw_torch_fused"): "adamw",
+    ("schedule", "constant_with_warmup"): "constant",
+}
 _PEFT_LAYERS = {
     "q_proj": "query",
     "k_proj": "key",
@@ -178,13 +188,21 @@ class _Translator:
         if name in self.inputs:
             return name
         name = find_standard_name(name) or name
-        if name == "max-tokens" and not self.outline.select_jobs("examples"):
-            if self.outline.select_jobs("pretraining"):
-                return "train-tokens"
-            if self.outline.find_targets(STANDARD_OPTIONS["max-new-tokens"]):
-                return "max-new-tokens"
+        if name == "tasks" and text.isdecimal():  # as in datatrove; no benchmark has such a name
+            return "ntasks"
+        for role, meant in _MEANINGS.get(name, {}).items():
+            if self.outline.select_jobs(role):
+                return meant
+        if name == "max-tokens" and self.outline.find_targets(STANDARD_OPTIONS["max-new-tokens"]):
+            name = "max-new-tokens"
+        if name == "max-prompt-length" and self._reads_only_prompts():
+            name = "max-length"
         known = {*self.declared, *self.inputs}
         return _OWN_NAMES[name] if name not in known and _OWN_NAMES.get(name) in known else name
+
+    def _reads_only_prompts(self) -> bool:
+        jobs = [self.outline.jobs[name] for name in self.outline.select_jobs("examples")]
+        return {read_mapping(job, "config").get("kind") for job in jobs} == {"prompts"}
 
     def merge_repeats(self, flags: Sequence[TypedFlag]) -> dict[str, TypedFlag]:
         """Return the flags by their names. One that is given twice, in any spelling, has all the values."""
@@ -195,6 +213,12 @@ class _Translator:
                 name = self.inputs[name].replace("_", "-")
             first = merged.setdefault(name, replace(flag, words=()))
             merged[name] = replace(first, words=first.words + flag.words)
+        if (
+            "microbatch-size" in merged
+            and "gradient-accumulation-steps" in merged
+            and PER_DEVICE not in merged
+        ):
+            merged[PER_DEVICE] = merged.pop("microbatch-size")
         return merged
 
     def is_resource(self, name: str) -> bool:
@@ -209,13 +233,15 @@ class _Translator:
             return [self._assign(("inputs", self.inputs[name]), flag)]
         if is_computed(self.outline, name, jobs):
             return []
+        if name == "max-tokens" and self.outline.select_jobs("examples"):
+            self.note(
+                f"{flag} is taken as --max-length, which drops longer rows, and not as --max-new-tokens"
+            )
+        if name in STANDARD_OPTIONS and (targets := self.outline.find_targets(STANDARD_OPTIONS[name], jobs)):
+            return self._translate_standard(name, flag, targets, jobs)
         if fact := describe_built_in(self.outline, name, flag):
             self.note(fact)
             return []
-        if name == "max-tokens" and self.outline.select_jobs("examples"):
-            self.note(f"{flag} is taken as --max-length, so longer rows are dropped")
-        if name in STANDARD_OPTIONS and (targets := self.outline.find_targets(STANDARD_OPTIONS[name], jobs)):
-            return self._translate_standard(name, flag, targets, jobs)
         key = self._spell_key(flag.name)
         in_jobs = [
             job for job in jobs if any(path[1:2] + path[-1:] == (job, key) for path in self.outline.keys)
@@ -330,8 +356,8 @@ def _in_own_words(name: str, flag: TypedFlag) -> TypedFlag:
     items: list[Any]
     if name == "train-tokens":
         return replace(flag, words=(str(read_tokens(flag)),))
-    if name == "optimizer" and flag.words in (("adamw_torch",), ("adamw_torch_fused",)):
-        return replace(flag, words=("adamw",))
+    if word := _OWN_VALUES.get((name, " ".join(flag.words))):
+        return replace(flag, words=(word,))
     if name == "reward":
         functions = [re.sub(r"(\.py)?:", ".", item) for item in flag.read_items()]
         items = [{"kind": "function", "function": function} for function in functions]

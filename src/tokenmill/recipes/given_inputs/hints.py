@@ -47,7 +47,7 @@ def _list_readers(draft: RecipeDraft, source: str) -> list[tuple[str, str]]:
 
 
 def _describe_input(draft: RecipeDraft, source: str) -> str:
-    name = source.removeprefix(PREFIX)
+    name = "data" if source == draft.data_input else source.removeprefix(PREFIX)
     keys = {key for _, key in _list_readers(draft, source)}
     if keys.intersection(TOKENIZER_INPUTS):
         return f"{format_flag(name, 'NAME')} (a model on the Hub, a tokenizer.json, or the folder of a run)"

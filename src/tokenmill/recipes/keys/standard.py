@@ -46,7 +46,10 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
         "N", "Optimizer steps.", "training:num_steps", "num-steps max-steps train-iters train-steps max-iters"
     ),
     "batch-size": StandardOption(
-        "N", "Sequences per step, over all GPUs.", "training:batch_size", "global-batch-size train-batch-size"
+        "N",
+        "Sequences per step, over all GPUs.",
+        "training:batch_size batch_generation:max_rows",
+        "global-batch-size train-batch-size",
     ),
     "per-device-train-batch-size": StandardOption(
         "N",
@@ -79,6 +82,21 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
     "head-dim": StandardOption("N", "Width of a head.", "pretraining:model.head_dim"),
     "intermediate-size": StandardOption(
         "N", "Width of the MLP.", "pretraining:model.intermediate_size", "ffn-hidden-size"
+    ),
+    "recompute-activations": StandardOption(
+        "", "Selective recomputation.", "training:parallel.recompute", on="selective", off="none"
+    ),
+    "use-distributed-optimizer": StandardOption(
+        "", "Shard the optimizer's state (ZeRO-1).", "training:parallel.shard_optimizer"
+    ),
+    "epsilon": StandardOption("RANGE", "Clipping of the policy's ratios.", "training:clip", "cliprange"),
+    "epsilon-high": StandardOption("RANGE", "Its upper bound.", "training:clip_high"),
+    "max-model-len": StandardOption("N", "Context length in generation.", "batch_generation:engine.seq_len"),
+    "ngram-size": StandardOption("N", "Words of an n-gram in MinHash.", "minhash:ngram_words", "n-grams"),
+    "num-bands": StandardOption("N", "Bands of MinHash.", "minhash:num_bands"),
+    "hashes-per-bucket": StandardOption("N", "Hashes of each band.", "minhash:rows_per_band"),
+    "language-threshold": StandardOption(
+        "SCORE", "Lowest score of the language.", "reader:blocks.language.threshold"
     ),
     "min-lr": StandardOption("RATE", "Last learning rate of a pretraining."),
     "adam-beta1": StandardOption("BETA", "Decay of Adam's first moment.", "training:optimizer.beta1"),
@@ -230,7 +248,7 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
         "training:parallel.ep",
         "expert-parallel-size expert-model-parallel-size",
     ),
-    "beta": StandardOption("BETA", "Strength of the tie to the starting model.", "training:beta"),
+    "beta": StandardOption("BETA", "Strength of the tie to the starting model.", "training:beta", "kl-coef"),
     "loss-type": StandardOption("NAME", "Variant of the loss.", "training:loss,loss_type"),
     "num-generations": StandardOption(
         "N", "Answers that are sampled for each prompt.", "training:num_samples", "group-size"
@@ -253,7 +271,9 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
     "chat-template": StandardOption(
         "NAME", "For a model without one: plain, chatml, or Jinja.", "examples:chat_template", is_for_all=True
     ),
-    "prompt-column": StandardOption("NAME", "Column that has the prompts.", "examples:columns.prompt"),
+    "prompt-column": StandardOption(
+        "NAME", "Column that has the prompts.", "examples:columns.prompt batch_generation:reader.text_key"
+    ),
     "completion-column": StandardOption(
         "NAME", "Column that has the answers.", "examples:columns.completion", "response-column"
     ),
@@ -289,6 +309,7 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
     "wandb": StandardOption("", "Log to W&B.", "tracking.trackers", "use-wandb", on=["wandb"], off=[]),
     "tensorboard": StandardOption("", "Log to TensorBoard.", "tracking.trackers", on=["tensorboard"], off=[]),
     "project": StandardOption("NAME", "Project at the tracker.", "tracking.project", "wandb-project"),
+    "wandb-entity": StandardOption("NAME", "Team at W&B.", "tracking.entity"),
     "run-name": StandardOption("NAME", "Name of the run at the tracker.", "tracking.name"),
 }
 
@@ -370,8 +391,11 @@ _ADVICE = {
     "error e": "leave it out: tokenmill logs RUN shows the output and the errors",
     "dedup": "first: tokenmill run dedup --data DOCUMENTS; then give --data runs/dedup",
     "trust-remote-code": "leave it out: the supported model families need no remote code",
+    "undesirable-weight": "their weight is 1, so give the ratio as --desirable-weight",
+    "save-total-limit": "leave it out: only a pretraining keeps a chosen number of checkpoints",
+    "max-samples max-train-samples": "--steps N shortens a training",
     "use-vllm": "leave it out: tokenmill samples with its own engine",
-    "overwrite overwrite-output-dir": "leave it out: changed jobs run again, and another --run-dir begins anew",
+    "overwrite overwrite-output-dir": "leave it out: changed jobs run again; a new --run-dir begins anew",
     "max-prompt-length": "--max-length N drops longer rows",
     "requeue": "leave it out: a run is resubmitted after time limits, preemptions and lost nodes",
     "slurm cluster": "--partition NAME or --site NAME submits to SLURM",
