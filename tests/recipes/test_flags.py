@@ -17,9 +17,10 @@ from tokenmill.errors import ConfigError
 from tokenmill.recipes.flags.declared import read_options
 from tokenmill.recipes.flags.resources import NodeFacts
 from tokenmill.recipes.flags.translation import translate_flags
+from tokenmill.recipes.given_inputs.prompt_column import use_prompt_column
 from tokenmill.recipes.keys.outline import RecipeOutline
 from tokenmill.recipes.keys.standard import ALL_OPTIONS, STANDARD_OPTIONS
-from tokenmill.recipes.loading import _TASKS
+from tokenmill.recipes.loading import _TASKS, read_draft
 
 GIB = 2**30
 CLUSTER = NodeFacts(cores_per_node=64, gpus_per_node=4)
@@ -317,6 +318,13 @@ def test_the_recipe_dedup_keeps_one_of_two_copies(project):
     (project / "c.jsonl").write_text("".join(json.dumps({"body": text}) + "\n" for text in texts))
     invoke("run dedup --data c.jsonl --text-column body --threshold 0.8 -o kept.parquet --executor local")
     assert [each.text for each in tokenmill.read_documents("kept.parquet")] == texts[1:]
+
+
+@pytest.mark.parametrize(("other", "reader"), [("id", {"text_key": "prompt"}), ("text", None)])
+def test_a_batch_reads_prompts_if_rows_have_no_text(other, reader, project):
+    (project / "p.jsonl").write_text(json.dumps({"prompt": "Why?", other: "a"}))
+    draft = read_draft(read_values("batch"), ["inputs.documents=p.jsonl"], need_inputs=True)
+    assert use_prompt_column(draft).jobs["answer"]["config"].get("reader") == reader
 
 
 def read_identities(folder):

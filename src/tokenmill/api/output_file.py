@@ -3,7 +3,9 @@
 import os
 import shlex
 
-from tokenmill import storage
+from tokenmill import config, storage
+from tokenmill.api.documents import read_documents
+from tokenmill.data.writers import WriterConfig, open_writer
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Recipe
 
@@ -39,11 +41,7 @@ def _find_format(path: str) -> str:
 
 def write_output_file(run_dir: str, path: str) -> int:
     """Write the last documents of a complete run into a file, and return their number."""
-    from tokenmill.api.documents import read_documents  # deferred: few commands need readers and writers
-    from tokenmill.data.writers import WriterConfig, open_writer
-    from tokenmill.values import build
-
-    options = build(WriterConfig, {"format": _find_format(path)}, path)
+    options = config.build(WriterConfig, {"format": _find_format(path)}, path)
     count = 0
     with storage.OutputFile(storage.absolute(path)) as file:
         writer = open_writer(file, options)

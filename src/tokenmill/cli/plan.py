@@ -16,7 +16,6 @@ from tokenmill.api.estimates import (
     quiet_estimates,
 )
 from tokenmill.api.flags import print_flag_values
-from tokenmill.api.output_file import check_output_file
 from tokenmill.api.placement import PlacementOptions, make_executor
 from tokenmill.api.plan_view import PlanView, load_for_plan, show_plan
 from tokenmill.cli.command import (
@@ -90,8 +89,7 @@ def plan(
     with view.keeping_log():
         loaded = load_for_plan(recipe, run_dir, overrides, foresight.hardware, output, view, placement)
         print_flag_values(of_flags, output)
-        if path := current_line().output_file:
-            check_output_file(loaded, run_dir, path)
+        current_line().check_output(loaded, run_dir)
         if is_default_folder:
             _warn_of_other_inputs(loaded, run_dir, view)
         if not has_pilot:

@@ -20,6 +20,7 @@ from tokenmill.recipes.flags.resources import split_gpu_type
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.keys.standard import ALL_OPTIONS, find_standard_name
 from tokenmill.recipes.loading import expand_shorthand
+from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.secrets.declared import build_redactor
 from tokenmill.run_folder.secrets.streams import hide_in_streams
 
@@ -62,6 +63,13 @@ class SplitLine:
         effect = f"names the run folder {folder}" if run_dir is None else "has no effect beside --run-dir"
         print_note(f"{self.job_name} {effect}; the names of SLURM jobs are fixed")
         return folder
+
+    def check_output(self, recipe: Recipe, run_dir: str, *, is_detached: bool = False) -> None:
+        """Raise ConfigError if ``--output`` names a file that the run cannot write."""
+        if self.output_file:
+            from tokenmill.api.output_file import check_output_file  # deferred: it imports all readers
+
+            check_output_file(recipe, run_dir, self.output_file, is_detached=is_detached)
 
     def add_flag(self, flag: TypedFlag) -> None:
         """Add a flag, or the parts of it that are not for the command itself."""

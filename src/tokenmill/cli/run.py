@@ -10,7 +10,6 @@ from tokenmill.api.changes import refuse_other_inputs
 from tokenmill.api.driving import RunMode, load_run, start_run
 from tokenmill.api.flags import print_flag_values
 from tokenmill.api.notifications import NotifyOptions
-from tokenmill.api.output_file import check_output_file, write_output_file
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.backends.torchrun import serve_if_rank
 from tokenmill.cli.command import (
@@ -62,13 +61,13 @@ def run(
         refuse_other_inputs(loaded.recipe, folder)
         if not (output.quiet or output.json):
             print(f"run folder: {folder}{', which is continued' if is_begun else ''}", file=sys.stderr)
-    if line.output_file:
-        is_detached = manner.detach or manner.controller != "process"
-        check_output_file(loaded.recipe, folder, line.output_file, is_detached=is_detached)
+    line.check_output(loaded.recipe, folder, is_detached=manner.detach or manner.controller != "process")
     if manner.dry_run:
         print_flag_values(of_flags, output)
     start_run(loaded, manner, placement, telling, output)
     if line.output_file and not manner.dry_run:
+        from tokenmill.api.output_file import write_output_file  # deferred: it imports all readers
+
         count = write_output_file(folder, line.output_file)
         if not output.quiet:
             print(f"documents in {line.output_file}: {count:,}", file=sys.stderr)

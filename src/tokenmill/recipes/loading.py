@@ -31,6 +31,7 @@ from tokenmill.recipes.flags.declared import read_options
 from tokenmill.recipes.given_inputs.heldout_rows import use_heldout_rows
 from tokenmill.recipes.given_inputs.models import use_models_of_runs
 from tokenmill.recipes.given_inputs.paths import expand_paths, resolve_data_names
+from tokenmill.recipes.given_inputs.prompt_column import use_prompt_column
 from tokenmill.recipes.given_inputs.token_shards import use_shards_of_runs
 from tokenmill.recipes.given_tokenizer import use_given_tokenizers
 from tokenmill.recipes.keys.outline import RecipeOutline
@@ -197,6 +198,7 @@ PASSES: tuple[Callable[[RecipeDraft], RecipeDraft], ...] = (
     align_publishing_jobs,
     label_kto_examples,
     use_heldout_rows,
+    use_prompt_column,
     # After the new defaults, which English keeps, and before the budget, which estimates a crawl's yield.
     _apply_language,
     # Before the budget, which lists the documents.

@@ -40,7 +40,6 @@ BUILT_IN = (
     BuiltIn("eval-strategy evaluation-strategy", "training", "validation goes by --eval-steps N", "steps"),
     BuiltIn("save-strategy", "training", "checkpoints go by --save-steps N", "steps"),
     BuiltIn("shuffle", "training", "a training shuffles its data"),
-    BuiltIn("shuffle", "tokens", "documents are shuffled within each token shard"),
     BuiltIn("append-eod", "tokens", "each document ends in the end-of-text token"),
     BuiltIn("logging-steps", "examples", "a fine-tuning logs every step", "N"),
     BuiltIn("per-device-eval-batch-size", "training", "validation is batched like the training", "N"),

@@ -394,6 +394,7 @@ _ADVICE = {
     "undesirable-weight": "their weight is 1, so give the ratio as --desirable-weight",
     "save-total-limit": "leave it out: only a pretraining keeps a chosen number of checkpoints",
     "max-samples max-train-samples": "--steps N shortens a training",
+    "shuffle": "leave it out: the recipe tokens shuffles its shards, and every training its samples",
     "use-vllm": "leave it out: tokenmill samples with its own engine",
     "overwrite overwrite-output-dir": "leave it out: changed jobs run again; a new --run-dir begins anew",
     "max-prompt-length": "--max-length N drops longer rows",
