@@ -8,6 +8,7 @@ import typer
 from tokenmill import recipes, storage
 from tokenmill.api.changes import refuse_other_inputs
 from tokenmill.api.driving import RunMode, load_run, start_run
+from tokenmill.api.flags import print_flag_values
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.backends.torchrun import serve_if_rank
@@ -17,9 +18,8 @@ from tokenmill.cli.command import (
     RunOption,
     SetOption,
     SweepOption,
-    choose_run_dir,
 )
-from tokenmill.cli.recipe_flags import read_flag_overrides, recipe_command
+from tokenmill.cli.recipe_flags import current_line, read_flag_overrides, recipe_command
 from tokenmill.config import parse_overrides
 from tokenmill.run_folder.files.paths import is_run
 
@@ -51,7 +51,8 @@ def run(
     """
     of_flags = read_flag_overrides(recipe, placement, is_plan=manner.dry_run)
     overrides = [*of_flags, *parse_overrides(overrides), *recipes.overrides_of_options(manner.sweep or ())]
-    folder = choose_run_dir(recipe, run_dir)
+    line = current_line()
+    folder = line.choose_run_dir(recipe, run_dir)
     if not manner.dry_run:
         serve_torchrun_rank(placement, folder)
     loaded = load_run(recipe, folder, overrides, manner, output)
@@ -60,7 +61,16 @@ def run(
         refuse_other_inputs(loaded.recipe, folder)
         if not (output.quiet or output.json):
             print(f"run folder: {folder}{', which is continued' if is_begun else ''}", file=sys.stderr)
+    line.check_output(loaded.recipe, folder, is_detached=manner.detach or manner.controller != "process")
+    if manner.dry_run:
+        print_flag_values(of_flags, output)
     start_run(loaded, manner, placement, telling, output)
+    if line.output_file and not manner.dry_run:
+        from tokenmill.api.output_file import write_output_file  # deferred: it imports all readers
+
+        count = write_output_file(folder, line.output_file)
+        if not output.quiet:
+            print(f"documents in {line.output_file}: {count:,}", file=sys.stderr)
 
 
 def serve_torchrun_rank(placement: PlacementOptions, run_dir: str) -> None:
