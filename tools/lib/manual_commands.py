@@ -1,25 +1,48 @@
-"""The shell commands of a page of the manual, and the changes that make them small."""
+"""The shell commands and files that the manual's pages show, and the changes that make the commands small."""
 
 import re
+import statistics
+import tomllib
+from pathlib import Path
 
+from lib.program import Row, new_row
 from markdown_it import MarkdownIt
 
-__all__ = ["read_commands", "shrink"]
+__all__ = ["changes_shell", "list_guide", "measure_guide", "read_commands", "read_files", "shrink"]
 
-_MINUTES = "budget.minutes=0.1"
+_MAX_MEDIAN_CHARACTERS = 80
+_MAX_WORDS_PER_BLOCK = 150
+_REAL_RUN = r"tokenmill run (?!.*--(dry-run|help))"
 _SHRINKING = (
-    (r"budget\.minutes=[\d.]+", _MINUTES, "a shorter training"),
+    (r"tokenmill (run|doctor|evaluate|serve) (?!.*--dry-run).*--gpus", ["--dry-run"], "it needs GPUs"),
+    (_REAL_RUN + "own-model", ["--minutes 0.05"], "a shorter training"),
+    (_REAL_RUN + "(sft|dpo)", ["--steps 2"], "a shorter training"),
     (
-        r"^tokenmill run own-model(?!.*(minutes=|--dry-run)).*",
-        rf"\g<0> --set {_MINUTES}",
+        _REAL_RUN + "llama-10m .*--steps",
+        ["--steps 3", "--warmup-steps 1", "--seq-len 16"],
         "a shorter training",
     ),
-    (r"--limit \d+", "--limit 2", "fewer items"),
-    (r"^tokenmill chat .*", r"\g<0> --max-new-tokens 8", "a shorter answer, to one message from a pipe"),
-    (r"^tokenmill (serve|ui) .*", r"\g<0> --port 0", "the usual port may be taken"),
+    (_REAL_RUN + "continue-pretraining", ["--budget-tokens 2048", "--seq-len 64"], "a shorter training"),
+    (
+        _REAL_RUN + "(grpo|environments)",
+        ["--steps 2", "--batch-size 4", "--num-generations 2", "--max-new-tokens 4"],
+        "fewer and shorter completions",
+    ),
+    (r"tokenmill evaluate .*--limit", ["--limit 2"], "fewer items"),
+    (r"tokenmill chat ", ["--max-new-tokens 8"], "a shorter answer, to one message from a pipe"),
+    (r"tokenmill (serve|ui)\b(?!.*--dry-run)", ["--port 0"], "the usual port may be taken"),
+    (r"tools/quickstart\b", ["--help"], "it only starts, since it has a check of its own"),
+    (r"tools/test\b", ["--list"], "it only lists its steps, of which this check is one"),
 )
-"""Pattern, replacement and reason."""
+"""Pattern, options to set, and reason. Each pattern sees the changes of those before it."""
 _QUOTE_OR_COMMENT = re.compile(r"""("[^"]*"|'[^']*')|(?:^|\s)#.*""")
+_SHOWN_FILE = re.compile(r"`([\w/-]+\.\w+)`:\n\n```(?!sh\n)\w+\n(.*?)^```", re.DOTALL | re.MULTILINE)
+
+
+def list_guide(root: Path) -> list[Path]:
+    """Return the pages of a checkout's guide, in the order of the navigation."""
+    navigation = tomllib.loads((root / "zensical.toml").read_text(encoding="utf-8"))["project"]["nav"]
+    return [root / "docs" / name for name in re.findall(r"guide/[\w-]+\.md", str(navigation))]
 
 
 def read_commands(page: str) -> list[str]:
@@ -29,13 +52,39 @@ def read_commands(page: str) -> list[str]:
     return [command for line in lines if (command := _QUOTE_OR_COMMENT.sub(r"\1", line).strip())]
 
 
+def read_files(page: str) -> dict[str, str]:
+    """Return the files that a page shows: each code block that follows a file's name and a colon."""
+    return dict(_SHOWN_FILE.findall(page))
+
+
+def changes_shell(command: str) -> bool:
+    """Return whether a command only sets variables for the commands after it."""
+    return bool(re.fullmatch(r"""(export )?\w+=(\S*|'[^']*'|"[^"]*")|\. \S+""", command))
+
+
 def shrink(command: str, source: str) -> tuple[str, list[str]]:
-    """Return a command as it is run, and the reason of each change; ``source`` is the package's URL."""
+    """Return a command as it is run, and each change with its reason; ``source`` is the package's URL."""
     if match := re.fullmatch(r'pip install "(?:\.|tokenmill)(\[[\w,]+\])(?: @ \S+)?"', command):
         return f'pip install "tokenmill{match[1]} @ {source}"', ["the package under test"]
-    reasons = []
-    for pattern, replacement, reason in _SHRINKING:
-        command, count = re.subn(pattern, replacement, command)
-        if count:
-            reasons.append(reason)
-    return command, reasons
+    changes = []
+    for pattern, options, reason in _SHRINKING:
+        if re.search(pattern, command):
+            for option in options:
+                command = re.sub(rf" {option.split()[0]} \S+", "", command) + f" {option}"
+            changes.append(f"{' '.join(options)}: {reason}")
+    return command, changes
+
+
+def measure_guide(root: Path) -> list[Row]:
+    """Return rows for the length of the guide's ``run`` commands, and for its words as ``wc`` counts them."""
+    pages = [path.read_text(encoding="utf-8") for path in list_guide(root)]
+    commands = [command for page in pages for command in read_commands(page)]
+    median = statistics.median(
+        len(each) for each in commands if re.search("tokenmill run (?!.*--help)", each)
+    )
+    num_blocks = sum(token.type == "fence" for page in pages for token in MarkdownIt().parse(page))
+    num_words = sum(len(page.split()) for page in pages)
+    return [
+        new_row("the guide's median run command", median, "characters", at_most=_MAX_MEDIAN_CHARACTERS),
+        new_row("the guide", num_words / num_blocks, "words per code block", 1, at_most=_MAX_WORDS_PER_BLOCK),
+    ]

@@ -23,21 +23,23 @@ _STOP_SECONDS = 90
 class Newcomer:
     """Types commands as the caller, or in place of root as ``nobody``."""
 
-    def __init__(self, work: Path) -> None:
+    def __init__(self, work: Path, environment: Path) -> None:
         self.work = work
+        self.environment = environment
         self.account = pwd.getpwuid(os.getuid()) if os.getuid() else pwd.getpwnam("nobody")
         self.variables = {key: value for key, value in os.environ.items() if key.upper().startswith(_KEPT)}
         self.variables |= {
             "HOME": str(work / "home"),
             "USER": self.account.pw_name,
             "LANG": "C.UTF-8",
-            "PATH": f"{work}/venv/bin:/usr/local/bin:/usr/bin:/bin:/usr/sbin",
+            "COLUMNS": "100",
+            "PATH": f"{environment}/bin:/usr/local/bin:/usr/bin:/bin:/usr/sbin",
             "PIP_COMPILE": "0",  # most modules are never imported
         }
         self._ids: dict[str, Any] = {}
         if not os.getuid():
             self._ids = {"user": self.account.pw_uid, "group": self.account.pw_gid, "extra_groups": []}
-        (work / "home").mkdir()
+        (work / "home").mkdir(exist_ok=True)
 
     def take_files(self) -> None:
         """Become the owner of all that is in the work folder."""
@@ -48,7 +50,7 @@ class Newcomer:
         """Make the virtual environment; with the system's Python if the caller's is in a private folder."""
         self.prepare(
             f'python="{os.path.realpath(sys.executable)}"; [ -x "$python" ] || python=python3; '
-            '"$python" -m venv venv'
+            f'"$python" -m venv "{self.environment}"'
         )
 
     def prepare(self, command: str) -> None:
@@ -64,7 +66,7 @@ class Newcomer:
         with (
             log.open("wb") as file,
             subprocess.Popen(
-                ["bash", "-o", "pipefail", "-c", command],
+                ["bash", "-uo", "pipefail", "-c", command],
                 cwd=folder,
                 env=self.variables,
                 stdin=subprocess.PIPE,
@@ -82,11 +84,13 @@ class Newcomer:
     @contextlib.contextmanager
     def cluster(self) -> Iterator[None]:
         """Run a local SLURM cluster, which is the only one that the user's commands reach."""
-        shutil.copytree(CLUSTER, self.work / "local_cluster")  # the checkout may be private
+        shutil.copytree(
+            CLUSTER, self.work / "local_cluster", dirs_exist_ok=True
+        )  # the checkout may be private
         self.take_files()
         self.variables |= {"SLURM_CONF": f"{self.work}/cluster/etc/slurm.conf", "GLOO_SOCKET_IFNAME": "lo"}
         try:
-            self.prepare('python local_cluster/start --folder "$PWD/cluster" --nodes 2')
+            self.prepare('python local_cluster/start --folder "$PWD/cluster" --nodes 2 --gpus 8')
             yield
         finally:
             self.prepare('python local_cluster/stop --folder "$PWD/cluster" --purge')

@@ -28,7 +28,7 @@ NEXT = """
 So small a model knows words and phrases, but no facts. Next, a larger one of your own documents:
   . .venv/bin/activate
   tokenmill run own-model --run-dir runs/mine --data FOLDER
-(with --set jobs.clean.config.reader.text_key=KEY if their texts are not under `text`)"""
+(with --text-column NAME if their texts are not under `text`)"""
 LANGUAGE_ALONE = '[{kind: language, model_path: "${inputs.language_model}"}]'
 """Blocks of the first job where there is nothing to extract."""
 
@@ -83,9 +83,9 @@ def recipe_command(options: argparse.Namespace, root: Path, prepared: Prepared) 
         values.append(f"jobs.train.config.num_steps={options.steps}")
         values.append(f"jobs.train.config.schedule.warmup_steps={options.steps // 20}")
     command = [os.path.relpath(inside), "run", str(root / RECIPE), "--run-dir", options.run_dir]
-    command += ["--executor", options.executor]
-    if options.site:
-        command += ["--site", options.site]
+    for name in ("executor", "site", "partition", "account"):
+        if value := getattr(options, name):
+            command += [f"--{name}", value]
     for value in (*values, *options.set):
         command += ["--set", value]
     return command
