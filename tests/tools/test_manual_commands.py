@@ -1,6 +1,10 @@
 """Commands as tools/check_manual takes them from a page."""
 
-from lib.manual_commands import read_commands, shrink
+import re
+from types import SimpleNamespace
+
+import pytest
+from lib.manual_commands import changes_shell, list_guide, measure_guide, read_commands, read_files, shrink
 from lib.program import ROOT
 
 
@@ -14,6 +18,60 @@ def test_lines_are_joined_and_comments_left_out():
 def test_the_readme_installs_the_package_under_test_and_every_change_has_a_reason():
     commands = read_commands((ROOT / "README.md").read_text())
     assert shrink(commands[0], "git+file:///a")[0].endswith('] @ git+file:///a"')
+    commands += [command for page in list_guide(ROOT) for command in read_commands(page.read_text())]
     for written in commands:
         command, reasons = shrink(written, "")
         assert bool(reasons) == (command != written)
+
+
+def test_every_page_of_the_guide_is_run_and_no_command_hides_in_another_kind_of_block():
+    pages = list_guide(ROOT)
+    assert pages[0].name == "install.md"
+    assert sorted(pages) == sorted(ROOT.glob("docs/guide/*.md"))
+    assert not [page.name for page in pages if re.search("```(bash|shell|console)", page.read_text())]
+
+
+def test_the_guide_has_short_commands_and_many_code_blocks():
+    assert not [row for row in measure_guide(ROOT) if not row["ok"]]
+
+
+def test_a_block_after_a_name_and_a_colon_is_a_file():
+    page = "Save `a/b.py`:\n\n```python\nc\n```\n\nRead `d.csv`:\n\n```sh\ne\n```\n"
+    assert read_files(page) == {"a/b.py": "c\n"}
+
+
+def test_only_settings_last_beyond_their_line():
+    assert all(map(changes_shell, ["A=b", "A='b c'", "export A=$PWD", ". .venv/bin/activate"]))
+    assert not changes_shell("PYTHONPATH=. tokenmill recipes")
+
+
+@pytest.mark.parametrize(
+    ("written", "ran"),
+    [
+        ("run own-model --minutes 10 -o a", "run own-model -o a --minutes 0.05"),
+        ("run sft --gpus 8", "run sft --gpus 8 --dry-run"),
+        ("serve a --gpus 1", "serve a --gpus 1 --dry-run"),
+        ("run sft --help", "run sft --help"),
+        ("plan sft --gpus 8", "plan sft --gpus 8"),
+    ],
+)
+def test_only_real_work_is_made_smaller(written, ran):
+    assert shrink(f"tokenmill {written}", "")[0] == f"tokenmill {ran}"
+
+
+@pytest.mark.not_quick
+def test_a_kept_folder_repeats_only_what_failed_or_changed(load_program, monkeypatch, tmp_path):
+    program = load_program("check_manual")
+    ran = []
+    monkeypatch.setattr(
+        program, "check_command", lambda _, script, *__: ran.append(script) or script != "bad"
+    )
+    user = SimpleNamespace(work=tmp_path, take_files=lambda: None)
+    (tmp_path / "logs").mkdir()
+    page = tmp_path / "page.md"
+    for commit in "12":
+        ran.clear()
+        page.write_text(f"```sh\ngood\nbad\nA={commit}\necho $A\n```\n")
+        rows = list(program.check_page(user, page, "", commit, again=False))
+    assert ran == ["bad", "A=2", "A=2\necho $A"]
+    assert [row["commit"] for row in rows] == ["1", "2", "2", "2"]

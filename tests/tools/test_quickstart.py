@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from lib.manual_commands import read_commands
 
 TOOLS = Path(__file__).parents[2] / "tools"
 
@@ -90,6 +91,18 @@ def test_options_become_one_command(launcher, runner, prepared):
         "jobs.train.config.schedule.warmup_steps=0",
         "inputs.items=x",
     ]
+
+
+@pytest.mark.parametrize("option", ["--site", "--partition", "--account"])
+def test_an_option_of_a_cluster_implies_slurm(launcher, runner, prepared, option):
+    command = runner.recipe_command(launcher.parse([option, "a"]), Path("/root"), prepared("/c"))
+    assert command[5:9] == ["--executor", "slurm", option, "a"]
+
+
+def test_the_readme_starts_it_on_this_machine_and_on_slurm(launcher):
+    commands = map(str.split, read_commands((TOOLS.parent / "README.md").read_text()))
+    options = [launcher.parse(words[1:]) for words in commands if words[0] == "tools/quickstart"]
+    assert [each.executor for each in options] == ["processes", "slurm"]
 
 
 def test_only_the_full_story_has_all_steps(launcher, runner, prepared):
