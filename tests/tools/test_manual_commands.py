@@ -48,7 +48,7 @@ def test_only_settings_last_beyond_their_line():
 @pytest.mark.parametrize(
     ("written", "ran"),
     [
-        ("run own-model --minutes 10 -o a", "run own-model -o a --minutes 0.05"),
+        ("run own-model --minutes 10 -o a", "run own-model -o a --minutes 0.02 --max-heldout-documents 2"),
         ("run sft --gpus 8", "run sft --gpus 8 --dry-run"),
         ("serve a --gpus 1", "serve a --gpus 1 --dry-run"),
         ("run sft --help", "run sft --help"),

@@ -15,7 +15,9 @@ _MAX_WORDS_PER_BLOCK = 150
 _REAL_RUN = r"tokenmill run (?!.*--(dry-run|help))"
 _SHRINKING = (
     (r"tokenmill (run|doctor|evaluate|serve) (?!.*--dry-run).*--gpus", ["--dry-run"], "it needs GPUs"),
-    (_REAL_RUN + "own-model", ["--minutes 0.05"], "a shorter training"),
+    (_REAL_RUN + "own-model", ["--minutes 0.02", "--max-heldout-documents 2"], "a shorter training and test"),
+    (_REAL_RUN + "own-model .*sample://pages.* -o ", ["--data my-texts"], "an earlier run reads the sample"),
+    (_REAL_RUN + "own-model .*sample://pages", ["--extractor fast"], "trafilatura takes a minute"),
     (_REAL_RUN + "(sft|dpo)", ["--steps 2"], "a shorter training"),
     (
         _REAL_RUN + "llama-10m .*--steps",
