@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 import tokenmill
+from tokenmill import storage
 from tokenmill.api.saved_command import load_changed, read_command
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inputs.data_names import resolve_dataset
@@ -65,7 +66,8 @@ def test_only_options_that_hold_paths_are_expanded(data):
     options = "{reader: {text_key: $DATA}, blocks: [{kind: toxic_words, list_path: ~/data/a.jsonl}]}"
     [job] = load_recipe("read.yaml", [f"jobs.read.config={options}"], need_inputs=False).jobs
     assert job.config["reader"]["text_key"] == "$DATA"
-    assert job.config["blocks"][0]["list_path"] == f"{data}/a.jsonl"
+    assert job.config["blocks"][0]["list_path"] == "~/data/a.jsonl"  # as in released identities
+    assert storage.read_bytes(job.config["blocks"][0]["list_path"]) == ROW
     jobs = load_recipe("publish", ["jobs.publish.config.folder=$DATA/out"], need_inputs=False).jobs
     assert {job.config["folder"] for job in jobs[-3:]} == {f"{data}/out"}
 
@@ -103,6 +105,12 @@ def test_addresses_from_a_browser(page, ending, tmp_path):
     text = f"https://huggingface.co/datasets/team/rows{page}"
     expected = text if ending is None else f"hf://datasets/team/rows{ending}"
     assert resolve_dataset(text, "rows", "", tmp_path) == expected
+
+
+@pytest.mark.parametrize("text", ["team/sums#config=main", "team/sums#split=train"])
+def test_a_subset_may_be_named_where_inputs_need_not_exist(text):
+    recipe = load_recipe("read.yaml", [f"inputs.documents={text}"], need_inputs=False)
+    assert recipe.inputs["documents"] == (f"hf://datasets/{text}",)
 
 
 def test_a_subset_must_be_chosen(hub):
