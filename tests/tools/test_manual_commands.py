@@ -1,6 +1,7 @@
 """Commands as tools/check_manual takes them from a page."""
 
 import re
+import tomllib
 from types import SimpleNamespace
 
 import pytest
@@ -33,6 +34,11 @@ def test_every_page_of_the_guide_is_run_and_no_command_hides_in_another_kind_of_
 
 def test_the_guide_has_short_commands_and_many_code_blocks():
     assert not [row for row in measure_guide(ROOT) if not row["ok"]]
+
+
+def test_the_stated_installation_splits_the_words_of_every_language_that_own_model_keeps():
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    assert "languages" in re.findall(r"\w+", " ".join(extras["standard"]))
 
 
 def test_a_block_after_a_name_and_a_colon_is_a_file():
