@@ -303,7 +303,7 @@ def test_written_epochs_are_not_cut_by_a_budget():
     [
         ("chat-model", ["budget.gpus=8", "jobs.size.config.minutes=10"], "minutes and gpu_hours"),
         ("own-model", ["jobs.size.config.flops=1e12", "jobs.size.config.minutes=10"], "minutes and flops"),
-        ("own-model", ["jobs.train.config.num_steps=5"], "--set jobs.train.config.schedule.warmup_steps=2"),
+        ("own-model", ["jobs.train.config.num_steps=5"], "--warmup-steps 2"),
         ("own-model", ["jobs.train.config.schedule.warmup_steps=-1"], "warmup_steps\n  expected: 0 or more"),
         ("own-model", ["jobs.train.config.schedule.peak_learning_rate=.inf"], "finite"),
         ("own-model", ["jobs.train.config.parallel.tp=0"], "parallel.tp\n  expected: 1 or more"),

@@ -123,7 +123,7 @@ def _refuse_later_overrides(
 
 def _report_earlier_jobs(recipe: Recipe, run_url: str) -> None:
     nodes = lay_out(recipe, run_url)
-    if kept := [job.name for job in recipe.jobs if nodes[job.name].job is not job]:
+    if kept := [job.name for job in recipe.jobs if nodes[job.name].job != job]:
         _log.warning(
             "these jobs keep the defaults or shard sizes of the release that began them: %s", ", ".join(kept)
         )
