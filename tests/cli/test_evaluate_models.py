@@ -342,6 +342,7 @@ def test_perplexity_of_own_documents_goes_into_a_file() -> None:
         "generate plain a --quant nonsense",
         "generate plain a --temp -1",
         "evaluate plain --task base",
+        "serve plain --cpus-per-task 3",
     ],
 )
 def test_an_error_names_the_option_as_it_was_typed(line) -> None:
@@ -365,7 +366,7 @@ def test_a_server_takes_its_name_and_key_from_the_command_line(monkeypatch) -> N
 
     monkeypatch.setattr("tokenmill.cli.serve._run", lambda _, served, *rest: asyncio.run(ask(served)))
     words = ["serve", "plain", "--port", 0, "--served-model-name", "mine", "--api-key"]
-    done = invoke(*words, "sesame")
+    done = invoke(*words, "sesame\r")  # as from $(cat FILE) with the line ends of Windows
     assert done.stdout == "mine\n"
     assert "other users" in done.stderr
     refused = invoke(*words, "sesame", "--site", "example", "--dry-run", code=1)
@@ -382,3 +383,14 @@ def test_metrics_keep_the_columns_of_every_step(monkeypatch) -> None:
     assert "2.5" in invoke("loss", "a").stdout
     invoke("metrics", "a", "-o", "steps.json")
     assert json.loads(Path("steps.json").read_text()) == rows
+
+
+@pytest.mark.not_quick
+def test_documents_may_have_any_name(caplog) -> None:
+    for name in ("notes/a/test.jsonl", "notes/b/test.jsonl", "notes/piqa-ideas.jsonl"):
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text('{"text": "Push it."}\n')
+    words = ["evaluate", "plain", "--tasks", "perplexity,notes/", "--dry-run"]
+    assert "scored together" in invoke(*words).output + caplog.text
+    Path("notes/other.jsonl").write_text('{"number": 1}\n')
+    assert "notes/other.jsonl" in invoke(*words, code=1).stderr

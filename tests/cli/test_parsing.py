@@ -158,6 +158,9 @@ ACCEPTED = [
 ]
 ANSWERED = [
     ("serve a --api-key secret --max-num-seqs 8", "serve a --api-key KEY --max-requests 8"),
+    ("serve a --api-key one secret --nonsense", "serve a --api-key KEY"),
+    ("serv --model a --api-key one secret", "serve --model a --api-key KEY"),
+    ("serv --api-key secret a", "serve --api-key KEY a"),
     ("serve a --apikey=secret", "serve a --api-key KEY"),
     ("serv a --api-key=secret", "serve a --api-key KEY"),
     ("serve a --api-key one secret", "serve MODEL --api-key KEY"),
@@ -182,7 +185,7 @@ ANSWERED = [
     ("merge runs/sft merged", "export runs/sft merged"),
     ("upload me/my-model runs/sft", "export runs/sft hf://me/my-model"),
     ("download HuggingFaceTB/SmolLM2-135M-Instruct", "generate HuggingFaceTB/SmolLM2-135M-Instruct Hello"),
-    ("dedup my-texts", "recipes own-model --copy mine.yaml"),
+    ("dedup my-texts", "run dedup --data my-texts"),
     ("cache", "gc runs --dry-run"),
     ("site --probe", "site mine --probe"),
 ]
@@ -356,3 +359,15 @@ def test_wrong_usage_is_answered_in_the_words_that_were_typed():
     assert "tokenmill evaluate [" in message
     assert "  " not in message
     assert "`tokenmill --help`" in invoke("xyzzy", 2).stderr
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "serve a --served-model-name --api-key=secret",
+        "serve a --host --api-key secret",
+        "evalute --model_args pretrained=a,token=secret",
+    ],
+)
+def test_a_key_within_the_value_of_another_option_is_not_shown(line):
+    assert "secret" not in invoke(line, 2).stderr

@@ -67,7 +67,7 @@ def evaluate_models(
     places = name_models(models)
     target = getattr(options, "output_file", "")  # released callers pass EvaluationRunOptions
     if target:
-        check_result_file(target, "--output-file", "benchmark")
+        check_result_file(target, "--output-file", ("benchmark", "model", "metric", "value", "stderr"))
     if options.endpoint and any("engine" in each.path for each in parse_overrides(options.overrides)):
         print_warning("warning: with --endpoint, engine options such as --dtype have no effect")
     options = _apply_resources(options, resources)

@@ -16,7 +16,8 @@ from tokenmill.operations.tables import print_table
 
 __all__: list[str] = []
 
-_MAIN_COLUMNS = ("job", "step", "learning_rate", "reward", "accuracy")
+_FIRST_COLUMNS = ("job", "step")
+_MAIN_COLUMNS = (*_FIRST_COLUMNS, "learning_rate", "reward", "accuracy")
 
 
 @command
@@ -55,13 +56,13 @@ def report(
 
 
 def _show_metrics(run_dir: str, file: str, output: Output, *, as_csv: bool) -> None:
-    rows = Run(run_dir).metrics()
+    rows = [dict.fromkeys(_FIRST_COLUMNS) | row for row in Run(run_dir).metrics()]
     if not rows:
         raise InputError(
             "the run has saved no training step", where=run_dir, fix=f"tokenmill status {run_dir}"
         )
     if file:
-        check_result_file(file, "--output", "job")
+        check_result_file(file, "--output", _FIRST_COLUMNS)
         write_result_file(file, rows)
         output.show(rows, lambda: print(file), quiet=file)
         return
@@ -70,7 +71,7 @@ def _show_metrics(run_dir: str, file: str, output: Output, *, as_csv: bool) -> N
 
 
 def _print_steps(rows: list[dict[str, Any]]) -> None:
-    names = dict.fromkeys(["job", "step", *(name for row in rows for name in row)])
+    names = dict.fromkeys(name for row in rows for name in row)
     columns = [name for name in names if name in _MAIN_COLUMNS or name.endswith("loss")]
     print_table(columns, [[_format_cell(row.get(name)) for name in columns] for row in rows])
     print("\n--csv prints all metrics, and `tokenmill ui` draws them.")

@@ -3,6 +3,7 @@
 import csv
 import io
 import json
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -13,6 +14,8 @@ __all__: list[str] = []
 
 _Rows = Sequence[Mapping[str, Any]]
 _ENDINGS = ("json", "jsonl", "csv")
+_FORMULA_STARTS = ("=", "+", "-", "@", "\t", "\r")
+_MAX_START_BYTES = 4096
 
 
 def format_rows(rows: _Rows, ending: str) -> str:
@@ -23,14 +26,20 @@ def format_rows(rows: _Rows, ending: str) -> str:
         return "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows)
     text = io.StringIO()
     columns = list(dict.fromkeys(key for row in rows for key in row))
-    writer = csv.DictWriter(text, columns, lineterminator="\n")
-    writer.writeheader()
-    writer.writerows(rows)
+    writer = csv.writer(text, lineterminator="\n")
+    writer.writerow(map(_format_csv_cell, columns))
+    writer.writerows([_format_csv_cell(row.get(name)) for name in columns] for row in rows)
     return text.getvalue()
 
 
-def check_result_file(path: str, option: str, first_column: str) -> None:
-    """Refuse an unknown format, and any existing file but one that begins as this command's results do."""
+def _format_csv_cell(value: Any) -> Any:
+    if isinstance(value, str) and value.startswith(_FORMULA_STARTS):
+        return f"'{value}"  # names come from files and rows, and a spreadsheet would run them as formulas
+    return json.dumps(value, ensure_ascii=False) if isinstance(value, list | dict) else value
+
+
+def check_result_file(path: str, option: str, first_columns: Sequence[str]) -> None:
+    """Refuse an unknown format, and a file with content that does not begin with the results' columns."""
     ending = _find_ending(path)
     if ending not in _ENDINGS:
         raise ConfigError(
@@ -43,10 +52,10 @@ def check_result_file(path: str, option: str, first_column: str) -> None:
     url = storage.absolute(path)
     is_taken = bool(storage.list_names(url))
     if not is_taken and storage.exists(url):
-        before, column, _ = format_rows([{first_column: ""}], ending).partition(first_column)
-        start = (before + column).encode()
         with storage.open_input(url) as file:
-            is_taken = file.read(len(start)) != start
+            start = file.read(_MAX_START_BYTES).decode(errors="replace")
+        columns = re.split("[,\n]", start) if ending == "csv" else re.findall(r'"([^"]*)": ', start)
+        is_taken = bool(start) and columns[: len(first_columns)] != list(first_columns)
     if is_taken:
         raise InputError("the output exists, and holds other data", where=path, fix="name a new file")
 

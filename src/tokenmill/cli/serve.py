@@ -138,7 +138,7 @@ def serve(
         return
     host, port, key_file = server_options.host, server_options.port, server_options.api_key_file
     check_address(host, server_options.api_key or key_file)
-    key = _key_of(key_file) if key_file else server_options.api_key or ""
+    key = _key_of(key_file) if key_file else (server_options.api_key or "").strip()
     listening = _listen(host, port)  # before the model is loaded, which takes longer
     max_requests = server_options.max_requests
     with listening, model_options.open(model, output, max_rows=max_requests) as (loaded, batcher):

@@ -122,6 +122,7 @@ OPTION_ADVICE = {
     (_MODEL_COMMANDS, "--lora --adapter --peft --lora-modules"): Advice(
         "A run of --lora has its merged model. For another adapter, see `tokenmill recipes merge-adapter`."
     ),
+    (_MODEL_COMMANDS, "--revision"): Advice("Add it to the model's name, as in OWNER/NAME@REVISION."),
     ("generate chat serve", "--gpu-memory-utilization"): Advice(
         "The KV cache takes the free GPU memory, unless you limit it in tokens.", "--cache-tokens 65536"
     ),

@@ -25,7 +25,10 @@ __all__: list[str] = []
 _MIN_TYPO_SIMILARITY = 0.8
 """Below it, a similar name usually has another meaning, such as --model and --nodes."""
 _FORMATS = {"json": ["--json"], "table": [], "text": []}
-_SECRET_OPTION = re.compile(r"--?(api.?keys?|(hf.|hub.)?token)")
+_KEY_NAME = r"(?:api.?keys?|(?:hf.|hub.|use.auth.)?token)"
+_SECRET_OPTION = re.compile(rf"--?{_KEY_NAME}")
+_SECRET_SETTING = re.compile(rf"((?:^|[,=]){_KEY_NAME}=)[^,]*")
+"""A key within lm-eval's --model_args."""
 _BACKENDS = ("hf", "huggingface", "vllm", "sglang")
 """Values of lm-eval's --model, beside which --model_args names the model."""
 _CONFIG_KEYS = {"context": "seq_len"}
@@ -84,9 +87,16 @@ def suggest(words: Iterable[str]) -> str:
             is_secret = not equals
         elif is_secret:
             is_secret = False
-        else:
-            shown.append(word)
+        elif not _is_further_key(word, shown):
+            shown.append(_SECRET_SETTING.sub(r"\1KEY", word))
     return f"Try `{shlex.join(shown)}`."
+
+
+def _is_further_key(word: str, before: Sequence[str]) -> bool:
+    """Return whether a word follows a key and cannot be the model; vLLM's --api-key takes several keys."""
+    if _is_option(word) or before[-1] != "KEY" or before[1] != "serve":
+        return False
+    return not _is_option(before[2]) or any(name in before for name in ARGUMENT_NAMES["model"])
 
 
 class CommandLine:
@@ -202,6 +212,10 @@ class CommandLine:
 
     def explain_conflicts(self) -> str:
         """Return why options that the command knows cannot do what was meant, if so."""
+        for item in self._items if "--api-key" in self._own else ():
+            # After a variable that is not set, the key would become another option's value, and be shown.
+            if item.name and _SECRET_OPTION.fullmatch((item.value or "").partition("=")[0]):
+                return f"Option {item.name!r} requires an argument."
         for noted, other in CONTRADICTIONS:
             if noted in self._notes and self.has(other):
                 return f"{noted} and {other} contradict each other. Leave out one of the two."
@@ -233,11 +247,8 @@ class CommandLine:
                 if item.typed.replace("_", "-") in self._known:  # an equivalent takes other values
                     error.fill(error.fix, re.sub(rf"{option.opts[0]}(?![\w-])", item.typed, error.fix))
                 return
-            if (
-                option.name == "overrides"
-                and item.typed != "--set"
-                and str(item.value).split("=")[0] in place
-            ):
+            is_rewritten = option.name == "overrides" and item.typed != "--set"
+            if is_rewritten and (str(item.value).split("=")[0] in place or "--set" in place.split(", ")):
                 error.relocate(item.typed)
                 return
 

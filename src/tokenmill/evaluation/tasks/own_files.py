@@ -56,22 +56,27 @@ class TaskFiles:
         prefers_text = is_asked or "text" in options.columns
 
         def is_text(piece: Piece) -> bool:
-            if manager.format_of(piece) != PREPARED:
+            # Documents may be named like a benchmark by chance, as math-notes.txt is.
+            name = manager.format_of(piece)
+            if name != PREPARED and not (is_asked and name in BENCHMARKS):
                 return False
             if not prefers_text and manager.holds_conversations(piece):
                 return False
             return holds_documents(piece, options)
 
+        without_text = []
         for path in self.items:
             pieces = [piece for piece in list_pieces([path]) if piece.num_bytes]
-            if pieces and all(map(is_text, pieces)):
+            if other := next((piece for piece in pieces if not is_text(piece)), None):
+                without_text.append(other.url)
+            elif pieces:
                 self.texts.append(path)
         self.items = [path for path in self.items if path not in self.texts]
         if is_asked and not self.texts:
             raise InputError(
                 "perplexity needs documents",
-                expected="text files, or rows with the column text, among the tasks",
-                got=", ".join(self.items),
+                expected=f"only text files, or rows with the column {options.columns.get('text', 'text')}",
+                got=", ".join(without_text or self.items),
                 fix=f"tokenmill evaluate MODEL --tasks {PERPLEXITY} --data corpus.jsonl --text-column text",
             )
 
@@ -115,8 +120,8 @@ def check_task_files(files: TaskFiles, config: EvaluateConfig, option: Callable[
         name = manager.format_of(piece)
         is_chat = manager.holds_conversations(piece)
         kinds.has_conversations |= is_chat
-        if is_chat and (first := task_urls.setdefault(task_name(piece), piece.url)) != piece.url:
-            _log.warning("%s and %s have one name, so they are scored together as one task", first, piece.url)
+        if is_chat:
+            _warn_of_same_name(piece, task_urls)
         if name in BENCHMARKS:
             names.append(name)
             continue
@@ -125,12 +130,26 @@ def check_task_files(files: TaskFiles, config: EvaluateConfig, option: Callable[
         judges |= {item.judge for item in items if isinstance(item, Problem) and not is_prepared}
         kinds.with_choices += dict.fromkeys(item.task for item in items if isinstance(item, Item))
     kinds.with_choices += [name for name in names if manager.options_of(name).formulation != "generative"]
-    if files.texts and (config.as_chat or config.asks):
-        _log.warning("perplexity is measured on plain text, without a chat template or few-shot examples")
+    _warn_of_texts(files.texts, config)
     _check_judges(judges, kinds, config, option)
     for warning in manager.warnings:
         _log.warning("%s", warning)
     return kinds
+
+
+def _warn_of_same_name(piece: Piece, task_urls: dict[str, str]) -> None:
+    first = task_urls.setdefault(task_name(piece), piece.url)
+    if first != piece.url:
+        _log.warning("%s and %s have one name, so they are scored together as one task", first, piece.url)
+
+
+def _warn_of_texts(paths: Sequence[str], config: EvaluateConfig) -> None:
+    if paths and (config.as_chat or config.asks):
+        _log.warning("perplexity is measured on plain text, without a chat template or few-shot examples")
+    task_urls: dict[str, str] = {}
+    for piece in list_pieces(paths):
+        if re.search(f"{ROW_FORMAT}$", piece.name):
+            _warn_of_same_name(piece, task_urls)
 
 
 def _check_judges(
