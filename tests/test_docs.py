@@ -33,8 +33,8 @@ PAGES = {path.relative_to(ROOT).as_posix(): path.read_text("utf-8") for path in 
 PAGES["README.md"] = (ROOT / "README.md").read_text("utf-8")
 EXECUTED = {"status", "logs", "explain", "report", "verify", "gc", "cancel", "resume", "inspect", "tokens"}
 """Commands over a run; they are quick once it is complete."""
-OWN_RUN = re.compile(r"runs/(mine|short|own-model)\b")
-"""The manual's names for a small pretraining; the run of these tests stands for all of them."""
+OWN_RUN = re.compile(r"runs/(mine|short|big|own-model)\b")
+"""The manual's names for a pretraining; the run of these tests stands for all of them."""
 PLACEHOLDERS = {"RUN", "RECIPE", "JOB"}
 ANY_RECIPE = "own-model"
 """Checks the flags of a command that names no particular recipe or run."""
@@ -94,8 +94,8 @@ def is_executed(words: list[str]) -> bool:
     # Keys and flags are those of the page's recipe, and would change the run for other tests.
     if "--set" in words or (words[0] == "resume" and split_line(words).flags):
         return False
-    if "--notify" in words or ("--release" in words and "--dry-run" not in words):
-        return False  # one needs the reader's webhook, and the other deletes what later commands read
+    if {"--notify", "--site"} & set(words) or ("--release" in words and "--dry-run" not in words):
+        return False  # these need the reader's webhook or cluster, or delete what later commands read
     runs = [word for word in words if "runs/" in word]
     return words[0] in EXECUTED and all(OWN_RUN.match(word) for word in runs)
 
