@@ -199,3 +199,19 @@ def test_validation_rows_are_held_out_and_never_trained_on(small, tmp_path):
     written = run_job("prepare", config, tmp_path / "out", **inputs)["examples"]
     counts = {"heldout" in each.name: len(Path(each.url).read_bytes().splitlines()[1:]) for each in written}
     assert counts == {False: 3, True: 2}
+
+
+def test_each_shard_counts_its_rows_that_are_also_validation_rows(small, tmp_path):
+    rows = [{"prompt": f"say {number}", "completion": "a"} for number in range(5)]
+    malformed = [{"other": 1}, {"messages": [{"role": "user"}]}, {"messages": [3]}]
+    inputs = {
+        "rows": write_rows(tmp_path / "a.jsonl", rows[:4]),
+        "heldout_rows": write_rows(tmp_path / "b.jsonl", rows[2:] + malformed),
+        "tokenizer": small["conversations"]["tokenizer"],
+    }
+    task = task_of(tmp_path / "out", inputs)
+    task = replace(task, shard=replace(task.shard, index=1), num_shards=2)
+    run_task("prepare", {"chat_template": "plain", "heldout_share": 0}, task)
+    [notes] = [each for each in task.report.figures if each["title"] == "Notes on the rows"]
+    assert [count for text, count in notes["rows"] if "--eval-data" in text] == [2]
+    assert "heldout_examples" not in task.counters.values

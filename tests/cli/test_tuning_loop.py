@@ -131,6 +131,12 @@ def test_bad_rows_are_found_before_the_import():
     assert not Path("runs/bad").exists()
 
 
+def test_bad_validation_rows_are_found_before_the_import():
+    Path("other.jsonl").write_text('{"ask": "a", "reply": "b"}\n')
+    assert "other.jsonl" in tune("bad", "eval_data=other.jsonl", code=1)
+    assert not Path("runs/bad").exists()
+
+
 def test_no_held_out_row_is_said_before_the_training():
     printed = tune("one", "heldout_share=0.0001", "heldout_examples=4")
     assert printed.index("No row is held out") < printed.index("import-model: ")

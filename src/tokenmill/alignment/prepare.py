@@ -2,15 +2,16 @@
 
 rows, tokenizer ──run──▶ examples, tokenizer with its chat template
 
-All rows of the optional input ``heldout_rows`` are held out.
+All rows of the optional input ``heldout_rows`` are held out. Training rows with the same question are
+counted, and kept: many different conversations begin with "Hello".
 """
 
+import contextlib
 import hashlib
-import itertools
 import math
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -18,7 +19,7 @@ from tokenmill import paths, storage
 from tokenmill.alignment.examples import PROMPT_SETTINGS, Answer, Example, Kind, marked_texts, open_output
 from tokenmill.alignment.rows import RowEncoder, RowError, first_question
 from tokenmill.data.chat_rows import read_chat_rows
-from tokenmill.data.readers import ReaderConfig, account_of, report_reading
+from tokenmill.data.readers import Account, ReaderConfig, account_of, report_reading
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
@@ -70,6 +71,11 @@ _FIXES = {
 _TRAIN_WORDS = {"train", "training"}
 _TEST_WORDS = {"test", "testing", "eval", "evaluation", "validation", "valid", "val", "dev"}
 """Words in the names of splits, as Hugging Face's ``datasets`` knows them."""
+OVERLAP_COUNTER = "rows_also_in_eval_data"
+OVERLAP_WARNING = (
+    "Some training rows have the same question as a row of --eval-data, so the validation may look better "
+    "than the model is. Remove them from one of the two, or use --validation-share instead"
+)
 _NUM_SHOWN, _MAX_SHOWN_CHARACTERS, _MAX_NAMES = 3, 1800, 50
 
 
@@ -135,8 +141,6 @@ def run(config: PrepareConfig, task: Task) -> None:
     tokenizer, shown = _tokenizer(config, task), list[Example]()
     origin: dict[str, Any] = dict.fromkeys(PROMPT_SETTINGS)
     examples = _examples(config, task, tokenizer, origin)
-    if task.shard.index == 0 and task.inputs("heldout_rows"):
-        examples = itertools.chain(examples, _read_heldout(config, task, tokenizer))
     if config.kind == "labelled":
         examples = _with_mismatched(list(examples), config.max_tokens)
     heldout_lines: list[bytes] = []  # they wait for their header, which needs all rows
@@ -201,20 +205,42 @@ def _examples(
     """Examples of the shard, each with whether it is held out; it fills in ``origin`` on the way."""
     pieces = task.inputs("rows") if config.all_splits else _training_pieces(task)
     origin["files"] = sorted({piece.name for piece in pieces if not paths.is_description(piece.name)})
-    return _encode_rows(config, task, tokenizer, pieces, origin)
+    heldout = _heldout_pieces(task)
+    yield from _encode_rows(config, task, tokenizer, pieces, origin, _hash_heldout_rows(config, heldout))
+    if heldout and task.shard.index == 0:
+        config = replace(config, heldout_share=1.0, heldout_column="")
+        yield from _encode_rows(config, task, tokenizer, heldout, {}, ())
 
 
-def _read_heldout(config: PrepareConfig, task: Task, tokenizer: Tokenizer) -> Iterator[tuple[bool, Example]]:
-    """Examples of the input ``heldout_rows``; a training split beside a test split is left out."""
+def _heldout_pieces(task: Task) -> tuple[Piece, ...]:
+    """Pieces of the input ``heldout_rows``; a training split beside a test split is left out."""
     pieces = task.inputs("heldout_rows")
     if {"train", "test"} <= {_split_of(piece.name) for piece in pieces}:
         task.log.warning("The files of the training split in --eval-data are not read")
         pieces = tuple(piece for piece in pieces if _split_of(piece.name) != "train")
-    return _encode_rows(replace(config, heldout_share=1.0, heldout_column=""), task, tokenizer, pieces, {})
+    return pieces
+
+
+def _hash_heldout_rows(config: PrepareConfig, pieces: tuple[Piece, ...]) -> set[bytes]:
+    digests = set()
+    # Every shard reads these rows. The first one also encodes them, and reports the bad ones then.
+    for _, row in read_chat_rows(pieces, config.reader, config.columns, Account()) if pieces else ():
+        with contextlib.suppress(RowError):
+            digests.add(_hash_row(config, renamed(row, config.columns)))
+    return digests
+
+
+def _hash_row(config: PrepareConfig, row: Row) -> bytes:
+    return hashlib.sha256(_find_heldout_key(config, row).encode()).digest()
 
 
 def _encode_rows(
-    config: PrepareConfig, task: Task, tokenizer: Tokenizer, pieces: tuple[Piece, ...], origin: dict[str, Any]
+    config: PrepareConfig,
+    task: Task,
+    tokenizer: Tokenizer,
+    pieces: tuple[Piece, ...],
+    origin: dict[str, Any],
+    heldout_digests: Collection[bytes],
 ) -> Iterator[tuple[bool, Example]]:
     encoder = RowEncoder(
         tokenizer, as_chat=config.as_chat, max_tokens=config.max_tokens, options=config.chat_template_kwargs
@@ -229,7 +255,7 @@ def _encode_rows(
             row = renamed(published, config.columns)
             encoder.prompt_settings = {"system_prompt": "", "chat_template_kwargs": {}}
             found = encode(row)
-            digest = hashlib.sha256(_find_heldout_key(config, row).encode()).digest()
+            digest = _hash_row(config, row)
         except RowError as error:
             reason, detail = error.args
             counts[reason] += 1
@@ -239,6 +265,9 @@ def _encode_rows(
         is_heldout = int.from_bytes(digest[:8], "big") < config.heldout_share * 2**64
         if not is_heldout:
             _keep_shared(origin, encoder.prompt_settings)
+            if digest in heldout_digests:
+                task.counters.add(OVERLAP_COUNTER)
+                encoder.notes[OVERLAP_WARNING] += 1
         room -= 0 if is_heldout else sum(example.num_tokens for example in found)
         yield from ((is_heldout, example) for example in found)
     for own in config.columns.values():

@@ -3,6 +3,7 @@
 import contextlib
 import logging
 import tempfile
+from collections.abc import Sequence
 from dataclasses import replace
 
 from tokenmill import config, storage
@@ -50,7 +51,12 @@ def _makes_examples(job: Job) -> bool:
 
 
 def _check_job(node: Node, importer: Node, run_url: str) -> None:
-    from tokenmill.alignment.prepare import PrepareConfig, try_rows  # deferred: few recipes get here
+    from tokenmill.alignment.prepare import (  # deferred: few recipes get here
+        OVERLAP_COUNTER,
+        OVERLAP_WARNING,
+        PrepareConfig,
+        try_rows,
+    )
     from tokenmill.models.stored import find_model, load_own_tokenizer
 
     source = importer.sources["model"]
@@ -67,7 +73,7 @@ def _check_job(node: Node, importer: Node, run_url: str) -> None:
         share = max(_SAMPLE_BROKEN_SHARE, job.tolerance.broken_share)
         job = replace(job, tolerance=replace(job.tolerance, broken_share=share))
         options = replace(options, max_total_tokens=_SAMPLE_TOKENS)
-    shard = Shard(index=0, inputs={"rows": tuple(map(_first_piece, files, range(len(files))))})
+    shard = Shard(index=0, inputs={"rows": _first_pieces(files), "heldout_rows": _find_small_heldout(node)})
     silent = logging.Logger("rows", logging.CRITICAL)  # the job reports what it drops
     with tempfile.TemporaryDirectory(prefix="tokenmill-rows-") as folder:
         task = Task(job=job, shard=shard, num_shards=1, attempt="check", job_url=folder, log=silent)
@@ -76,12 +82,27 @@ def _check_job(node: Node, importer: Node, run_url: str) -> None:
         except TokenmillError as error:
             error.scope_fix(FixScope(job=job.name))
             raise
-    if options.heldout_share and not num_heldout and not is_sample:
+    if task.counters.values.get(OVERLAP_COUNTER):
+        print_warning(f"warning: {OVERLAP_WARNING}")
+    if options.heldout_share and not (num_heldout or is_sample or "heldout_rows" in node.sources):
         share = max(_ADVISED_SHARE, min(2 * options.heldout_share, (1 + options.heldout_share) / 2))
         print_warning(
             "warning: No row is held out for validation, so nothing will show whether the training helps. "
             f"Add rows, or hold out more of them: --validation-share {share:g}"
         )
+
+
+def _find_small_heldout(node: Node) -> tuple[Piece, ...]:
+    """Return the pieces of ``--eval-data`` if they are local, and small enough to be checked in full."""
+    source = node.sources.get("heldout_rows")
+    if source is None or not source.paths or any(map(needs_pin, source.paths)):
+        return ()
+    files = input_files(source, "heldout_rows")
+    return _first_pieces(files) if sum(file.num_bytes for file in files) <= _MAX_BYTES else ()
+
+
+def _first_pieces(files: Sequence[InputFile]) -> tuple[Piece, ...]:
+    return tuple(map(_first_piece, files, range(len(files))))
 
 
 def _first_piece(file: InputFile, index: int) -> Piece:
