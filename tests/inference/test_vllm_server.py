@@ -14,7 +14,7 @@ from lib.vllm_stand_in import COMMAND
 from tokenmill.errors import ConfigError, EndpointError, InputError
 from tokenmill.inference.batch.server import Server, ServerConfig
 from tokenmill.inference.vllm_config import VllmConfig
-from tokenmill.inference.vllm_server import TokenRequest, VllmServer, read_samples
+from tokenmill.inference.vllm_server import TokenRequest, VllmServer, _private_folder, read_samples
 
 REQUEST = TokenRequest(ids=(5, 6), num_samples=1, max_new_tokens=3, temperature=0.7, stop_ids=(9,), seed=1)
 CHOICE = {
@@ -115,3 +115,9 @@ def test_the_warnings_of_a_healthy_server_are_logged_once(tmp_path, caplog):
         server.close()
     assert caplog.text.count("weights left out") == 1
     assert "0123456789abcdef" not in caplog.text
+
+
+def test_the_folder_of_the_weights_may_begin_with_a_tilde(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    with _private_folder("~/") as folder:
+        assert folder.parent == tmp_path

@@ -328,5 +328,7 @@ def _lost(route: str, got: str) -> EndpointError:
 @contextlib.contextmanager
 def _private_folder(parent: str) -> Iterator[Path]:
     """Yield a temporary folder, which ``tempfile`` opens to its owner alone."""
-    with tempfile.TemporaryDirectory(prefix="vllm-", dir=parent or None) as folder:
+    with tempfile.TemporaryDirectory(
+        prefix="vllm-", dir=storage.absolute(parent) if parent else None
+    ) as folder:
         yield Path(folder).absolute()
