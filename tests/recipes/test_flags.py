@@ -263,6 +263,46 @@ def test_a_shorthand_is_a_recipe_with_flags(words, recipe, flags, folder):
     assert line.choose_run_dir(recipe, None) == folder
 
 
+@pytest.mark.parametrize(
+    ("line", "shown"),
+    [
+        ("sft --batch-size 2 --grad-accum 4 --set sft.tasks=8", "x 8 data parallel = 64"),
+        ("llama-135m --grad-accum 2 --set microbatch_size=4 --sweep lr=1e-3,2e-3", "parallel = 64"),
+        ("llama-135m --tokens 1B --set batch_size=256", "--steps 1908"),
+        ("own-model --tokens 1M --microbatch-size 32", "--batch-size 32"),
+        ("sft --grad-accum 4 --set sft.batch_size=2", "--set replaces jobs.sft.config.batch_size=32"),
+        ("sft --grad-accum 4 --sweep sft.tasks=1,2", "depends on the swept key"),
+        ("llama-135m --min-lr 1e-4 --sweep lr=1e-3,2e-3", "depends on the swept key"),
+        ("mup-sweep --job narrow --min-lr 1e-4", "depends on the swept key"),
+        ("dpo --grad-accum 2 --set jobs.dpo.resources=${jobs.reference.resources}", "ranks is not known"),
+    ],
+)
+@pytest.mark.usefixtures("project")
+def test_computed_flags_see_the_rest_of_the_command(line, shown):
+    assert shown in invoke(f"plan {line}", 1)  # the inputs are missing
+
+
+def test_the_memory_of_a_node_is_divided_among_the_tasks_of_a_set():
+    flags = split_words(["sft", "--mem", "8G"], {}).flags
+    nodes = NodeFacts(is_one_machine=True)
+    [override] = translate_flags(read_values("sft"), flags, nodes, later=["sft.tasks=4"])
+    assert override.value["memory_bytes"] == 2 * GIB
+
+
+def test_no_exclusive_overrides_a_site(project):
+    (project / "site.yaml").write_text("flags: {exclusive: true}")
+    command = "plan own.yaml --data a.jsonl --site site.yaml"
+    assert "#SBATCH --exclusive" in invoke(command)
+    assert "--exclusive" not in invoke(f"{command} --no-exclusive")
+    site = load_placed_site(PlacementOptions(site="site.yaml", exclusive=False))
+    assert not site.for_controller().flags["exclusive"]
+
+
+def test_an_output_dir_is_a_folder_whatever_its_ending():
+    line = split_words(["sft", "--output_dir", "qwen.lora"], {"--run-dir": True})
+    assert line.own_words == ["sft", "--run-dir", "qwen.lora"]
+
+
 def test_validation_rows_replace_the_share():
     job = load("dpo --eval-dataset val.jsonl").jobs[0]
     assert (job.inputs["heldout_rows"], job.config["heldout_share"]) == ("eval_data", 0)
@@ -290,6 +330,8 @@ def test_further_options_of_sbatch_reach_the_script():
     shown = invoke(f"plan own.yaml --data a.jsonl --job read --gres gpu:a100:1 {' '.join(flags)}")
     for flag in (*flags, "--gpus-per-task=a100:1"):
         assert f"#SBATCH {flag}" in shown
+    assert "may refuse" not in shown
+    assert "may refuse a --nodelist" in invoke("plan own.yaml --data a.jsonl --nodelist n[1-2]")
     assert "not a time" in invoke("plan own.yaml --data a.jsonl --begin soon", 1)
     controller = load_placed_site(
         PlacementOptions(exclusive=True, nodelist="n2", exclude="n1")
@@ -305,6 +347,8 @@ def test_only_a_certain_type_of_gpu_is_assumed(constraint, name):
 def test_an_output_with_an_ending_is_a_file(project):
     command = "run own.yaml --data a.jsonl b.jsonl --executor local --output"
     assert "--output all.jsonl" in invoke(f"{command} all.csv", 1)
+    assert "--output all.jsonl\n" in invoke(f"{command} all.jsonl.bz2", 1)
+    assert "several sets" in invoke(f"{command} all.jsonl --sweep share=0.5,1 --dry-run", 1)
     assert "exists already" in invoke(f"{command} a.jsonl", 1)
     assert "without --detach" in invoke(f"{command} all.jsonl --detach", 1)
     assert "no file of documents" in invoke("run tokens --data a.jsonl --output tokens.bin", 1)
@@ -325,6 +369,9 @@ def test_a_batch_reads_prompts_if_rows_have_no_text(other, reader, project):
     (project / "p.jsonl").write_text(json.dumps({"prompt": "Why?", other: "a"}))
     draft = read_draft(read_values("batch"), ["inputs.documents=p.jsonl"], need_inputs=True)
     assert use_prompt_column(draft).jobs["answer"]["config"].get("reader") == reader
+    overrides = [*draft.overrides, "jobs.answer.config.reader.id_key=name"]
+    draft = read_draft(read_values("batch"), overrides, need_inputs=True)
+    assert use_prompt_column(draft).jobs["answer"]["config"]["reader"] == {"id_key": "name", **(reader or {})}
 
 
 def read_identities(folder):

@@ -26,11 +26,12 @@ def resolve_flags(
     *,
     own: Collection[str],
     is_plan: bool,
+    later: Sequence[str],
     command: Sequence[str] = (),
 ) -> list[config.Override]:
     """Return the overrides that flags stand for; ``own`` has the options of the command itself.
 
-    A plan may be for several nodes though it names no cluster.
+    ``later`` is as in ``translate_flags``. A plan may be for several nodes though it names no cluster.
     """
     names = {find_standard_name(flag.name) for flag in flags}
     nodes = NodeFacts()
@@ -49,7 +50,7 @@ def resolve_flags(
                 "--site NAME submits to SLURM; --steps N shortens a training, or --minutes N in own-model"
             )
     notes: list[str] = []
-    overrides = translate_flags(values, flags, nodes, own, note=notes.append, command=command)
+    overrides = translate_flags(values, flags, nodes, own, note=notes.append, command=command, later=later)
     for note in notes:
         print_note(note)
     has_gpu_budget = any(each.key == "budget.gpus" and each.value for each in overrides)

@@ -25,8 +25,17 @@ def check_output_file(recipe: Recipe, run_dir: str, path: str, *, is_detached: b
             command = f"tokenmill export {run} {shlex.quote(path) if path.endswith('.gguf') else 'FOLDER'}"
         fix = f"leave it out, or name the run's folder with --run-dir; after the run: {command}"
         raise ConfigError(f"the result of {recipe.name} is no file of documents", where=where, fix=fix)
+    read = {
+        source.partition(".")[0] for job in recipe.jobs for source in job.inputs.values() if "." in source
+    }
+    ends = [job.name for job in recipe.jobs if "writer" in job.config and job.name not in read]
+    if len(ends) > 1:
+        fix = f"leave it out; other commands read one of them as {shlex.quote(run_dir)}:{ends[0]}.documents"
+        raise ConfigError(
+            "the run ends in several sets of documents", where=where, got=", ".join(ends), fix=fix
+        )
     if not _find_format(path):
-        fix = f"--output {shlex.quote(os.path.splitext(path)[0] + '.jsonl')}"
+        fix = f"--output {shlex.quote(os.path.splitext(path)[0].removesuffix('.jsonl') + '.jsonl')}"
         raise ConfigError("this format cannot be written", where=where, expected=", ".join(_FORMATS), fix=fix)
     if storage.exists(path):
         raise ConfigError("the file exists already", where=where, fix="delete it, or choose another name")

@@ -279,8 +279,9 @@ def load_placed_site(placement: PlacementOptions) -> Site | None:
     return command_line.with_options(site, _select_set_options(placement))
 
 
-def _select_set_options(placement: PlacementOptions) -> dict[str, str]:
-    return {name: value for name, value in placement.sbatch_options.items() if value}
+def _select_set_options(placement: PlacementOptions) -> dict[str, Any]:
+    """Leave out the options that an empty text has taken back. False stays, to override a site's flag."""
+    return {name: value for name, value in placement.sbatch_options.items() if value != ""}
 
 
 def _load_site(placement: PlacementOptions, *, needs_site: bool) -> Site:

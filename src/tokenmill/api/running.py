@@ -84,7 +84,7 @@ def run(
     folder = path_text(run_dir, "run_dir")
     with called_from_python(where, trust_run=options.get("trust_run", False)):
         name = path_text(recipe, "recipe")
-        given = [*_resolve_keywords(name, options, RunKeywords, placement), *_with_sweep(overrides, sweep)]
+        given = _resolve_keywords(name, options, RunKeywords, placement, _with_sweep(overrides, sweep))
         work = load_run(name, folder, given, manner, output)
         _refuse_main_module(work.recipe, placement)
         start_run(work, manner, placement, telling, output)
@@ -113,7 +113,7 @@ def plan(
     folder = path_text(run_dir, "run_dir")
     with called_from_python(where):
         name = path_text(recipe, "recipe")
-        given = [*_resolve_keywords(name, options, PlanKeywords, placement), *_with_sweep(overrides, sweep)]
+        given = _resolve_keywords(name, options, PlanKeywords, placement, _with_sweep(overrides, sweep))
         loaded = load_for_plan(name, folder, given, hardware, output, placement=placement)
         _refuse_main_module(loaded, placement)
         return show_plan(output, loaded, folder, make_executor(placement, only_look=True), hardware)
@@ -133,19 +133,24 @@ def build_placement(options: Mapping[str, Any], where: str) -> PlacementOptions:
 
 
 def _resolve_keywords(
-    recipe: str, options: Mapping[str, Any], keywords: type[Any], placement: PlacementOptions
+    recipe: str,
+    options: Mapping[str, Any],
+    keywords: type[Any],
+    placement: PlacementOptions,
+    later: list[Override],
 ) -> list[Override]:
-    """Return the overrides of those options that are not among the function's own ``keywords``."""
+    """Return the overrides of the options that are not the function's own ``keywords``, then ``later``."""
     own = keywords.__annotations__
     if "dry_run" in options:
         fix = "leave it out, and call tokenmill.plan(...), which runs nothing"
         raise ConfigError("unknown option 'dry_run'", where=f"dry_run={options['dry_run']!r}", fix=fix)
     flags = read_keyword_flags({name: value for name, value in options.items() if name not in own})
     if not flags:
-        return []
+        return later
     values = load_yaml(recipes.find_recipe(recipe))
     names = [f"--{name.replace('_', '-')}" for name in (*own, "overrides", "sweep", "quiet")]
-    return resolve_flags(values, flags, placement, own=names, is_plan=keywords is PlanKeywords)
+    is_plan = keywords is PlanKeywords
+    return [*resolve_flags(values, flags, placement, own=names, is_plan=is_plan, later=later), *later]
 
 
 def _with_sweep(overrides: Overrides | None, sweep: object) -> list[Override]:

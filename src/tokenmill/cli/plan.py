@@ -69,8 +69,9 @@ def plan(
     """
     is_default_folder = run_dir is None
     run_dir = current_line().choose_run_dir(recipe, run_dir)
-    of_flags = read_flag_overrides(recipe, placement, is_plan=True)
-    overrides = [*of_flags, *parse_overrides(overrides), *recipes.overrides_of_options(foresight.sweep or ())]
+    later = [*parse_overrides(overrides), *recipes.overrides_of_options(foresight.sweep or ())]
+    of_flags = read_flag_overrides(recipe, placement, later, is_plan=True)
+    overrides = [*of_flags, *later]
     has_pilot = rehearsal.pilot or rehearsal.pilot_share > 0
     _refuse_conflicts(foresight, rehearsal, has_pilot=has_pilot)
     if rehearsal.simulate and not has_pilot:
@@ -93,9 +94,8 @@ def plan(
         if is_default_folder:
             _warn_of_other_inputs(loaded, run_dir, view)
         if not has_pilot:
-            shown = show_plan(
-                output, loaded, run_dir, make_executor(placement, only_look=True), foresight.hardware, view
-            )
+            executor = make_executor(placement, only_look=True)
+            shown = show_plan(output, loaded, run_dir, executor, foresight.hardware, view)
             if foresight.check and shown.summary["stops"]:
                 raise typer.Exit(1)
             return

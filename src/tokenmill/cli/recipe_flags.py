@@ -30,8 +30,8 @@ _OPTION = re.compile(r"--([^\s=]+)(?:=(.*))?|-([A-Za-z])=?(\S+)?", re.DOTALL)
 _ASSIGNMENT = re.compile(r"([A-Za-z][\w.-]*)=(.*)", re.DOTALL)
 """A flag as Hydra and torchtune take it."""
 _RUN_DIR_NAMES = ("--output-dir", "--output", "--out-dir", "--out", "--save-dir", "-o")
-_FILE_ENDING = re.compile(r"[^/]\.[A-Za-z]{2,}$")
-"""Only letters count, since a folder may be called llama-1.2b or model.v2."""
+_FILE_ENDING = re.compile(r"[^/]\.([A-Za-z]{2,}|bz2|lz4)$")
+"""Other endings with digits do not count, since a folder may be called llama-1.2b or model.v2."""
 _LOG_FILE = re.compile(r"%[jJx]|\.(out|log)$")
 
 
@@ -82,12 +82,18 @@ class SplitLine:
         self.flags.append(flag)
 
     def resolve(
-        self, values: config.Values, placement: PlacementOptions, *, is_plan: bool
+        self, values: config.Values, placement: PlacementOptions, later: Sequence[str], *, is_plan: bool
     ) -> list[config.Override]:
-        """Return the overrides that the flags stand for in a recipe."""
+        """Return the overrides that the flags stand for in a recipe, before the ``later`` ones."""
         hide_in_streams(build_redactor([{flag.name: list(flag.words)} for flag in self.flags], {}, ()).text)
         return resolve_flags(
-            values, self.flags, placement, own=self.own_options, is_plan=is_plan, command=self.typed
+            values,
+            self.flags,
+            placement,
+            own=self.own_options,
+            is_plan=is_plan,
+            later=later,
+            command=self.typed,
         )
 
 
@@ -100,12 +106,14 @@ def current_line() -> SplitLine:
     return _LINE.get(SplitLine())
 
 
-def read_flag_overrides(recipe: str, placement: PlacementOptions, *, is_plan: bool) -> list[config.Override]:
+def read_flag_overrides(
+    recipe: str, placement: PlacementOptions, later: Sequence[str], *, is_plan: bool
+) -> list[config.Override]:
     """Return the overrides that the flags of the running command stand for."""
     line = current_line()
     if not line.flags:
         return []
-    return line.resolve(config.load_yaml(recipes.find_recipe(recipe)), placement, is_plan=is_plan)
+    return line.resolve(config.load_yaml(recipes.find_recipe(recipe)), placement, later, is_plan=is_plan)
 
 
 def split_words(words: Sequence[str], takes_value: Mapping[str, bool]) -> SplitLine:
@@ -135,21 +143,27 @@ def split_words(words: Sequence[str], takes_value: Mapping[str, bool]) -> SplitL
         flag = TypedFlag(name, tuple(attached))
         option = flag.option.replace("_", "-")
         if option in _RUN_DIR_NAMES and "--run-dir" in takes_value:
-            option = "--run-dir"
             line.log_file = next(filter(_LOG_FILE.search, attached or rest[:1]), line.log_file)
-            if any(_FILE_ENDING.search(path) and not os.path.isdir(path) for path in attached or rest[:1]):
+            if not option.endswith("-dir") and any(map(_is_file_name, attached or rest[:1])):
                 line.output_file = (attached or rest).pop(0)
                 continue
+            option = "--run-dir"
         if option not in takes_value:
             line.add_flag(flag if attached else _take_values(flag, rest, has_recipe=bool(line.arguments)))
         elif takes_value[option]:
             line.own_words += [option, *(attached or [rest.pop(0) for _ in rest[:1]])]
-        elif line.arguments and rest[:1] in (["true"], ["True"]):  # as TRL's switches are written
+        elif (
+            line.arguments and not attached and rest[:1] in (["true"], ["True"])
+        ):  # as TRL's switches are written
             line.own_words.append(option)
             rest.pop(0)
         else:
             line.own_words.append("=".join([option, *attached]))
     return line
+
+
+def _is_file_name(path: str) -> bool:
+    return bool(_FILE_ENDING.search(path)) and not os.path.isdir(path)
 
 
 def _add_argument(line: SplitLine, word: str) -> None:

@@ -83,7 +83,7 @@ def resume(
     if overrides:
         read_command(run_dir)  # without one, the run's frozen code may not know the option
     chosen = load_placement(run_dir, PlacementOptions(**given))
-    of_flags = _resolve_flags(run_dir, chosen, is_plan=dry_run)
+    of_flags = _resolve_flags(run_dir, chosen, overrides, is_plan=dry_run)
     overrides = [*of_flags, *overrides]
     if not update_code and not dry_run:
         use_frozen_code(run_dir, chosen, "resume")
@@ -109,11 +109,14 @@ def resume(
         start_run(run, manner, chosen, load_notify_options(run_dir, telling), output)
 
 
-def _resolve_flags(run_dir: str, placement: PlacementOptions, *, is_plan: bool) -> list[Override]:
+def _resolve_flags(
+    run_dir: str, placement: PlacementOptions, later: Sequence[str], *, is_plan: bool
+) -> list[Override]:
     line = current_line()
     if not line.flags:
         return []
-    overrides = line.resolve(read_recipe_values(run_dir), placement, is_plan=is_plan)
+    swept = [each for each in parse_overrides(read_command(run_dir).overrides) if each.path[0] == "sweep"]
+    overrides = line.resolve(read_recipe_values(run_dir), placement, [*swept, *later], is_plan=is_plan)
     if sys.argv[1:2] == ["resume"]:
         # The command may start again under the run's frozen code, which may know only --set.
         sys.argv[2:2] = [word for each in overrides for word in ("--set", each)]

@@ -49,8 +49,9 @@ def run(
     `tokenmill run RECIPE --help` lists the flags of a recipe, and those of sbatch, such as --nodes and
     --time.
     """
-    of_flags = read_flag_overrides(recipe, placement, is_plan=manner.dry_run)
-    overrides = [*of_flags, *parse_overrides(overrides), *recipes.overrides_of_options(manner.sweep or ())]
+    later = [*parse_overrides(overrides), *recipes.overrides_of_options(manner.sweep or ())]
+    of_flags = read_flag_overrides(recipe, placement, later, is_plan=manner.dry_run)
+    overrides = [*of_flags, *later]
     line = current_line()
     folder = line.choose_run_dir(recipe, run_dir)
     if not manner.dry_run:

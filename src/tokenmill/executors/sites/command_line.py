@@ -45,7 +45,9 @@ class _SiteWithOptions(Site):
         return replace(site, controllers=SiteSection(constraint=site.constraint or None))
 
     def _override(self, flat: Site, skipped: tuple[str, ...]) -> Site:
-        values: dict[str, Any] = {name: value for name, value in self.options.items() if name not in skipped}
+        values: dict[str, Any] = {
+            name: value for name, value in self.options.items() if name not in skipped or not value
+        }
         if "exclude" in values and flat.flags.get("exclude"):  # the site's bad nodes stay bad
             values["exclude"] = f"{flat.flags['exclude']},{values['exclude']}"
         flags = {name: value for name, value in flat.flags.items() if name.replace("-", "_") not in values}

@@ -78,8 +78,15 @@ def _describe_options(jobs: Sequence[Job], site: Site) -> Iterator[str]:
         yield "--mail-user has no effect without --mail-type, such as END,FAIL"
     if "mail_type" in options and len(jobs) > 1:
         yield "SLURM mails about each job of the run; --notify mailto:ADDRESS reports on the run as a whole"
-    for name in sorted(options.keys() & {"exclusive", "nodelist"}) if len(jobs) > 1 else ():
-        yield f"--{name} applies to each job of the run, also to the small ones"
+    for name in ("exclusive", "nodelist"):
+        if options.get(name) and len(jobs) > 1:
+            yield f"--{name} applies to each job of the run, also to the small ones"
+    on_one_node = [job.name for job in jobs if job.layout != "gang" or job.resources.tasks == 1]
+    if on_one_node and any(sign in options.get("nodelist", "") for sign in ",["):
+        yield (
+            f"SLURM may refuse a --nodelist of several nodes for single-node jobs ({_join(on_one_node)}). "
+            "To keep a run on some nodes: --nodelist '' --exclude OTHER_NODES"
+        )
     for job in jobs if "constraint" in options else ():
         if any(part.constraint for part in job.resources.parts):
             yield f"--constraint does not replace the constraints in jobs.{job.name}.resources.parts"

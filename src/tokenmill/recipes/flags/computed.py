@@ -119,13 +119,18 @@ class _Training:
         self.prefix = f"jobs.{job}.{outline.kinds[job].options_key}"
         self.values: dict[str, Any] = {}
 
+    def _look_up(self, path: Sequence[str]) -> Any:
+        """Return the value of a key, or the reference to another job that stands in place of its section."""
+        value: Any = self.outline.values.mapping
+        for key in path:
+            if isinstance(value, Mapping):
+                value = value.get(key)
+        return value
+
     def _read(self, name: str, default: int | None = None) -> Any:
         """Return the number that a standard option has so far."""
-        value: Any = None
-        for path in self.outline.find_targets(STANDARD_OPTIONS[name], [self.job])[:1]:
-            value = self.outline.values.mapping
-            for key in path:
-                value = value.get(key) if isinstance(value, Mapping) else None
+        targets = self.outline.find_targets(STANDARD_OPTIONS[name], [self.job])
+        value = self._look_up(targets[0]) if targets else None
         value = self.values.get(name) or value or default
         if not isinstance(value, int | float):
             raise ConfigError(
@@ -142,9 +147,9 @@ class _Training:
         self.values[name] = value
 
     def _count_replicas(self) -> int:
-        tasks = read_mapping(self.outline.jobs[self.job], "resources").get("tasks") or 1
+        tasks = self._look_up(("jobs", self.job, "resources", "tasks")) or 1
         if not isinstance(tasks, int):
-            fix = "add --gpus N or --ntasks N"
+            fix = "give the whole batch with --batch-size N, and the length with --steps N"
             raise ConfigError("the number of ranks is not known", where=f"job {self.job}", fix=fix)
         return max(1, tasks // int(math.prod(self._read(axis, 1) for axis in ("tp", "pp", "cp"))))
 
@@ -200,7 +205,9 @@ class _Training:
 
     def compute_steps(self, flag: TypedFlag) -> None:
         """Take as many steps as reach a number of tokens."""
-        batch = self._read("batch-size", _RANK_BATCH_SIZE * self._count_replicas())
+        microbatch = self._read("microbatch-size", 1)
+        rank_batch = microbatch * math.ceil(_RANK_BATCH_SIZE / microbatch)
+        batch = self._read("batch-size", rank_batch * self._count_replicas())
         seq_len = self._read("seq-len", _SEQ_LEN)
         steps = math.ceil(read_tokens(flag) / (batch * seq_len))
         self._set("steps", steps, flag)

@@ -33,6 +33,7 @@ from tokenmill.recipes.keys.standard import (
 )
 from tokenmill.recipes.keys.walking import list_members
 from tokenmill.recipes.overrides import RECIPE_KEYS
+from tokenmill.recipes.sweep.section import read_section
 
 __all__: list[str] = []
 
@@ -74,11 +75,13 @@ def translate_flags(
     *,
     note: Callable[[str], object] = lambda _: None,
     command: Sequence[str] = (),
+    later: Sequence[str] = (),
 ) -> list[Override]:
     """Return the overrides that flags stand for in a recipe file; ``own`` has the command's own options.
 
     ``note`` is called for each flag that is not taken literally. ``command`` has the typed words, which an
-    error repeats with their typos corrected.
+    error repeats with their typos corrected. ``later`` has the overrides of ``--set`` and ``--sweep``, which
+    the caller applies after the result, and on which computed values depend too.
 
     Raises:
         ConfigError: a flag is unknown (with the tag ``unknown_flag``), fits several jobs, or has a wrong
@@ -97,10 +100,9 @@ def translate_flags(
     overrides = _join_trackers(overrides)
     # These come later, since --tp decides how many GPUs a task of an inference job has.
     with translator.collecting_errors():
-        outline = RecipeOutline(preview_overrides(values, overrides))
-        overrides += translate_resources(outline, resources, jobs, nodes)
-    with translator.collecting_errors():
-        overrides = translator.add_computed(overrides, others, jobs)
+        later = expand_overrides(preview_overrides(values, overrides), later)
+        overrides += translate_resources(translator.preview([*overrides, *later]), resources, jobs, nodes)
+        overrides = translator.add_computed(overrides, others, jobs, later)
     translator.raise_errors(command)
     for job in jobs:
         if not any(each.path[:2] == ("jobs", job) for each in overrides):
@@ -165,16 +167,43 @@ class _Translator:
             error.add_note(f"try `{shlex.join(words)}`")
         raise error
 
+    def preview(self, overrides: Sequence[str]) -> RecipeOutline:
+        """Return the recipe with some overrides, whose keys are full."""
+        return RecipeOutline(preview_overrides(self.outline.values, overrides))
+
     def add_computed(
-        self, overrides: list[Override], flags: Mapping[str, TypedFlag], jobs: Sequence[str]
+        self,
+        overrides: list[Override],
+        flags: Mapping[str, TypedFlag],
+        jobs: Sequence[str],
+        later: Sequence[str],
     ) -> list[Override]:
         """Return the overrides with those that are computed from several flags and the recipe's values."""
-        outline = RecipeOutline(preview_overrides(self.outline.values, overrides))
         standard = {name: flag for name, flag in flags.items() if name not in {*self.declared, *self.inputs}}
         names = [name for name in standard if is_computed(self.outline, name, jobs)]
+        if not names:
+            return overrides
+        where = " ".join(str(standard[name]) for name in names)
+        given = [*overrides, *later]
+        computed = compute_flags(self.preview(given), standard, names, jobs, self.note)
+        sweep, _, _ = read_section(self.outline.values, given)
+        for axis in sweep.axes if sweep else ():
+            members = (self.preview([*given, choice.override]) for choice in axis.choices)
+            if any(
+                compute_flags(each, standard, names, jobs, lambda _: None) != computed for each in members
+            ):
+                raise ConfigError(
+                    f"a flag is computed once, but depends on the swept key {axis.key}",
+                    where=where,
+                    fix="leave it out, or start one run for each value",
+                )
         added = []
-        for name, value in compute_flags(outline, standard, names, jobs, self.note).items():
+        for name, value in computed.items():
             added += self.translate(name, TypedFlag(name, (config.format_value(value, name),)), jobs)
+        for each in added:
+            if self.preview([*overrides, each, *later]).jobs != self.preview([*given, each]).jobs:
+                what = f"--set replaces {each}, which is computed from a flag"
+                raise ConfigError(what, where=where, fix="keep either the flag or that --set")
         replaced = {each.path for each in added}
         return [*(each for each in overrides if each.path not in replaced), *added]
 

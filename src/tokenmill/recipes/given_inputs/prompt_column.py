@@ -3,6 +3,7 @@
 import json
 import logging
 import os
+from collections.abc import Mapping
 
 from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.recipes.keys.outline import read_mapping
@@ -17,12 +18,14 @@ def use_prompt_column(draft: RecipeDraft) -> RecipeDraft:
     """Let a batch job read ``prompt`` if its local JSON lines begin with that column, and without a text."""
     for name, job in draft.jobs.items() if draft.need_inputs else ():
         options = read_mapping(job, "config")
-        if options.get("prompt") != "{text}" or "reader" in options:
+        reader = options.get("reader", {})
+        if options.get("prompt") != "{text}" or not isinstance(reader, Mapping) or "text_key" in reader:
             continue
         paths = paths_of(draft.inputs.get(str(draft.inputs_of(name).get("documents"))))
         if paths and draft.is_built_in_for(name, "batch_generation") and all(map(_has_only_prompts, paths)):
             _log.warning("job %s reads the column prompt, since its rows have no text", name)
-            draft = draft.with_job(name, {**job, "config": {**options, "reader": {"text_key": "prompt"}}})
+            reader = {**reader, "text_key": "prompt"}
+            draft = draft.with_job(name, {**job, "config": {**options, "reader": reader}})
     return draft
 
 
