@@ -15,6 +15,7 @@ _MAX_WORDS_PER_BLOCK = 150
 _REAL_RUN = r"tokenmill run (?!.*--(dry-run|help))"
 _SHRINKING = (
     (r"tokenmill (run|doctor|evaluate|serve) (?!.*--dry-run).*--gpus", ["--dry-run"], "it needs GPUs"),
+    (r"tokenmill doctor (?!.*--dry-run)", ["--gpus-per-node 0"], "the cluster only pretends to have GPUs"),
     (_REAL_RUN + "own-model", ["--minutes 0.02", "--max-heldout-documents 2"], "a shorter training and test"),
     (_REAL_RUN + "own-model .*sample://pages.* -o ", ["--data my-texts"], "an earlier run reads the sample"),
     (_REAL_RUN + "own-model .*sample://pages", ["--extractor fast"], "trafilatura takes a minute"),
@@ -31,6 +32,7 @@ _SHRINKING = (
         "fewer and shorter completions",
     ),
     (r"tokenmill evaluate .*--limit", ["--limit 2"], "fewer items"),
+    (r"tokenmill evaluate .*(gsm8k|\.csv)", ["--max-new-tokens 8"], "the small model never ends an answer"),
     (r"tokenmill chat ", ["--max-new-tokens 8"], "a shorter answer, to one message from a pipe"),
     (r"tokenmill (serve|ui)\b(?!.*--dry-run)", ["--port 0"], "the usual port may be taken"),
     (r"tools/quickstart\b", ["--help"], "it only starts, since it has a check of its own"),
