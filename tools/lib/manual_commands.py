@@ -15,6 +15,7 @@ _MAX_WORDS_PER_BLOCK = 150
 _REAL_RUN = r"tokenmill run (?!.*--(dry-run|help))"
 _SHRINKING = (
     (r"tokenmill (run|doctor|evaluate|serve) (?!.*--dry-run).*--gpus", ["--dry-run"], "it needs GPUs"),
+    (r"tokenmill doctor (?!.*--site).*--gpus", ["--site mine"], "even its dry run counts the local GPUs"),
     (r"tokenmill doctor (?!.*--dry-run)", ["--gpus-per-node 0"], "the cluster only pretends to have GPUs"),
     (_REAL_RUN + "own-model", ["--minutes 0.02", "--max-heldout-documents 2"], "a shorter training and test"),
     (_REAL_RUN + "own-model .*sample://pages.* -o ", ["--data my-texts"], "an earlier run reads the sample"),
