@@ -41,6 +41,10 @@ def test_the_stated_installation_splits_the_words_of_every_language_that_own_mod
     assert "languages" in re.findall(r"\w+", " ".join(extras["standard"]))
 
 
+def test_the_guide_has_no_placeholder_for_output():
+    assert not [page.name for page in list_guide(ROOT) if "OUTPUT:" in page.read_text()]
+
+
 def test_a_block_after_a_name_and_a_colon_is_a_file():
     page = "Save `a/b.py`:\n\n```python\nc\n```\n\nRead `d.csv`:\n\n```sh\ne\n```\n"
     assert read_files(page) == {"a/b.py": "c\n"}
