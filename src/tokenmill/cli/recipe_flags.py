@@ -152,9 +152,8 @@ def split_words(words: Sequence[str], takes_value: Mapping[str, bool]) -> SplitL
             line.add_flag(flag if attached else _take_values(flag, rest, has_recipe=bool(line.arguments)))
         elif takes_value[option]:
             line.own_words += [option, *(attached or [rest.pop(0) for _ in rest[:1]])]
-        elif (
-            line.arguments and not attached and rest[:1] in (["true"], ["True"])
-        ):  # as TRL's switches are written
+        elif line.arguments and not attached and rest[:1] in (["true"], ["True"]):
+            # TRL's switches are written with a value.
             line.own_words.append(option)
             rest.pop(0)
         else:
