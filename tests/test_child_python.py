@@ -50,7 +50,9 @@ def test_every_command_of_the_source_has_a_safe_path():
     for path in PACKAGE.rglob("*.py"):
         name = path.relative_to(PACKAGE).as_posix()
         source = path.read_text()
-        if any(word in source for word in ("sys.executable", '"-m"', '"-c"')) and find_unsafe_commands(
+        if name.startswith("cli/parsing/"):  # its -m and -c are options that users type
+            assert not any(word in source for word in ("sys.executable", "subprocess"))
+        elif any(word in source for word in ("sys.executable", '"-m"', '"-c"')) and find_unsafe_commands(
             source
         ):
             unsafe.add(name)

@@ -22,9 +22,11 @@ def test_only_config_parses_overrides() -> None:
         "api/evaluation_run.py",  # NAME=MODEL
         "backends/slurm/scripts/script.py",  # the arguments of srun
         "cli/parsing/path_values.py",  # NAME=MODEL
+        "cli/parsing/words.py",  # --OPTION=VALUE
         "cli/recipe_flags.py",  # -FLAG=VALUE
         "editing/completion.py",  # a word that is half typed
         "inference/vllm_config.py",  # the arguments of vLLM
+        "recipes/flags/translation.py",  # --FLAG=VALUE
         "recipes/sweep/section.py",  # --sweep KEY=A,B
     }
     assert splitters - other_syntax == {"config.py"}

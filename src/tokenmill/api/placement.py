@@ -274,7 +274,7 @@ def load_placed_site(placement: PlacementOptions) -> Site | None:
         return None
     if placement.site:
         site = recipes.load_site(placement.site)
-    else:  # packages of `module load` or `pip install --target` are not frozen with the user's own modules
+    else:  # packages of `module load` or pip's --target are not frozen with the user's own modules
         site = Site(name="default", environment=("PYTHONPATH",))
     return command_line.with_options(site, _select_set_options(placement))
 
