@@ -28,7 +28,12 @@ _SHRINKING = (
     ),
     (_REAL_RUN + "continue-pretraining", ["--budget-tokens 2048", "--seq-len 64"], "a shorter training"),
     (
-        _REAL_RUN + "(grpo|environments)",
+        _REAL_RUN + "(grpo|environments) (?!.*--reward )",
+        ["--dry-run"],
+        "the small model solves no problem, and a training refuses rewards that are all equal",
+    ),
+    (
+        _REAL_RUN + "grpo",
         ["--steps 2", "--batch-size 4", "--num-generations 2", "--max-new-tokens 4"],
         "fewer and shorter completions",
     ),
