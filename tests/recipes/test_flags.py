@@ -69,6 +69,8 @@ def project(tmp_path, monkeypatch):
 
 
 SAME = {
+    "dedup --output-format parquet": "jobs.dedup.config.writer.format=parquet",
+    "sft --save-total-limit 2": "",
     "sft --packing --resume --attn_implementation sdpa --logging_steps 10": "",
     "llama-135m --packing best_fit": "packing=best_fit",
     "sft --batch-size 2 --grad-accum 8": "sft.batch_size=16",
@@ -190,6 +192,14 @@ REFUSED = {
     "sft --detatch": r"did you mean --detach\?",
     "sft --name mine": "--run-dir runs/NAME",
     "sft --dataset_text_field body": "--prompt-column NAME",
+    "grpo --reward a.b --reward-weights 1,2": "needs one number",
+    "grpo --reward-weights 1": "name the functions",
+    "web --output-format parquet": "does not end in documents",
+    "batch --jobs.answer.config.format openai --output-format parquet": "always JSON lines",
+    "sft --save-total-limit 5": "two newest",
+    "sft --nice 5": 'nice: "5"',
+    "sft --gpus 6 --mem 60G": "--gpus 6 --mem 60G --nodes 2",
+    "sft --patience-steps 3": "similar name.*tokenmill fields sft sft",
     "sft --job sft": "no flag changes",
     "llama-8b --epochs 2": "--steps N",
     "llama-8b --model gpt2": "run continue-pretraining",
@@ -466,3 +476,35 @@ def test_help_and_completion_have_the_flags_of_a_users_recipe():
 def test_a_wrong_declaration_is_refused(section, message):
     with pytest.raises(ConfigError, match=message):
         read_options(config.parse_yaml(f"options: {section}", "mine.yaml"))
+
+
+def test_reward_functions_get_their_weights():
+    _, [rewards] = translate("grpo --reward-weights 1,0.2 --reward a.b --reward a.c")
+    assert [(each["function"], each["weight"]) for each in rewards.value] == [("a.b", 1), ("a.c", 0.2)]
+
+
+@pytest.mark.usefixtures("project")
+def test_commas_separate_only_paths_that_exist():
+    assert translate("sft --data a.jsonl,b.jsonl") == translate("sft --data a.jsonl b.jsonl")
+    assert translate("sft --data a.jsonl,c")[1][0].value == "a.jsonl,c"
+
+
+ANSWERS = {
+    "continue-pretraining --data a.jsonl:4,b.jsonl:1": "--data a.jsonl --general b.jsonl --replay-share 0.2`",
+    "sft --lora --lora-dropout=0.1 --save-strategy epoch": "`tokenmill run sft --lora`",
+    "own-model --epochs 2": "`tokenmill run own-model --max-epochs 2`",
+    "own.yaml -p cpu --dependency afterok:1": ":1 -p cpu --wrap 'tokenmill run own.yaml -p cpu --detach'",
+    "own.yaml --colour red": "`tokenmill fields own.yaml read`",
+    "own.yaml -o x.jsonl -o y.jsonl": "--output is given more than once",
+    "own.yaml --gres gpu:a100:1 --gpu-type h100": "--gpu-type is given more than once",
+    "own.yaml -o x.jsonl --output-format parquet": "Leave --output-format out",
+    "dedup --help": "--output FILE",
+    "dedup --data a.jsonl --mail-type END": "SLURM mails about each job",
+}
+
+
+@pytest.mark.parametrize("line", ANSWERS)
+@pytest.mark.usefixtures("project")
+def test_a_guess_is_answered_once(line):
+    output = CliRunner().invoke(app, ["run", *line.split(), "--dry-run"]).output
+    assert output.replace(" --dry-run", "").count(ANSWERS[line]) == 1, output

@@ -74,17 +74,23 @@ class PlanView:
     has_pilot: bool = True
     """Whether ``plan --pilot`` could measure these jobs."""
     warnings: list[str] = field(default_factory=list)
+    printed: set[str] = field(default_factory=set)
+    """The warnings that were printed at once, which the printed summary does not repeat."""
 
     def warn(self, text: str) -> None:
         """Keep a warning for the summary; with details, also print it at once."""
         self.warnings.append(text)
         if self.has_details:
             print_warning(text)
+            self.printed.add(text)
 
     def print_summary(self, summary: PlanSummary, recipe: Recipe) -> None:
         """Print the summary; without a pilot, its guess of the time does not offer one."""
         if summary.basis == "workload" and not self.has_pilot:
             summary = replace(summary, basis="typical")
+        summary = replace(
+            summary, warnings=tuple(each for each in summary.warnings if each not in self.printed)
+        )
         print_summary(summary, recipe, has_details=self.has_details)
 
     def take_warnings(self) -> list[str]:

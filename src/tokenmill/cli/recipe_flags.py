@@ -12,6 +12,7 @@ import typer
 
 from tokenmill import config, recipes
 from tokenmill.api.flags import print_note, resolve_flags
+from tokenmill.api.options import print_warning
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.cli.command import TokenmillCommand, choose_run_dir, command, refuse_usage, show_errors
 from tokenmill.cli.parsing.words import find_other_names, is_argument
@@ -70,6 +71,12 @@ class SplitLine:
             from tokenmill.api.output_file import check_output_file  # deferred: it imports all readers
 
             check_output_file(recipe, run_dir, self.output_file, is_detached=is_detached)
+
+    def set_output_file(self, path: str) -> None:
+        """Take the file of ``--output``; as for other options, the last value counts."""
+        if self.output_file not in ("", path):
+            print_warning("warning: --output is given more than once, and only its last value is used")
+        self.output_file = path
 
     def add_flag(self, flag: TypedFlag) -> None:
         """Add a flag, or the parts of it that are not for the command itself."""
@@ -145,7 +152,7 @@ def split_words(words: Sequence[str], takes_value: Mapping[str, bool]) -> SplitL
         if option in _RUN_DIR_NAMES and "--run-dir" in takes_value:
             line.log_file = next(filter(_LOG_FILE.search, attached or rest[:1]), line.log_file)
             if not option.endswith("-dir") and any(map(_is_file_name, attached or rest[:1])):
-                line.output_file = (attached or rest).pop(0)
+                line.set_output_file((attached or rest).pop(0))
                 continue
             option = "--run-dir"
         if option not in takes_value:
@@ -212,6 +219,8 @@ class RecipeCommand(TokenmillCommand):
             recipe, *others = line.arguments
             example = shlex.join(["tokenmill", str(self.name), recipe, "--data", *others])
             refuse_usage(ctx, f"Inputs have flags, such as --data and --model. Try `{example}`.")
+        if line.output_file and any(find_standard_name(flag.name) == "output-format" for flag in line.flags):
+            refuse_usage(ctx, "The ending of --output FILE chooses its format. Leave --output-format out.")
         if line.log_file:
             refuse_usage(
                 ctx,

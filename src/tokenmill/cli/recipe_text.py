@@ -44,6 +44,9 @@ _PROSE_PART = re.compile(rf"--[\w-]+ (?!-){_SHELL_WORD}|\S+")
 _COMMAND_PART = re.compile(rf"(?:--[\w-]+ (?!-))?{_SHELL_WORD}")
 """An option with its value: lines break between such parts only."""
 _SHOWN_RESOURCES = ("gpus", "nodes", "gpus-per-node", "ntasks", "cpus-per-task", "mem", "time")
+_DOCUMENT_ENTRIES = (".data.pipeline.run", ".minhash.run_filter", ".inference.batch.job.run")
+"""Entries that write documents, by name, since the help imports none."""
+_OUTPUT_OPTIONS = (("--output FILE", "Also write the documents into one .jsonl or .parquet file."),)
 _COMMON_OPTIONS = (
     ("--partition NAME", "Submit to SLURM; also --account, --qos and --constraint."),
     ("--site NAME", "Submit to SLURM with the settings of a site file."),
@@ -239,6 +242,9 @@ def print_recipe_help(name: str, command: str) -> None:
     print_heading("Example")
     print_command(about["command"].replace("tokenmill run ", f"tokenmill {command} ", 1), "  ")
     _print_flags(about)
+    if about["jobs"] and about["jobs"][-1]["entry"].endswith(_DOCUMENT_ENTRIES):
+        print_heading("Result")
+        print_rows(_OUTPUT_OPTIONS)
     print_heading("Resources, as in sbatch")
     shown = {name: RESOURCE_OPTIONS[name] for name in _SHOWN_RESOURCES}
     print_rows([(f"--{flag} {option.metavar}", option.help) for flag, option in shown.items()])

@@ -260,6 +260,12 @@ def _results(run: str, port: str, place: str, job: str = "") -> list[str]:
         return [newest]
     if not folders and port == "checkpoint":
         refuse_unfinished_training(run, place, job)
+    if not folders and port == "adapter" and not job:
+        raise InputError(
+            "the run has no adapter: it was trained without --lora, or the training is not complete",
+            where=place,
+            fix=f"for the whole model: tokenmill export {place} FOLDER; for an adapter, train with --lora",
+        )
     if not folders:
         raise InputError(
             f"the run has no {port} yet",

@@ -75,6 +75,7 @@ EQUIVALENTS = {
     ("serve", "--gpus-per-node"): Equivalent("--gpus {}", _COUNT),
     ("serve", "--cpus-per-task"): Equivalent("--set jobs.serve.resources.cpus={}", _COUNT),
     ("serve evaluate", "--gres"): Equivalent("--gpus {}", r"gpu:(\d+)"),
+    ("evaluate serve", "--gres"): Equivalent("--gpu-type {0} --gpus {1}", r"gpu:(\w[\w.-]*):(\d+)"),
     ("evaluate", "--data-parallel-size"): Equivalent("--gpus {}", _COUNT),
     ("evaluate", "--tensor-parallel-size --tp"): Equivalent(value="1", note="Each task has the whole model."),
     ("evaluate", "--cpus-per-task"): Equivalent("--set benchmarks.resources.cpus={}", _COUNT),
@@ -91,6 +92,7 @@ EQUIVALENTS = {
     ("evaluate", "--load-in-4bit"): Equivalent(_ENGINE + ".weights=nf4"),
     ("evaluate", "--load-in-8bit"): Equivalent(_ENGINE + ".weights=int8"),
     ("evaluate", "--perplexity"): Equivalent("--tasks perplexity"),
+    ("evaluate", "--metric --metrics"): Equivalent("--tasks perplexity", "perplexity|ppl"),
     ("evaluate", "--text-column"): Equivalent('--columns {{"text":"{}"}}', r"([\w.][\w. -]*)"),
     ("evaluate", " ".join(OUTPUT_NAMES)): Equivalent("--output-file {}", f"({FILE_NAME})"),
     ("export", "--merge --merge-lora --merge-adapter"): Equivalent(

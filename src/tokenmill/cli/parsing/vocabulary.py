@@ -144,9 +144,10 @@ OPTION_ADVICE = {
     ("evaluate", "--quantization --quantize --weights"): Advice(
         "Choose int8, int4 or nf4.", "--quantization int8"
     ),
+    ("evaluate", "--metric --metrics"): Advice("Each task reports its own metrics."),
     ("evaluate", "--seed"): Advice("The seeds of an evaluation are fixed."),
     ("serve evaluate", "--nodes --gres"): Advice(
-        "Give the number of GPUs; a site names their type.", "--gpus 1"
+        "Give the number of GPUs; --gpu-type names their type.", "--gpus 1"
     ),
     ("export", "--push-to-hub"): Advice("The Hub is a destination.", "hf://{}"),
     ("status", "-l"): Advice("Name a run to see its details.", is_flag=True),

@@ -7,6 +7,7 @@ Only the overrides are saved with a run, so nothing after this package knows of 
     resources     the flags of sbatch
     built_in      flags that ask for what always happens
     computed      flags from which the values of others follow
+    lists         several paths or rewards in one flag, with their weights
     translation   from flags to overrides
 """
 

@@ -254,5 +254,9 @@ class _Request:
             return tasks
         if capacity > 1 and tasks % capacity == 0:
             return capacity
-        fix = "give --mem-per-gpu or --mem-per-cpu, or add --nodes N"
+        typed = " ".join(map(str, self.flags.values()))
+        num_nodes = tasks // max(each for each in range(1, (capacity or 8) + 1) if tasks % each == 0)
+        count = "" if self.counts.keys() & {"gpus", "ntasks"} else f" --ntasks {tasks}"
+        fix = f"{typed}{count} --nodes {num_nodes}, with your number of nodes; "
+        fix += "or give --mem-per-gpu or --mem-per-cpu"
         raise self.refuse("--mem is for each node, and the number of nodes is not known", fix)

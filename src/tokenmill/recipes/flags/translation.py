@@ -19,6 +19,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.recipes.flags.built_in import describe_built_in
 from tokenmill.recipes.flags.computed import PER_DEVICE, TOKEN_COUNT, compute_flags, is_computed, read_tokens
 from tokenmill.recipes.flags.declared import list_flags, name_input_flags, read_options
+from tokenmill.recipes.flags.lists import format_rewards, split_paths
 from tokenmill.recipes.flags.resources import NodeFacts, translate_resources
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.keys.options import OptionKey
@@ -32,6 +33,7 @@ from tokenmill.recipes.keys.standard import (
     find_standard_name,
 )
 from tokenmill.recipes.keys.walking import list_members
+from tokenmill.recipes.loading import expand_shorthand
 from tokenmill.recipes.overrides import RECIPE_KEYS
 from tokenmill.recipes.sweep.section import read_section
 
@@ -87,8 +89,10 @@ def translate_flags(
         ConfigError: a flag is unknown (with the tag ``unknown_flag``), fits several jobs, or has a wrong
             value.
     """
-    translator = _Translator(RecipeOutline(values), own, note)
-    merged = translator.merge_repeats(flags)
+    names_recipe = len(command) > 2 and command[1] != "resume" and not command[2].startswith("-")
+    typed = command[2] if names_recipe else ""
+    translator = _Translator(RecipeOutline(values), own, note, (expand_shorthand(typed) or [typed])[0])
+    merged = translator.flags = translator.merge_repeats(flags)
     resources = {name: flag for name, flag in merged.items() if translator.is_resource(name)}
     others = {name: flag for name, flag in merged.items() if name not in resources}
     job_flag = resources.pop("job", None)
@@ -104,6 +108,11 @@ def translate_flags(
         overrides += translate_resources(translator.preview([*overrides, *later]), resources, jobs, nodes)
         overrides = translator.add_computed(overrides, others, jobs, later)
     translator.raise_errors(command)
+    if "output-format" in others and "output-format" not in translator.declared:
+        changed = translator.preview([*overrides, *later]).jobs.values()
+        if any(read_mapping(job, "config").get("format") == "openai" for job in changed):
+            what = "the results of an OpenAI batch are always JSON lines"
+            raise ConfigError(what, where="--output-format", fix="leave it out")
     for job in jobs:
         if not any(each.path[:2] == ("jobs", job) for each in overrides):
             raise ConfigError(
@@ -124,15 +133,33 @@ def _join_trackers(overrides: list[Override]) -> list[Override]:
     return [*(each for each in overrides if each not in lists), Override.from_value(lists[0].key, names)]
 
 
+def _submit_after(dependency: TypedFlag, command: Sequence[str]) -> list[str]:
+    """Return a call of sbatch that starts a run after another job; empty if the run is not for SLURM.
+
+    The run's own jobs cannot have the dependency, since SLURM may forget that job before they are submitted.
+    """
+    options = re.findall(r" (--partition|--account|--qos|-[pAq])[ =](\S+)", " ".join(command))
+    if command[1] == "plan" or not (options or any(word.startswith("--site") for word in command)):
+        return []
+    wrapped = shlex.join([*(word for word in command if word != "--detach"), "--detach"])
+    place = [word for option in options for word in option]
+    return ["sbatch", f"--dependency={','.join(dependency.words)}", *place, "--wrap", wrapped]
+
+
 class _Translator:
     """The meanings of flags in one recipe."""
 
-    def __init__(self, outline: RecipeOutline, own: Collection[str], note: Callable[[str], object]) -> None:
+    def __init__(
+        self, outline: RecipeOutline, own: Collection[str], note: Callable[[str], object], recipe: str
+    ) -> None:
         self.outline = outline
+        self.recipe = recipe
         self.own = own
         self.note = note
         self.errors: list[ConfigError] = []
-        self.corrections: dict[str, str] = {}
+        self.flags: Mapping[str, TypedFlag] = {}
+        self.corrections: dict[TypedFlag, list[str]] = {}
+        """The words to type in place of a refused flag."""
         self.declared = {name: option for name, option in read_options(outline.values).items() if option}
         self.inputs = name_input_flags(outline)
         for name in self.declared:
@@ -151,7 +178,7 @@ class _Translator:
             self.errors.append(error)
 
     def raise_errors(self, command: Sequence[str]) -> None:
-        """Raise the kept errors as one, with the right command if all of them are typos."""
+        """Raise the kept errors as one, with the right command if each of them has a correction."""
         if not self.errors:
             return
         error = self.errors[0]
@@ -161,9 +188,12 @@ class _Translator:
             )
             is_usage = any(each.tag == "unknown_flag" for each in self.errors)
             error = ConfigError(what, tag="unknown_flag" if is_usage else "")
-        parts = [word.partition("=") for word in command]
-        if len(self.corrections.keys() & {name for name, _, _ in parts}) == len(self.errors):
-            words = [self.corrections.get(name, name) + sign + value for name, sign, value in parts]
+        words = list(command) if len(self.corrections) == len(self.errors) else []
+        for flag, correction in self.corrections.items():
+            words = flag.replace_in(words, correction)
+        if words and (dependency := self.flags.get("dependency")) and dependency in self.corrections:
+            words = _submit_after(dependency, words)
+        if words:
             error.add_note(f"try `{shlex.join(words)}`")
         raise error
 
@@ -259,8 +289,9 @@ class _Translator:
         if name in self.declared:
             return [self._assign(self._expand(key, flag), flag) for key in self.declared[name].keys]
         if name in self.inputs:
-            return [self._assign(("inputs", self.inputs[name]), flag)]
-        if is_computed(self.outline, name, jobs):
+            return [self._assign(("inputs", self.inputs[name]), self._split_input(name, flag))]
+        has_rewards = "reward" in self.flags.keys() - {*self.declared, *self.inputs}
+        if is_computed(self.outline, name, jobs) or (name == "reward-weights" and has_rewards):
             return []
         if name == "max-tokens" and self.outline.select_jobs("examples"):
             self.note(
@@ -268,7 +299,7 @@ class _Translator:
             )
         if name in STANDARD_OPTIONS and (targets := self.outline.find_targets(STANDARD_OPTIONS[name], jobs)):
             return self._translate_standard(name, flag, targets, jobs)
-        if fact := describe_built_in(self.outline, name, flag):
+        if fact := self._describe_built_in(name, flag):
             self.note(fact)
             return []
         key = self._spell_key(flag.name)
@@ -286,6 +317,30 @@ class _Translator:
             raise self._refuse_unknown(name, flag)
         return [self._assign(path, flag) for path in paths]
 
+    def _describe_built_in(self, name: str, flag: TypedFlag) -> str:
+        try:
+            return describe_built_in(self.outline, name, flag)
+        except ConfigError:
+            self.corrections[flag] = []
+            raise
+
+    def _split_input(self, name: str, flag: TypedFlag) -> TypedFlag:
+        """Return an input's flag with one word for each path; raises ConfigError if they have weights."""
+        paths, weights = split_paths(flag)
+        if not weights:
+            return replace(flag, words=tuple(paths))
+        words = [flag.option, *paths]
+        fix = f"{shlex.join(words)} reads all rows of each; docs/reference/selection.md has weighted mixtures"
+        can_replay = (
+            self.inputs[name] == self.outline.data_input and "general" in self.inputs.keys() - self.flags
+        )
+        if can_replay and len(paths) == len(weights) == 2 and all(weights):
+            share = f"{weights[1] / sum(weights):g}"
+            words = [flag.option, paths[0], "--general", paths[1], "--replay-share", share]
+            fix = f"{shlex.join(words)} mixes them in these shares"
+        self.corrections[flag] = words
+        raise ConfigError("a path takes no weight", where=str(flag), fix=fix)
+
     def _spell_key(self, name: str) -> str:
         """Return a flag's name with underscores, except in the names of jobs and inputs that have dashes."""
         known = {*RECIPE_KEYS, *self.outline.inputs, *(part for path in self.outline.keys for part in path)}
@@ -300,7 +355,12 @@ class _Translator:
         self, name: str, flag: TypedFlag, targets: Sequence[config.Path], jobs: Sequence[str]
     ) -> list[Override]:
         option = STANDARD_OPTIONS[name]
-        if option.metavar:
+        if name == "reward-weights":  # without --reward, which would have taken them
+            raise ConfigError("the weights are for --reward", where=str(flag), fix=find_advice(name))
+        if name == "reward":
+            rewards = format_rewards(flag, self.flags.get("reward-weights"))
+            overrides = [self._assign(path, rewards) for path in targets]
+        elif option.metavar:
             overrides = [self._assign(path, _in_own_words(name, flag)) for path in targets]
         else:
             value = option.on if flag.read_switch() else option.off
@@ -347,9 +407,14 @@ class _Translator:
         known += [f"--{path[-1].replace('_', '-')}" for path in self.outline.keys if len(path) > 3]
         # Only a slip of the finger is corrected. A name that is merely similar has another meaning.
         near = difflib.get_close_matches(f"--{name}", set(known) - {f"--{name}"}, 1, 0.85)
-        fix = find_advice(name)
+        fix = find_advice(name, " ".join(flag.words))
+        if name == "dependency":
+            self.corrections[flag] = []
+        if name == "epochs" and self.outline.select_jobs("size"):
+            self.corrections[flag] = ["--max-epochs", *flag.words]
+            fix = "--max-epochs N limits the passes over the data; --minutes N or --steps N sets the length"
         if not fix and near:
-            self.corrections[flag.option] = near[0]
+            self.corrections[flag] = [near[0], *flag.words]
             fix = f"did you mean {replace(flag, name=near[0].lstrip('-'))}?"
         usual = [each for each in list_flags(self.outline) if each[2:] not in RESOURCE_OPTIONS]
         recipe = self.outline.values.mapping.get("name")
@@ -362,10 +427,26 @@ class _Translator:
         return ConfigError(
             f"the recipe {recipe} has no option {shown}",
             where=shown,  # without the value, which may be a secret
-            expected="" if fix else ", ".join([*usual, "or a flag of sbatch"]),
-            fix=fix
-            or "`tokenmill run RECIPE --help` lists the usual options, and `tokenmill fields RECIPE JOB` all",
+            expected="" if fix else ", ".join([*usual, "or a resource such as gpus, mem and time"]),
+            fix=fix or self._point_to_keys(name),
             tag="unknown_flag",
+        )
+
+    def _point_to_keys(self, name: str) -> str:
+        """Return the keys that share most words with an unknown flag, and the commands that list all."""
+        words = set(name.split("-")) - {"max", "min", "num", "no", "use", "per"}
+        shared = {
+            path: len(words.intersection(path[-1].split("_")))
+            for path in self.outline.keys
+            if path[2:3] == ("config",) and path[3:]
+        }
+        paths = sorted(filter(shared.get, shared), key=lambda path: (-shared[path], len(path)))[:3]
+        similar = ", ".join(f"--set {'.'.join(path)}=VALUE" for path in paths)
+        job = next(iter(self.outline.select_jobs("training") or self.outline.jobs), "JOB")
+        recipe = shlex.quote(self.recipe or str(self.outline.values.mapping.get("name")))
+        return (f"keys with a similar name: {similar}. " if similar else "") + (
+            f"`tokenmill run {recipe} --help` lists the usual options, and "
+            f"`tokenmill fields {recipe} {job}` all of that job"
         )
 
 
@@ -387,10 +468,7 @@ def _in_own_words(name: str, flag: TypedFlag) -> TypedFlag:
         return replace(flag, words=(str(read_tokens(flag)),))
     if word := _OWN_VALUES.get((name, " ".join(flag.words))):
         return replace(flag, words=(word,))
-    if name == "reward":
-        functions = [re.sub(r"(\.py)?:", ".", item) for item in flag.read_items()]
-        items = [{"kind": "function", "function": function} for function in functions]
-    elif name == "lora-target-modules":
+    if name == "lora-target-modules":
         items = [_PEFT_LAYERS.get(item, item) for item in flag.read_items()]
         items = [] if items == ["all-linear"] else items
     elif name == "report-to" and flag.words == ("none",):

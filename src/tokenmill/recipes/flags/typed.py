@@ -35,6 +35,16 @@ class TypedFlag:
         """Its name with the leading dashes."""
         return f"-{self.name}" if len(self.name) == 1 else f"--{self.name}"
 
+    def replace_in(self, command: list[str], words: list[str]) -> list[str]:
+        """Return a command with other words in place of this flag; empty if it is not there in one piece."""
+        value = " ".join(self.words)
+        joined = ["=".join(words)] if len(words) == 2 else words
+        for old, new in (([self.option, *self.words], words), ([f"{self.option}={value}"], joined)):
+            for start in range(len(command)):
+                if command[start : start + len(old)] == old:
+                    return [*command[:start], *new, *command[start + len(old) :]]
+        return []
+
     def read_words(self) -> tuple[str, ...]:
         """Return its values. An empty one is refused, since it mostly comes from an unset shell variable."""
         if not self.words or not all(self.words):

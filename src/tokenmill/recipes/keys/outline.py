@@ -70,6 +70,9 @@ class RecipeOutline:
             sources = {name: read_mapping(job, "inputs").values() for name, job in self.jobs.items()}
             readers = [name for name in self.jobs if self.data_input in sources[name]]
             return [name for name in readers if self.kinds[name].role != "examples"]  # rows have no one text
+        if role == "last":
+            ports = [str(port) for job in self.jobs.values() for port in read_mapping(job, "inputs").values()]
+            return [name for name in self.jobs if not any(port.startswith(f"{name}.") for port in ports)]
         if role == "training":
             return [name for name, kind in self.kinds.items() if kind.is_training]
         return [name for name, kind in self.kinds.items() if role in ("*", kind.role)]

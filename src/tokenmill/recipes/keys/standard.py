@@ -20,7 +20,7 @@ class StandardOption:
     keys: str = ""
     """Candidates, of which the first that the recipe has is taken. ``ROLE:KEY`` is a key in the config of the
     jobs with that role, where ``training`` is any training, ``reader`` a job that reads the recipe's data,
-    and ``*`` any job. Without a colon it is a full key."""
+    ``last`` one whose outputs no job reads, and ``*`` any job. Without a colon it is a full key."""
     aliases: str = ""
     on: Any = True
     """The value that a switch sets."""
@@ -268,6 +268,15 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
         "training:rewards",
         "reward-funcs reward-function reward-fn",
     ),
+    "reward-weights": StandardOption(
+        "WEIGHTS", "One weight for each function of --reward, such as 1.0,0.2.", "training:rewards"
+    ),
+    "output-format": StandardOption(
+        "NAME",
+        "Format of the resulting documents: jsonl, jsonl.gz, parquet or arrow.",
+        "last:writer.format",
+        is_for_all=True,
+    ),
     "chat-template": StandardOption(
         "NAME", "For a model without one: plain, chatml, or Jinja.", "examples:chat_template", is_for_all=True
     ),
@@ -387,13 +396,20 @@ _ADVICE = {
     "token hf-token hub-token": "other users can read a command line, so set the variable HF_TOKEN instead",
     "dry-run": "leave it out: a plan runs nothing",
     "array": "--ntasks N sets the number of workers, which share the input among themselves",
-    "dependency": "write further flags of sbatch into your site file, as in flags: {nice: 100}",
+    "dependency": "a run is many SLURM jobs, so let one job wait and start it: sbatch --dependency=<value> "
+    "--wrap 'tokenmill run ... --partition NAME --detach'",
+    "nice comment licenses tmp hint switches wckey prefer time-min threads-per-core": "write further flags "
+    'of sbatch into your site file, as in flags: {<name>: "<value>"}',
+    "reward-weights": "name the functions too: tokenmill run grpo --reward my.first,my.second "
+    "--reward-weights 1,0.2",
+    "output-format": "this recipe does not end in documents; after the run, tokenmill export RUN FOLDER "
+    "writes a model",
     "error e": "leave it out: tokenmill logs RUN shows the output and the errors",
     "dedup": "first: tokenmill run dedup --data DOCUMENTS; then give --data runs/dedup",
     "trust-remote-code": "leave it out: the supported model families need no remote code",
     "undesirable-weight": "their weight is 1, so give the ratio as --desirable-weight",
-    "save-total-limit": "leave it out: only a pretraining keeps a chosen number of checkpoints",
-    "max-samples max-train-samples": "--steps N shortens a training",
+    "max-samples max-train-samples": "a training reads --steps N times --batch-size N samples; --data "
+    "'FOLDER#first=N' takes the first N files",
     "shuffle": "leave it out: the recipe tokens shuffles its shards, and every training its samples",
     "use-vllm": "leave it out: tokenmill samples with its own engine",
     "overwrite overwrite-output-dir": "leave it out: changed jobs run again; a new --run-dir begins anew",
@@ -413,7 +429,8 @@ def find_standard_name(word: str) -> str:
     return _NAMES.get(word.replace("_", "-"), "")
 
 
-def find_advice(word: str) -> str:
+def find_advice(word: str, value: str = "") -> str:
     """Return what to type in place of an option that a recipe does not have; empty if nothing is known."""
     name = find_standard_name(word) or word.replace("_", "-")
-    return next((advice for names, advice in _ADVICE.items() if name in names.split()), "")
+    advice = next((advice for names, advice in _ADVICE.items() if name in names.split()), "")
+    return advice.replace("<name>", name).replace("<value>", value or "VALUE")
