@@ -74,23 +74,17 @@ class PlanView:
     has_pilot: bool = True
     """Whether ``plan --pilot`` could measure these jobs."""
     warnings: list[str] = field(default_factory=list)
-    printed: set[str] = field(default_factory=set)
-    """The warnings that were printed at once, which the printed summary does not repeat."""
 
     def warn(self, text: str) -> None:
         """Keep a warning for the summary; with details, also print it at once."""
         self.warnings.append(text)
         if self.has_details:
             print_warning(text)
-            self.printed.add(text)
 
     def print_summary(self, summary: PlanSummary, recipe: Recipe) -> None:
         """Print the summary; without a pilot, its guess of the time does not offer one."""
         if summary.basis == "workload" and not self.has_pilot:
             summary = replace(summary, basis="typical")
-        summary = replace(
-            summary, warnings=tuple(each for each in summary.warnings if each not in self.printed)
-        )
         print_summary(summary, recipe, has_details=self.has_details)
 
     def take_warnings(self) -> list[str]:
@@ -163,6 +157,10 @@ def show_plan(
         ConfigError: a job cannot run with its parallel layout.
     """
     view = view or PlanView()
+    # The summary follows at once if it is printed, so these need not be printed before it too.
+    warn = view.warn if output.quiet or output.json else view.warnings.append
+    for line in find_site_conflicts(recipe, run_dir, executor):
+        warn(line)
     _check_settings(recipe, run_dir, executor, view)
     previews = preview_recipe(recipe, run_dir, executor)
     skipped = {preview.name for preview in previews if preview.state == "complete"}
@@ -235,9 +233,7 @@ def _print_sweep_and_budget(recipe: Recipe) -> None:
 
 
 def _check_settings(recipe: Recipe, run_dir: str, executor: Executor, view: PlanView) -> None:
-    """Check the settings of the site, of the trackers and of the network."""
-    for line in find_site_conflicts(recipe, run_dir, executor):
-        view.warn(line)
+    """Check the settings of the trackers and of the network."""
     with_tracking(recipe, site_of(executor), run_dir, view.warn)
     if counter := ExecutorAdapter(executor).node_counter:
         warn_of_sockets(recipe, site_of(executor), counter.count_nodes, is_queued=executor.queues)
