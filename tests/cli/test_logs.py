@@ -140,6 +140,13 @@ def test_following_waits_for_a_start_and_goes_on_after_a_failure(tmp_path, monke
     done = invoke("logs", tmp_path, "-f", "-n", 2)
     assert done.stdout.split() == list("bcdef"), done.output
     assert "outcome: error" in done.stderr
+    assert f"tokenmill status {tmp_path}" in done.stderr.splitlines()[-1]
+
+
+def test_following_says_that_the_run_is_complete(tmp_path, monkeypatch):
+    monkeypatch.setattr(type(make_job(tmp_path)), "manifest", lambda self: {})
+    monkeypatch.setattr("tokenmill.cli.attach.follow_logs", lambda *_: True)
+    assert invoke("logs", tmp_path, "-f").stderr == "The run is complete.\n"
 
 
 @pytest.mark.parametrize("options", [["-n1"], ["-fn1"]])

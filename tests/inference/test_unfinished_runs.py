@@ -53,6 +53,21 @@ def test_of_earlier_options_the_checkpoint_written_last_is_named(has_file_times,
         folder_of(str(tmp_path), "checkpoint")
 
 
+def test_the_model_that_was_finished_with_earlier_options_is_named(tmp_path, monkeypatch):
+    earlier = make_training(tmp_path)
+    path = ledgers.write(earlier, "progress/step-000010/index.json")
+    make_training(tmp_path, 4)
+    manifests = {earlier.url: {"outputs": [{"name": "checkpoint/index.json", "path": path}]}}
+    ledgers.write(earlier, "manifest.json")
+    monkeypatch.setattr(type(earlier), "manifest", lambda self: manifests.get(self.url))
+    with pytest.raises(InputError, match="finished with earlier options") as caught:
+        folder_of(str(tmp_path), "checkpoint")
+    assert f"tokenmill generate {earlier.url}/progress/step-000010 " in caught.value.fix
+    os.remove(earlier.at(path))
+    with pytest.raises(InputError, match="no checkpoint yet"):
+        folder_of(str(tmp_path), "checkpoint")
+
+
 @pytest.mark.parametrize(("state", "command"), [("RUNNING", "status"), ("PENDING", "status"), ("", "resume")])
 def test_a_detached_training_needs_no_resume_while_it_is_in_the_queue(state, command, tmp_path, monkeypatch):
     jobs = [QueuedJob("n", "7", "ada", state, "gpu", "")] if state else []

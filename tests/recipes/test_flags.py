@@ -19,6 +19,7 @@ from tokenmill.recipes.flags.resources import NodeFacts
 from tokenmill.recipes.flags.translation import translate_flags
 from tokenmill.recipes.given_inputs.prompt_column import use_prompt_column
 from tokenmill.recipes.keys.outline import RecipeOutline
+from tokenmill.recipes.keys.short import preview_overrides
 from tokenmill.recipes.keys.standard import ALL_OPTIONS, STANDARD_OPTIONS
 from tokenmill.recipes.loading import _TASKS, read_draft
 
@@ -290,6 +291,42 @@ def test_a_shorthand_is_a_recipe_with_flags(words, recipe, flags, folder):
 @pytest.mark.usefixtures("project")
 def test_computed_flags_see_the_rest_of_the_command(line, shown):
     assert shown in invoke(f"plan {line}", 1)  # the inputs are missing
+
+
+@pytest.mark.parametrize("count", ["--gpus", "--ntasks"])
+def test_the_memory_of_a_small_gang_is_that_of_one_node(count):
+    line = f"sft {count} 8 --mem 4G"
+    assert translate(line, NodeFacts()) == translate(f"{line} --nodes 1", NodeFacts())
+    with pytest.raises(ConfigError, match="nodes is not known"):
+        translate(f"sft {count} 9 --mem 4G", NodeFacts())
+    with pytest.raises(ConfigError, match="nodes is not known"):
+        translate(line, NodeFacts(cores_per_node=6, gpus_per_node=6))
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("--ntasks 8", ["stays at 3G", "now chosen"]),
+        ("--ntasks 4 --nodes 2", ["stays at 3G"]),
+        ("--ntasks 4 --mem 6G", ["as with --nodes 1"]),
+        ("--time 5", []),
+    ],
+)
+def test_resume_says_what_becomes_of_memory_and_nodes(line, expected):
+    values = preview_overrides(read_values("sft"), translate("sft --ntasks 2 --nodes 1 --mem 6G")[1])
+    notes = []
+    flags = split_words(line.split(), {}).flags
+    translate_flags(values, flags, NodeFacts(), note=notes.append, command=["tokenmill", "resume", "run"])
+    phrases = ("stays at 3G", "now chosen", "as with --nodes 1")
+    assert [each for each in phrases if each in " ".join(notes)] == expected
+
+
+def test_the_help_has_the_options_of_its_command_and_no_unset_default():
+    shown = invoke("run dedup --help")
+    assert "--detach" in shown
+    assert "--dry-run" in shown
+    assert "default: 0.0" not in shown
+    assert "--detach" not in invoke("plan dedup --help")
 
 
 def test_the_memory_of_a_node_is_divided_among_the_tasks_of_a_set():

@@ -7,6 +7,7 @@ import pytest
 import tokenmill
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.recipes import load_recipe
+from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.graph import lay_out, write_run
 
 pytestmark = pytest.mark.not_quick
@@ -79,8 +80,10 @@ def test_a_folder_gives_the_recipe_of_its_results(recipe, short, full):
 
 def test_a_preset_is_planned_with_the_vocabulary_of_the_shards_unless_one_is_set(caplog):
     options = {"executor": "slurm", "site": "example", "quiet": True}
-    load("llama-1.2b tokens=data")
-    assert "280 tokens, in place of the recipe's 128256" in caplog.text
+    warn_once.cache_clear()
+    for _ in range(2):  # as resume does
+        load("llama-1.2b tokens=data")
+    assert caplog.text.count("280 tokens, in place of the recipe's 128256") == 1
     tokenmill.plan("llama-1.2b", "large", ["tokens=data"], **options)
     with pytest.raises(ConfigError, match="vocab_size=0 fits the model"):
         tokenmill.plan(

@@ -181,7 +181,7 @@ def start_run(
     if not run.is_recorded:
         check_estimates(estimates)
         _print_outlook(loaded, estimates, output)
-        _warn_of_requests(loaded, run_dir, executor)
+    exceeds_limits = not run.is_recorded and _warn_of_requests(loaded, run_dir, executor)
     detach = manner.detach or manner.controller != "process"
     _admit(loaded, run_dir, executor, manner.controller, detach=detach)
     loaded = prepare_run(loaded, run_dir, executor, is_recorded=run.is_recorded)
@@ -206,7 +206,7 @@ def start_run(
             print(changes[-1], file=sys.stderr)
         raise
     if detach:
-        leave_run(run_dir, manner.controller, executor)
+        leave_run(run_dir, manner.controller, executor, exceeds_limits=exceeds_limits)
 
 
 def _follow_edits(run: RecipeRun, manner: RunMode) -> RecipeRun:
@@ -270,10 +270,13 @@ def _admit(recipe: Recipe, run_dir: str, executor: Executor, controller: str, *,
         print(f"warning: {line}", file=sys.stderr)
 
 
-def _warn_of_requests(recipe: Recipe, run_dir: str, executor: Executor) -> None:
+def _warn_of_requests(recipe: Recipe, run_dir: str, executor: Executor) -> bool:
+    """Print the warnings, and return whether a job asks for more than the cluster allows."""
     _warn_of_signed_inputs(recipe, run_dir)
     # These are no errors, since a QOS or a reservation may allow more than the partition does.
-    sys.stderr.writelines(f"warning: {line}\n" for line in find_excess_requests(recipe, run_dir, executor))
+    lines = find_excess_requests(recipe, run_dir, executor)
+    sys.stderr.writelines(f"warning: {line}\n" for line in lines)
+    return bool(lines)
 
 
 def _warn_of_notifications(telling: NotifyOptions, manner: RunMode, executor: Executor) -> None:
@@ -325,12 +328,18 @@ def _warn_of_signed_inputs(recipe: Recipe, run_dir: str) -> None:
     )
 
 
-def leave_run(run_dir: str, controller: str, executor: Executor) -> None:
+def leave_run(run_dir: str, controller: str, executor: Executor, *, exceeds_limits: bool = False) -> None:
     """Queue the job that continues a run whose driver has detached."""
-    if controller != "process":
-        if job_id := hand_over(run_dir, controller, executor):
-            print(f"the run continues to its end: its controller is SLURM job {job_id}", file=sys.stderr)
-    elif sentence := leave_gate(run_dir, executor):
+    promise = "the run continues to its end:"
+    if controller == "process":
+        sentence = leave_gate(run_dir, executor)
+    else:
+        job_id = hand_over(run_dir, controller, executor)
+        sentence = f"{promise} its controller is SLURM job {job_id}" if job_id else ""
+    if exceeds_limits and sentence.startswith(promise):
+        sentence = sentence.replace(promise, "the jobs that exceed a limit may never start;")
+        sentence += f". Check with: tokenmill status {shlex.quote(run_dir)}"
+    if sentence:
         print(sentence, file=sys.stderr)
 
 

@@ -80,6 +80,15 @@ def _follow(run_dir: str, target: str, tail: int, output: Output, *, failed: boo
             attempts = [each for each in _attempts(run_dir, target, failed=False) if not each.record.rank]
             attempts.sort(key=lambda attempt: attempt.record.started)
             _show(attempts[-1:], run_dir, target, tail or _NUM_LAST_LINES, output, failed=False)
+        else:
+            print(_describe_end(run_dir, target.partition("/")[0]), file=sys.stderr)
+
+
+def _describe_end(run_dir: str, job: str) -> str:
+    subject = f"The job {job}" if job else "The run"
+    if all(folder.manifest() is not None for folder in folders_of(run_dir, job).values()):
+        return f"{subject} is complete."
+    return f"{subject} has no running or queued task. See `tokenmill status {shlex.quote(run_dir)}`."
 
 
 def _show(

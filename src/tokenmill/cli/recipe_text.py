@@ -53,6 +53,10 @@ _COMMON_OPTIONS = (
     ("--run-dir FOLDER", "Folder of the run; the same command continues it."),
     ("--set KEY=VALUE", "Change any other value of the recipe."),
 )
+_RUN_OPTIONS = (
+    ("--detach", "Return as soon as the jobs are queued."),
+    ("--dry-run", "Show what would be done, and stop."),
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -136,7 +140,7 @@ def _describe_options(values: config.Values) -> list[dict[str, str]]:
             metavar = standard.metavar
         defaults = {key.value or ("" if is_sized else key.default) for key in found}
         default = defaults.pop() if metavar and len(defaults) == 1 else ""
-        is_plain = re.fullmatch(r"[\w.+-]+", default) and default not in ("0", "null")
+        is_plain = re.fullmatch(r"[\w.+-]+", default) and default not in ("0", "0.0", "null")
         rows.append(
             {"flag": f"--{name} {metavar}".strip(), "help": text, "default": default if is_plain else ""}
         )
@@ -249,7 +253,7 @@ def print_recipe_help(name: str, command: str) -> None:
     shown = {name: RESOURCE_OPTIONS[name] for name in _SHOWN_RESOURCES}
     print_rows([(f"--{flag} {option.metavar}", option.help) for flag, option in shown.items()])
     print_heading("Every recipe")
-    print_rows(_COMMON_OPTIONS)
+    print_rows([*_COMMON_OPTIONS, *(_RUN_OPTIONS if command == "run" else ())])
     print(f"\n`tokenmill {command} --help` lists the other options of the command.")
     print(f"`tokenmill fields {shlex.quote(name)} JOB` lists every key; each also works as a flag.")
 

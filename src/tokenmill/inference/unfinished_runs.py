@@ -9,7 +9,13 @@ from tokenmill.checkpoint_index import INDEX_NAME, list_steps, step_folder
 from tokenmill.errors import InputError
 from tokenmill.executors.run_state import job_status
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.reading import driver_of, find_replaced_folders, folders_of, skip_if_damaged
+from tokenmill.run_folder.reading import (
+    driver_of,
+    find_replaced_folders,
+    folders_of,
+    list_sibling_folders,
+    skip_if_damaged,
+)
 
 __all__: list[str] = []
 
@@ -39,8 +45,9 @@ def refuse_unfinished_training(run: str, place: str, job: str = "") -> None:
             _, step, root = max(saved)  # not the highest step, which may be another model's
             note = ", with earlier options"
         else:
+            _refuse_earlier_result(run, place, name, current)
             continue
-        fix = f"tokenmill {'status' if may_be_running(run, current) else 'resume'} {shlex.quote(run)}"
+        fix = _name_next_command(run, current)
         # The checkpoints of an alignment job hold only what it needs to resume, such as its adapters.
         if not (current.job.kind.is_built_in and current.job.kind.is_tuning):
             fix = f"name that checkpoint as the model: {shlex.quote(step_folder(root, step))}; or {fix}"
@@ -50,6 +57,32 @@ def refuse_unfinished_training(run: str, place: str, job: str = "") -> None:
             expected="the result of a complete training",
             got=f"its checkpoint of step {step:,}{note}",
             fix=fix,
+        )
+
+
+def _name_next_command(run: str, folder: JobFolder) -> str:
+    return f"tokenmill {'status' if may_be_running(run, folder) else 'resume'} {shlex.quote(run)}"
+
+
+def _refuse_earlier_result(run: str, place: str, name: str, current: JobFolder) -> None:
+    """Name the newest model that a job has finished with other options; do nothing if there is none."""
+    found = []
+    for folder in list_sibling_folders(current.url):
+        with skip_if_damaged(folder.url):
+            outputs = (folder.manifest() or {}).get("outputs", ())
+            path = next((each["path"] for each in outputs if each["name"] == f"checkpoint/{INDEX_NAME}"), "")
+            if path and not is_untrained(folder) and storage.exists(folder.at(path)):
+                url = folder.at(path.rpartition("/")[0])
+                found.append((_read_saving_time(folder, url), url))
+    if found:
+        model = shlex.quote(max(found)[1])
+        raise InputError(
+            f"the training {name} is not complete",
+            where=place,
+            expected="the result of a complete training",
+            got="only the model that it finished with earlier options",
+            fix=f"name that model, as in: tokenmill generate {model} 'Once upon a time'; "
+            f"or {_name_next_command(run, current)}",
         )
 
 

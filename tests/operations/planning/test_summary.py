@@ -245,6 +245,21 @@ def bytes_in(folder: str) -> int:
 
 
 @pytest.mark.usefixtures("fake_slurm")
+@pytest.mark.parametrize("minutes", [5, 10])
+def test_no_end_is_promised_beyond_the_time_limit(minutes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ClusterFacts, "partitions", {"short": {"Default": "YES", "MaxTime": "00:05:00"}})
+    monkeypatch.setattr("tokenmill.api.driving.drive_run", lambda *_: None)
+    monkeypatch.setattr("tokenmill.backends.controllers.report_obstacles", lambda *_: None)
+    monkeypatch.setattr("tokenmill.backends.slurm.controller._awaited_ids", lambda *_: ["7"])
+    monkeypatch.setattr("tokenmill.backends.slurm.controller._has_pending_gate", lambda *_: True)
+    write_recipe(["a", "b"])
+    said = CliRunner().invoke(app, ["run", *DATA, "-p", "short", f"--time={minutes}", "--detach"]).stderr
+    assert ("give --time 5 or another --partition" in said) == (minutes > 5)
+    assert ("continues to its end" in said) == (minutes == 5)
+    assert ("tokenmill status" in said.splitlines()[-1]) == (minutes > 5)
+
+
+@pytest.mark.usefixtures("fake_slurm")
 def test_a_time_beyond_the_partition_would_stop_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ClusterFacts, "partitions", {"short": {"Default": "YES", "MaxTime": "00:05:00"}})
     monkeypatch.setattr("tokenmill.api.driving.drive_run", lambda *_: None)

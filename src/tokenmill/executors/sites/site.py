@@ -197,6 +197,11 @@ class Site:
                 what = "a controller is one process on the host, without GPUs"
                 raise ConfigError(what, where=f"controllers.{key}", fix="move it to cpu_jobs or gpu_jobs")
 
+    @property
+    def is_default(self) -> bool:
+        """Whether this stands for SLURM without a site file, so that a fix must name options."""
+        return self.name == "default"
+
     def for_job(self, resources: Resources) -> "Site":
         """Return the flat site of a job, whose top-level values are those of the job's sections.
 

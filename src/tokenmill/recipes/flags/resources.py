@@ -6,7 +6,7 @@ the jobs that run a model; without those, all jobs. ``--job`` names others.
 
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -22,6 +22,7 @@ __all__: list[str] = []
 _GPU_COUNTS = ("gpus", "gpus-per-node", "gpus-per-task")
 _COUNTS = (*_GPU_COUNTS, "nodes", "ntasks", "ntasks-per-node")
 _MEMORIES = ("mem", "mem-per-gpu", "mem-per-cpu")
+_MAX_TASKS_ON_UNKNOWN_NODE = 8
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,7 +35,11 @@ class NodeFacts:
 
 
 def translate_resources(
-    outline: RecipeOutline, flags: Mapping[str, TypedFlag], named: Sequence[str], nodes: NodeFacts
+    outline: RecipeOutline,
+    flags: Mapping[str, TypedFlag],
+    named: Sequence[str],
+    nodes: NodeFacts,
+    note: Callable[[str], object],
 ) -> list[Override]:
     """Return the overrides for flags by their standard names, and for the jobs that ``--job`` has named.
 
@@ -63,6 +68,9 @@ def translate_resources(
         if isinstance(job.get("resources"), str) and not named:
             continue  # a reference, which follows the job that it copies
         counts = request.translate_counts(job) if name in counted else {}
+        if tasks := request.count_tasks_on_one_node(job, counts):
+            counts["tasks_per_node"] = tasks
+            note(f"job {name}: its {tasks} tasks share the memory of --mem, as with --nodes 1")
         changes = request.translate_limits(job, counts)
         if job.get("layout") != "gang":
             counts.pop("tasks_per_node", 0)  # SLURM places the tasks of an array wherever there is room
@@ -72,6 +80,24 @@ def translate_resources(
         if changes:
             overrides.append(Override.from_value(f"jobs.{name}.resources+", changes))
     return overrides
+
+
+def describe_resized_gangs(before: RecipeOutline, after: RecipeOutline, nodes: NodeFacts) -> list[str]:
+    """Say what becomes of the memory and the nodes of each gang that gets another number of tasks."""
+    notes = []
+    for name, job in after.jobs.items():
+        old = _read_numbers(before.jobs.get(name, {}))
+        new = _read_numbers(job)
+        if job.get("layout") != "gang" or old.get("tasks") == new.get("tasks"):
+            continue
+        parts = []
+        if (size := old.get("memory_bytes")) and size == new.get("memory_bytes"):
+            parts.append(f"the memory per task stays at {size / 2**30:.4g}G (--mem changes it)")
+        if old.get("tasks_per_node") and not new.get("tasks_per_node") and not nodes.is_one_machine:
+            parts.append("the nodes are now chosen for you (--nodes sets their number)")
+        if parts:
+            notes.append(f"job {name}: {'; '.join(parts)}")
+    return notes
 
 
 def _find_model_jobs(outline: RecipeOutline) -> list[str]:
@@ -213,6 +239,18 @@ class _Request:
         else:
             fix = "add --ntasks-per-node 64 with your number of cores"
         raise self.refuse("--nodes does not say how much of each node to use", fix)
+
+    def count_tasks_on_one_node(self, job: Mapping[str, Any], counts: Mapping[str, int]) -> int:
+        """Return the tasks of a small gang for which ``--mem`` implies ``--nodes 1``; 0 for other jobs."""
+        now = {**_read_numbers(job), **counts}
+        if "mem" not in self.flags or job.get("layout") != "gang" or self.nodes.is_one_machine:
+            return 0
+        if now.get("tasks_per_node") or (now.get("gpus") and self.nodes.gpus_per_node):
+            return 0
+        tasks = now.get("tasks", 0)
+        if not now.get("gpus") and 0 < self.nodes.cores_per_node < tasks * (self.cpus or now.get("cpus", 1)):
+            return 0
+        return tasks if 1 < tasks <= _MAX_TASKS_ON_UNKNOWN_NODE else 0
 
     def translate_limits(self, job: Mapping[str, Any], counts: Mapping[str, int]) -> dict[str, int]:
         """Return the cores, the time and the memory of a job's tasks, as far as the flags change them."""

@@ -20,7 +20,7 @@ from tokenmill.recipes.flags.built_in import describe_built_in
 from tokenmill.recipes.flags.computed import PER_DEVICE, TOKEN_COUNT, compute_flags, is_computed, read_tokens
 from tokenmill.recipes.flags.declared import list_flags, name_input_flags, read_options
 from tokenmill.recipes.flags.lists import format_rewards, split_paths
-from tokenmill.recipes.flags.resources import NodeFacts, translate_resources
+from tokenmill.recipes.flags.resources import NodeFacts, describe_resized_gangs, translate_resources
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.keys.options import OptionKey
 from tokenmill.recipes.keys.outline import RecipeOutline, read_mapping
@@ -105,9 +105,16 @@ def translate_flags(
     # These come later, since --tp decides how many GPUs a task of an inference job has.
     with translator.collecting_errors():
         later = expand_overrides(preview_overrides(values, overrides), later)
-        overrides += translate_resources(translator.preview([*overrides, *later]), resources, jobs, nodes)
+        overrides += translate_resources(
+            translator.preview([*overrides, *later]), resources, jobs, nodes, note
+        )
         overrides = translator.add_computed(overrides, others, jobs, later)
     translator.raise_errors(command)
+    if resources and "resume" in command[1:2]:
+        for text in describe_resized_gangs(
+            translator.outline, translator.preview([*overrides, *later]), nodes
+        ):
+            note(text)
     if "output-format" in others and "output-format" not in translator.declared:
         changed = translator.preview([*overrides, *later]).jobs.values()
         if any(read_mapping(job, "config").get("format") == "openai" for job in changed):

@@ -1,6 +1,5 @@
 """Token shards as inputs of a pretraining: a run's folder gives them, with held-out shards and vocabulary."""
 
-import logging
 import re
 import shlex
 from collections.abc import Mapping
@@ -13,6 +12,7 @@ from tokenmill.listing.locations import list_input
 from tokenmill.listing.options import split_options
 from tokenmill.recipes.draft import RecipeDraft, is_shipped, paths_of
 from tokenmill.recipes.overrides import find_job_overrides
+from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.files.marks import refuse_released
 from tokenmill.run_folder.jobs.sources import files_of_port
 from tokenmill.run_folder.reading import folders_of
@@ -23,7 +23,6 @@ _DOCUMENT_FILE = re.compile(
     r"\.(jsonl|json(?=\.)|ndjson|csv|tsv|parquet|arrow|txt|md|pdf|html?|xlsx|warc|wet)(\.(gz|zst|bz2|xz))?$"
 )
 """A plain ``.json`` does not count, since it may be the tokenizer that is given beside foreign shards."""
-_log = logging.getLogger("tokenmill.driver")
 
 
 def use_shards_of_runs(draft: RecipeDraft) -> RecipeDraft:
@@ -120,9 +119,9 @@ def _fit_vocabulary(draft: RecipeDraft, job: str, shards: str) -> RecipeDraft:
     size = _read_vocab_size(shards)
     if size in (0, wanted):
         return draft
-    _log.warning(
-        "job %s: the model gets the vocabulary of the token shards, %d tokens, in place of the recipe's %s",
-        *(job, size, wanted),
+    warn_once(  # resume loads the recipe with and without its changes
+        f"job {job}: the model gets the vocabulary of the token shards, {size} tokens, "
+        f"in place of the recipe's {wanted}"
     )
     return draft.with_job(job, {**draft.jobs[job], "config": {**draft.jobs[job]["config"], "vocab_size": 0}})
 

@@ -346,7 +346,11 @@ RESOURCE_OPTIONS: Mapping[str, StandardOption] = {
     "ntasks-per-node": StandardOption("N", "Tasks on each node."),
     "cpus-per-task": StandardOption("N", "Cores of each task.", aliases="c cpus"),
     "gpus-per-task": StandardOption("N", "GPUs of each task."),
-    "mem": StandardOption("SIZE", "Memory on each node, such as 64G.", aliases="memory"),
+    "mem": StandardOption(
+        "SIZE",
+        "Memory per node, such as 64G; in a data job, per worker unless you give --nodes.",
+        aliases="memory",
+    ),
     "mem-per-gpu": StandardOption("SIZE", "Memory for each GPU."),
     "mem-per-cpu": StandardOption("SIZE", "Memory for each core."),
     "time": StandardOption(

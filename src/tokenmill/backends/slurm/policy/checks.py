@@ -142,6 +142,8 @@ def _compare(part: TresRequest, parts: Sequence[TresRequest], place: UserLimits)
 def _describe_fix(job: Job, excess: _Excess, site: Site, cluster: ClusterFacts) -> str:
     limit = excess.limit
     elsewhere = f"name another partition, qos or account in site {site.name}"
+    if site.is_default:
+        elsewhere = "give another --partition, --qos or --account"
     if limit.kind == "budget":
         return f"the run waits when they run out; ask the administrators for more, or {elsewhere}"
     if not limit.value:

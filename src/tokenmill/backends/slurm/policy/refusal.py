@@ -69,6 +69,8 @@ def find_gpu_problem(job: Job, site: Site, cluster: ClusterFacts) -> LimitProble
             continue
         where = f"partition {named}" if named else "the cluster"
         fix = f"name a partition or a cluster with GPUs in site {site.name}"
+        if site.is_default:
+            fix = "give a --partition with GPUs"
         if not job.resources.parts:
             fix += f", or run it on CPUs: --set jobs.{job.name}.resources.gpus=0"
         return LimitProblem(
@@ -98,9 +100,10 @@ def find_width_problem(job: Job, site: Site, cluster: ClusterFacts) -> LimitProb
         setting = "the flag nodes"
     elif resources.spare_nodes:
         setting += " or spare_nodes"
+    elsewhere = "--partition" if site.is_default else f"partition in site {site.name}"
     return LimitProblem(
         text=f"{job.name}: it asks for {request.tres['node']:g} nodes, but partition "
         f"{','.join(request.places)} has {num_nodes} of that kind",
-        fix=f"lower {setting}, or name another partition in site {site.name}",
+        fix=f"lower {setting}, or name another {elsewhere}",
         is_final=False,  # sinfo may hide nodes, as those of a cloud that are powered down
     )

@@ -143,6 +143,8 @@ def _describe_fix(names: Sequence[str], seconds: int, site: Site) -> str:
     # The site's flag replaces a job's own time. It also reaches the jobs that the loader adds, such as
     # import-model, which --set does not know.
     has_flag = any("time" in each.flags for each in site.job_sites())
+    if site.is_default and not has_flag:
+        return f"give --time {seconds // 60} or another --partition (--job NAME chooses the jobs for --time)"
     if has_flag or len(names) > _MAX_OVERRIDES or any("-" in name for name in names):
         return f'write flags: {{time: "{seconds // 60}"}} or another partition in site {site.name}'
     return " ".join(f"--set {shlex.quote(f'jobs.{name}.resources.time_seconds={seconds}')}" for name in names)
