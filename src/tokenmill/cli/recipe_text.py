@@ -44,8 +44,6 @@ _PROSE_PART = re.compile(rf"--[\w-]+ (?!-){_SHELL_WORD}|\S+")
 _COMMAND_PART = re.compile(rf"(?:--[\w-]+ (?!-))?{_SHELL_WORD}")
 """An option with its value: lines break between such parts only."""
 _SHOWN_RESOURCES = ("gpus", "nodes", "gpus-per-node", "ntasks", "cpus-per-task", "mem", "time")
-_DOCUMENT_ENTRIES = (".data.pipeline.run", ".minhash.run_filter", ".inference.batch.job.run")
-"""Entries that write documents, by name, since the help imports none."""
 _OUTPUT_OPTIONS = (("--output FILE", "Also write the documents into one .jsonl or .parquet file."),)
 _COMMON_OPTIONS = (
     ("--partition NAME", "Submit to SLURM; also --account, --qos and --constraint."),
@@ -246,7 +244,7 @@ def print_recipe_help(name: str, command: str) -> None:
     print_heading("Example")
     print_command(about["command"].replace("tokenmill run ", f"tokenmill {command} ", 1), "  ")
     _print_flags(about)
-    if about["jobs"] and about["jobs"][-1]["entry"].endswith(_DOCUMENT_ENTRIES):
+    if about["jobs"] and _has_writer(about["file"], about["jobs"][-1]["name"]):
         print_heading("Result")
         print_rows(_OUTPUT_OPTIONS)
     print_heading("Resources, as in sbatch")
@@ -256,6 +254,12 @@ def print_recipe_help(name: str, command: str) -> None:
     print_rows([*_COMMON_OPTIONS, *(_RUN_OPTIONS if command == "run" else ())])
     print(f"\n`tokenmill {command} --help` lists the other options of the command.")
     print(f"`tokenmill fields {shlex.quote(name)} JOB` lists every key; each also works as a flag.")
+
+
+def _has_writer(url: str, job: str) -> bool:
+    """Return whether a job has the options of a writer of documents."""
+    keys = list_recipe_keys(load_schema("recipe"), config.load_yaml(url).mapping)
+    return any(key.name == f"jobs.{job}.config.writer.format" for key in keys)
 
 
 def _print_flags(about: Mapping[str, Any]) -> None:
