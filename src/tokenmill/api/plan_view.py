@@ -157,11 +157,7 @@ def show_plan(
         ConfigError: a job cannot run with its parallel layout.
     """
     view = view or PlanView()
-    # The summary follows at once if it is printed, so these need not be printed before it too.
-    warn = view.warn if output.quiet or output.json else view.warnings.append
-    for line in find_site_conflicts(recipe, run_dir, executor):
-        warn(line)
-    _check_settings(recipe, run_dir, executor, view)
+    _check_settings(recipe, run_dir, executor, view, output)
     previews = preview_recipe(recipe, run_dir, executor)
     skipped = {preview.name for preview in previews if preview.state == "complete"}
     predicted = estimate_jobs(recipe, hardware, skipped, run_dir)
@@ -232,8 +228,12 @@ def _print_sweep_and_budget(recipe: Recipe) -> None:
         print_budget(asdict(recipe.budget))
 
 
-def _check_settings(recipe: Recipe, run_dir: str, executor: Executor, view: PlanView) -> None:
-    """Check the settings of the trackers and of the network."""
+def _check_settings(recipe: Recipe, run_dir: str, executor: Executor, view: PlanView, output: Output) -> None:
+    """Check the settings of the site, of the trackers and of the network."""
+    # The summary follows at once if it is printed, so these need not be printed before it too.
+    warn = view.warn if output.quiet or output.json else view.warnings.append
+    for line in find_site_conflicts(recipe, run_dir, executor):
+        warn(line)
     with_tracking(recipe, site_of(executor), run_dir, view.warn)
     if counter := ExecutorAdapter(executor).node_counter:
         warn_of_sockets(recipe, site_of(executor), counter.count_nodes, is_queued=executor.queues)
