@@ -104,7 +104,8 @@ def test_every_extra_but_five_is_in_the_larger_one(checkout: Path) -> None:
     run(checkout, "--all")
     extras = installs(checkout)[0].partition("[")[2].rstrip("]").split(",")
     in_dev = {"test", "harness", "encoders", "transformers"}  # as far as the tests need them
-    assert {*extras, "all", "remote", "spacy", *in_dev} == set(project["optional-dependencies"])
+    bundles = {"all", "standard"}  # these only name other extras
+    assert {*extras, *bundles, "remote", "spacy", *in_dev} == set(project["optional-dependencies"])
 
 
 def test_the_pins_satisfy_the_project_and_only_tokenizers_has_an_upper_bound() -> None:
