@@ -121,7 +121,7 @@ def describe_recipe(name: str, *, has_members: bool = True) -> dict[str, Any]:
 
 
 def _describe_options(values: config.Values) -> list[dict[str, str]]:
-    """Return the declared options, each with its default if that can be told without importing an entry."""
+    """Return the declared options, each with its default if that is known without importing an entry."""
     declared = read_options(values)
     keys = list_recipe_keys(load_schema("recipe"), values.mapping) if declared else []
     is_sized = any(key.name.endswith(".inputs.size") for key in keys)  # its defaults are chosen at run time

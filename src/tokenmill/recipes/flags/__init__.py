@@ -6,7 +6,7 @@ Only the overrides are saved with a run, so nothing after this package knows of 
     declared      the section ``options``, and the flags that the help and completion list
     resources     the flags of sbatch
     built_in      flags that ask for what always happens
-    computed      flags from which the values of others follow
+    computed      flags that determine other flags' values
     lists         several paths or rewards in one flag, with their weights
     translation   from flags to overrides
 """
