@@ -1,17 +1,18 @@
 """The flags of a recipe give the jobs that ``--set`` gives, or an error with what to type."""
 
+import functools
 import json
 import shlex
 import sys
 
 import pytest
+from typer.main import get_command
 from typer.testing import CliRunner
 
 import tokenmill
 from tokenmill import config, recipes
 from tokenmill.api.placement import PlacementOptions, load_placed_site
 from tokenmill.cli import app
-from tokenmill.cli.recipe_flags import split_words
 from tokenmill.editing.completion import complete
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.flags.declared import read_options
@@ -44,8 +45,20 @@ def read_values(name):
     return config.load_yaml(recipes.find_recipe(name))
 
 
+@functools.cache
+def find_run_command():
+    return get_command(app).get_command(None, "run")
+
+
+def split_words(words):
+    command = find_run_command()
+    context = command.context_class(command)
+    command.read_line(context, words)
+    return context.meta["line"]
+
+
 def translate(line, nodes=CLUSTER):
-    split = split_words(shlex.split(line), {"--detach": False})
+    split = split_words(shlex.split(line))
     [name] = split.arguments
     return name, translate_flags(read_values(name), split.flags, nodes, split.own_options)
 
@@ -167,7 +180,6 @@ REFUSED = {
     "sft --nodes 2 --gpus 5": "do not fill",
     "sft -N 2 --gpus-per-node 8 --gpus 8": "do not fill",
     "sft --gpus-per-node 8 --ntasks-per-node 1": "leave --ntasks-per-node out",
-    "sft --gres gpu:a100:4": "gpu_type='a100'",
     "sft --gpus many": "not a count",
     "sft --mem 0": "give an amount",
     "sft --mem 1G --mem-per-cpu 1G": "two ways",
@@ -206,7 +218,6 @@ REFUSED = {
     "llama-8b --model gpt2": "run continue-pretraining",
     "rlhf --lr 1e-4": "--job sft",
     "tokens --gpus 2": "--ntasks N",
-    "lora --data a": "tokenmill run sft --lora",
 }
 
 
@@ -269,7 +280,7 @@ def test_every_declared_option_has_a_key_and_every_standard_option_a_recipe():
     ],
 )
 def test_a_shorthand_is_a_recipe_with_flags(words, recipe, flags, folder):
-    line = split_words(words.split(), {"--run-dir": True, "--sweep": True})
+    line = split_words(words.split())
     assert (line.own_words, list(map(str, line.flags))) == ([recipe], flags)
     assert line.choose_run_dir(recipe, None) == folder
 
@@ -315,7 +326,7 @@ def test_the_memory_of_a_small_gang_is_that_of_one_node(count):
 def test_resume_says_what_becomes_of_memory_and_nodes(line, expected):
     values = preview_overrides(read_values("sft"), translate("sft --ntasks 2 --nodes 1 --mem 6G")[1])
     notes = []
-    flags = split_words(line.split(), {}).flags
+    flags = split_words(line.split()).flags
     translate_flags(values, flags, NodeFacts(), note=notes.append, command=["tokenmill", "resume", "run"])
     phrases = ("stays at 3G", "now chosen", "as with --nodes 1")
     assert [each for each in phrases if each in " ".join(notes)] == expected
@@ -330,7 +341,7 @@ def test_the_help_has_the_options_of_its_command_and_no_unset_default():
 
 
 def test_the_memory_of_a_node_is_divided_among_the_tasks_of_a_set():
-    flags = split_words(["sft", "--mem", "8G"], {}).flags
+    flags = split_words(["sft", "--mem", "8G"]).flags
     nodes = NodeFacts(is_one_machine=True)
     [override] = translate_flags(read_values("sft"), flags, nodes, later=["sft.tasks=4"])
     assert override.value["memory_bytes"] == 2 * GIB
@@ -346,7 +357,7 @@ def test_no_exclusive_overrides_a_site(project):
 
 
 def test_an_output_dir_is_a_folder_whatever_its_ending():
-    line = split_words(["sft", "--output_dir", "qwen.lora"], {"--run-dir": True})
+    line = split_words(["sft", "--output_dir", "qwen.lora"])
     assert line.own_words == ["sft", "--run-dir", "qwen.lora"]
 
 
@@ -545,3 +556,68 @@ ANSWERS = {
 def test_a_guess_is_answered_once(line):
     output = CliRunner().invoke(app, ["run", *line.split(), "--dry-run"]).output
     assert output.replace(" --dry-run", "").count(ANSWERS[line]) == 1, output
+
+
+@pytest.mark.parametrize(
+    ("typed", "own", "flags"),
+    [
+        ("--data a b --dry_run true -N2 lr=1e-4", "--dry-run", ["--data a b", "-N 2", "--lr 1e-4"]),
+        ("--exclusive false --detach False --lr 1", "--no-exclusive", ["--lr 1"]),
+        ("-json -qos low -pa_b --set a=b account=c", "--json --qos low -p a_b --set a=b --account c", []),
+    ],
+)
+def test_words_are_divided_between_command_and_recipe(typed, own, flags):
+    line = split_words(["sft", *typed.split()])
+    assert (line.own_words, list(map(str, line.flags))) == (["sft", *own.split()], flags)
+
+
+@pytest.mark.parametrize(
+    ("site", "typed", "count"),
+    [
+        ('flags: {mem: ""}', "--mem 8G", 1),
+        ('flags: {mem: "0"}', "--mem-per-cpu 8G", 1),
+        ("flags: {mem: 4G}", "--mem 8G", 1),
+        ('flags: {cpus_per_task: "4"}', "-c 1", 1),
+        ('flags: {cpus_per_task: "1"}', "-c 1", 0),
+        ('flags: {time: ""}', "--time 60", 1),
+        ('flags: {mem: ""}', "--time 60", 0),
+        ('gpu_jobs: {flags: {mem: "0"}}', "--mem 8G", 0),
+    ],
+)
+def test_a_site_that_overrules_a_typed_resource_is_named_once(project, site, typed, count):
+    (project / "site.yaml").write_text(site)
+    assert invoke(f"plan own.yaml --data a.jsonl --site site.yaml {typed}").count("the flag `") == count
+
+
+@pytest.mark.parametrize("options", [{"executor": "slurm"}, {"partition": "short"}])
+def test_a_site_file_may_be_called_default(project, options):
+    (project / "default.yaml").write_text("account: lab")
+    for file in ("", "default.yaml"):
+        site = load_placed_site(PlacementOptions(site=file, **options))
+        assert {each.is_default for each in (site, site.for_controller(), *site.job_sites())} == {not file}
+
+
+def test_the_path_of_a_reward_is_answered_with_its_module(project):
+    with pytest.raises(ConfigError) as caught:
+        translate("grpo --reward ./sub/mine.py:score")
+    assert caught.value.fix.startswith(f"export PYTHONPATH={project}/sub$")
+    assert caught.value.fix.endswith("--reward mine:score")
+
+
+def test_the_folder_of_an_output_file_is_checked_before_the_run(project, monkeypatch):
+    monkeypatch.setenv("HERE", str(project))
+    assert "exists already" in invoke("plan own.yaml --data a.jsonl -o $HERE/a.jsonl", 1)
+    assert "is no folder" in invoke("plan own.yaml --data a.jsonl -o a.jsonl/all.jsonl", 1)
+
+
+@pytest.mark.usefixtures("project")
+def test_a_dependency_offers_no_command_that_cannot_work():
+    assert "try `sbatch" not in invoke("run own.yaml -p x --dependency afterok:3 -o all.jsonl", 2)
+
+
+@pytest.mark.usefixtures("project")
+def test_python_refuses_what_only_a_command_rewrites():
+    with pytest.raises(ConfigError, match="gpu_type='a100'"):
+        tokenmill.plan("sft", "run", gres="gpu:a100:4")
+    with pytest.raises(ConfigError, match="tokenmill run sft --lora"):
+        tokenmill.plan("lora", "run", data="a")

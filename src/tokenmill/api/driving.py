@@ -59,6 +59,7 @@ from tokenmill.backends.torchrun import TorchrunExecutor
 from tokenmill.errors import ConfigError, FixScope, JobError, StorageError
 from tokenmill.executors import worker
 from tokenmill.executors.adapter import ExecutorAdapter
+from tokenmill.executors.capabilities import Promise
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.polling import RunObserver
 from tokenmill.executors.control.trust import confirm_run
@@ -330,15 +331,16 @@ def _warn_of_signed_inputs(recipe: Recipe, run_dir: str) -> None:
 
 def leave_run(run_dir: str, controller: str, executor: Executor, *, exceeds_limits: bool = False) -> None:
     """Queue the job that continues a run whose driver has detached."""
-    promise = "the run continues to its end:"
+    sentence = ""
     if controller == "process":
         sentence = leave_gate(run_dir, executor)
-    else:
-        job_id = hand_over(run_dir, controller, executor)
-        sentence = f"{promise} its controller is SLURM job {job_id}" if job_id else ""
-    if exceeds_limits and sentence.startswith(promise):
-        sentence = sentence.replace(promise, "the jobs that exceed a limit may never start;")
-        sentence += f". Check with: tokenmill status {shlex.quote(run_dir)}"
+    elif job_id := hand_over(run_dir, controller, executor):
+        sentence = Promise(f"the run continues to its end: its controller is SLURM job {job_id}")
+    if exceeds_limits and isinstance(sentence, Promise):
+        sentence = (
+            "the run is queued, but the jobs that exceed a limit may never start. "
+            f"Check with: tokenmill status {shlex.quote(run_dir)}"
+        )
     if sentence:
         print(sentence, file=sys.stderr)
 

@@ -9,10 +9,14 @@ from tokenmill import config, system
 from tokenmill.api.options import Output, print_warning
 from tokenmill.api.placement import PlacementOptions, make_executor, site_of
 from tokenmill.differences import flatten
+from tokenmill.executors.adapter import ExecutorAdapter
+from tokenmill.executors.sites.conflicts import find_overruling_flag
+from tokenmill.executors.sites.site import Site
 from tokenmill.recipes.flags.resources import NodeFacts
 from tokenmill.recipes.flags.translation import translate_flags
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.keys.outline import read_mapping
+from tokenmill.recipes.keys.short import preview_overrides
 from tokenmill.recipes.keys.standard import RESOURCE_OPTIONS, find_standard_name
 from tokenmill.run_folder.jobs.job import Resources
 
@@ -35,9 +39,11 @@ def resolve_flags(
     """
     names = {find_standard_name(flag.name) for flag in flags}
     nodes = NodeFacts()
+    submitting_site = None
     if names & RESOURCE_OPTIONS.keys():
         executor = make_executor(placement, only_look=True)
         site = site_of(executor)
+        submitting_site = site if ExecutorAdapter(executor).limit_policy else None
         nodes = NodeFacts(
             cores_per_node=site.for_job(Resources()).cores_per_node,
             gpus_per_node=site.for_job(Resources(gpus=1)).gpus_per_node,
@@ -53,6 +59,8 @@ def resolve_flags(
     overrides = translate_flags(values, flags, nodes, own, note=notes.append, command=command, later=later)
     for note in notes:
         print_note(note)
+    if submitting_site:
+        _warn_of_overruled(flags, values, overrides, submitting_site)
     has_gpu_budget = any(each.key == "budget.gpus" and each.value for each in overrides)
     if (
         has_gpu_budget
@@ -61,6 +69,21 @@ def resolve_flags(
     ):
         overrides.insert(0, config.Override.from_value("budget.hardware", placement.hardware_name))
     return overrides
+
+
+def _warn_of_overruled(
+    flags: Sequence[TypedFlag], values: config.Values, overrides: Sequence[config.Override], site: Site
+) -> None:
+    jobs = read_mapping(preview_overrides(values, overrides).mapping, "jobs")
+    changed = {each.path[1] for each in overrides if each.path[2:3] == ("resources",)}
+    requests = [read_mapping(job, "resources") for name, job in jobs.items() if name in changed]
+    for flag in flags:
+        found = {find_overruling_flag(find_standard_name(flag.name), each, site) for each in requests}
+        for winner in sorted(found - {""}):
+            print_warning(
+                f"warning: the flag `{winner}` of site {site.name} replaces {flag} in the request to SLURM. "
+                "To let jobs have what they ask for, remove it from `flags` in the site's file"
+            )
 
 
 def print_note(text: str) -> None:

@@ -2,6 +2,7 @@
 
 import os
 import shlex
+from pathlib import Path
 
 from tokenmill import config, storage
 from tokenmill.api.documents import read_documents
@@ -39,6 +40,11 @@ def check_output_file(recipe: Recipe, run_dir: str, path: str, *, is_detached: b
         raise ConfigError("this format cannot be written", where=where, expected=", ".join(_FORMATS), fix=fix)
     if storage.exists(path):
         raise ConfigError("the file exists already", where=where, fix="delete it, or choose another name")
+    if storage.is_local(path):
+        folder = next(each for each in Path(storage.absolute(path)).parents if os.path.exists(each))
+        if not (folder.is_dir() and os.access(folder, os.W_OK)):
+            fix = f"--output {shlex.quote(f'~/{os.path.basename(path)}')}"
+            raise ConfigError(f"{folder} is no folder that you can write to", where=where, fix=fix)
     if is_detached:
         fix = f"leave it out now; later, repeat the command with {where} and without --detach or --controller"
         raise ConfigError("only a command that waits for the run can write the file", where=where, fix=fix)

@@ -26,7 +26,7 @@ from tokenmill.executors.frozen.snapshot import lacks_module
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.sites import command_line
 from tokenmill.executors.sites.conflicts import describe_older_reading
-from tokenmill.executors.sites.site import Site, site_file_values
+from tokenmill.executors.sites.site import DefaultSite, Site, site_file_values
 from tokenmill.executors.sites.user_settings import with_user_settings
 from tokenmill.executors.worker import redactor
 from tokenmill.inputs.named_files import load_hardware, named_files
@@ -275,7 +275,7 @@ def load_placed_site(placement: PlacementOptions) -> Site | None:
     if placement.site:
         site = recipes.load_site(placement.site)
     else:  # packages of `module load` or pip's --target are not frozen with the user's own modules
-        site = Site(name="default", environment=("PYTHONPATH",))
+        site = DefaultSite(name="default", environment=("PYTHONPATH",))
     return command_line.with_options(site, _select_set_options(placement))
 
 

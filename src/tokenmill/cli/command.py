@@ -92,12 +92,16 @@ class TokenmillCommand(TyperCommand):
         name = self.name or ""
         return f"evaluate {name}" if f"evaluate {name}" in EXAMPLES else name.removesuffix("-models")
 
+    def read_line(self, ctx: Any, args: list[str]) -> CommandLine:
+        """Match the words with the command's parameters."""
+        return CommandLine(self.full_name, self.get_params(ctx), args)
+
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Rewrite the words as the command declares them, and parse those."""
         if not ctx.info_name and ctx.parent:  # a group's default command takes its place in the usage line
             ctx.info_name = ctx.parent.info_name
             ctx.parent = ctx.parent.parent
-        line = CommandLine(self.full_name, self.get_params(ctx), args)
+        line = self.read_line(ctx, args)
         ctx.meta[_LINE_KEY] = line
         if line.has("--help", "-h"):
             return super().parse_args(ctx, ["--help"])

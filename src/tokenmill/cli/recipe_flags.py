@@ -3,7 +3,7 @@
 import os
 import re
 import shlex
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -15,8 +15,9 @@ from tokenmill.api.flags import print_note, resolve_flags
 from tokenmill.api.options import print_warning
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.cli.command import TokenmillCommand, choose_run_dir, command, refuse_usage, show_errors
-from tokenmill.cli.parsing.words import find_other_names, is_argument
+from tokenmill.cli.parsing.words import CommandLine, find_other_names, is_argument
 from tokenmill.cli.recipe_text import print_recipe_help
+from tokenmill.inputs.shell_paths import expand_local_path
 from tokenmill.recipes.flags.resources import split_gpu_type
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.keys.standard import ALL_OPTIONS, find_standard_name
@@ -44,6 +45,8 @@ class SplitLine:
     flags: list[TypedFlag] = field(default_factory=list)
     arguments: list[str] = field(default_factory=list)
     own_options: tuple[str, ...] = ()
+    switches: tuple[str, ...] = ()
+    """The command's own options that take no value."""
     log_file: str = ""
     """A value of ``--output`` that is meant as for sbatch, and not as the run folder."""
     output_file: str = ""
@@ -70,6 +73,7 @@ class SplitLine:
         if self.output_file:
             from tokenmill.api.output_file import check_output_file  # deferred: it imports all readers
 
+            self.output_file = expand_local_path(self.output_file, "--output")
             check_output_file(recipe, run_dir, self.output_file, is_detached=is_detached)
 
     def set_output_file(self, path: str) -> None:
@@ -78,14 +82,59 @@ class SplitLine:
             print_warning("warning: --output is given more than once, and only its last value is used")
         self.output_file = path
 
-    def add_flag(self, flag: TypedFlag) -> None:
-        """Add a flag, or the parts of it that are not for the command itself."""
+    def take(self, words: list[str]) -> bool:
+        """Remove a flag of the recipe from the start of the words, as ``CommandLine`` asks.
+
+        A flag takes all words up to the next option, so that the shell may expand ``--data *.jsonl``.
+        """
+        word = words[0]
+        if word == "--":
+            self.arguments += words[1:]
+            return False
+        name = word[1:].partition("=")[0].replace("_", "-")
+        if re.match(r"-\w\w", word) and (find_standard_name(name) or f"--{name}" in self.own_options):
+            word = f"-{word}"  # vLLM's -tp is not sbatch's -t with the value p
+        match = _OPTION.fullmatch(word) or (_ASSIGNMENT.fullmatch(word) if self.arguments else None)
+        if not match:
+            words[0] = _add_argument(self, word)
+            return False
+        del words[0]
+        name, *attached = [part for part in match.groups() if part is not None]
+        flag = TypedFlag(name, tuple(attached))
+        option = flag.option.replace("_", "-")
+        if option in _RUN_DIR_NAMES and "--run-dir" in self.own_options:
+            self.log_file = next(filter(_LOG_FILE.search, attached or words[:1]), self.log_file)
+            if not option.endswith("-dir") and any(map(_is_file_name, attached or words[:1])):
+                self.set_output_file((attached or words).pop(0))
+                return True
+            option = "--run-dir"
+        if option not in self.own_options:
+            self._add_flag(
+                flag if attached else _take_values(flag, words, has_recipe=bool(self.arguments)), words
+            )
+            return True
+        own = ["=".join([option, *attached])] if attached else self._apply_truth(option, words)
+        words[:0] = own
+        return not own
+
+    def _apply_truth(self, option: str, rest: list[str]) -> list[str]:
+        """Return the words for an option; a switch takes true or false after it, as in TRL."""
+        has_value = (
+            option in self.switches and self.arguments and rest and rest[0].lower() in ("true", "false")
+        )
+        if not has_value or rest.pop(0).lower() == "true":
+            return [option]
+        opposite = f"--no-{option[2:]}".replace("--no-no-", "--")
+        return [opposite] if opposite in self.switches else []
+
+    def _add_flag(self, flag: TypedFlag, rest: list[str]) -> None:
+        """Add a flag, and put the part that is for the command itself before the remaining words."""
         if flag.name in ("job-name", "job_name", "J") and "--run-dir" in self.own_options:
             self.job_name = flag
             return
         if "--gpu-type" in self.own_options:
             flag, gpu_type = split_gpu_type(flag)
-            self.own_words += ["--gpu-type", gpu_type] if gpu_type else []
+            rest[:0] = ["--gpu-type", gpu_type] if gpu_type else []
         self.flags.append(flag)
 
     def resolve(
@@ -93,6 +142,8 @@ class SplitLine:
     ) -> list[config.Override]:
         """Return the overrides that the flags stand for in a recipe, before the ``later`` ones."""
         hide_in_streams(build_redactor([{flag.name: list(flag.words)} for flag in self.flags], {}, ()).text)
+        # The command that is offered for --dependency detaches, so it could not write the file.
+        has_no_correction = self.output_file and any(flag.name == "dependency" for flag in self.flags)
         return resolve_flags(
             values,
             self.flags,
@@ -100,7 +151,7 @@ class SplitLine:
             own=self.own_options,
             is_plan=is_plan,
             later=later,
-            command=self.typed,
+            command=() if has_no_correction else self.typed,
         )
 
 
@@ -123,65 +174,20 @@ def read_flag_overrides(
     return line.resolve(config.load_yaml(recipes.find_recipe(recipe)), placement, later, is_plan=is_plan)
 
 
-def split_words(words: Sequence[str], takes_value: Mapping[str, bool]) -> SplitLine:
-    """Divide a command's words; ``takes_value`` has its own options.
-
-    A flag takes all words up to the next option, so that the shell may expand ``--data *.jsonl``.
-
-    >>> line = split_words("sft --data a b --dry_run true -N2 lr=1e-4".split(), {"--dry-run": False})
-    >>> line.own_words, [str(flag) for flag in line.flags]
-    (['sft', '--dry-run'], ['--data a b', '-N 2', '--lr 1e-4'])
-    """
-    line = SplitLine(own_options=tuple(takes_value))
-    rest = list(words)
-    while rest:
-        word = rest.pop(0)
-        if word == "--":
-            line.own_words += [word, *rest]
-            line.arguments += rest
-            break
-        if re.match(r"-\w\w", word) and find_standard_name(word[1:].partition("=")[0]):
-            word = f"-{word}"  # vLLM's -tp is not sbatch's -t with the value p
-        match = _OPTION.fullmatch(word) or (_ASSIGNMENT.fullmatch(word) if line.arguments else None)
-        if not match:
-            _add_argument(line, word)
-            continue
-        name, *attached = [part for part in match.groups() if part is not None]
-        flag = TypedFlag(name, tuple(attached))
-        option = flag.option.replace("_", "-")
-        if option in _RUN_DIR_NAMES and "--run-dir" in takes_value:
-            line.log_file = next(filter(_LOG_FILE.search, attached or rest[:1]), line.log_file)
-            if not option.endswith("-dir") and any(map(_is_file_name, attached or rest[:1])):
-                line.set_output_file((attached or rest).pop(0))
-                continue
-            option = "--run-dir"
-        if option not in takes_value:
-            line.add_flag(flag if attached else _take_values(flag, rest, has_recipe=bool(line.arguments)))
-        elif takes_value[option]:
-            line.own_words += [option, *(attached or [rest.pop(0) for _ in rest[:1]])]
-        elif line.arguments and not attached and rest[:1] in (["true"], ["True"]):
-            # TRL's switches are written with a value.
-            line.own_words.append(option)
-            rest.pop(0)
-        else:
-            line.own_words.append("=".join([option, *attached]))
-    return line
-
-
 def _is_file_name(path: str) -> bool:
     return bool(_FILE_ENDING.search(path)) and not os.path.isdir(path)
 
 
-def _add_argument(line: SplitLine, word: str) -> None:
-    """Add a word that is no option; a shorthand in the place of the recipe is written out."""
+def _add_argument(line: SplitLine, word: str) -> str:
+    """Add and return a word that is no option; a shorthand in the place of the recipe is written out."""
     is_recipe = not line.arguments and "--sweep" in line.own_options  # the argument of resume is a run
     if is_recipe and (words := expand_shorthand(word)):
         line.shorthand = word
         word = words[0]
         # With its value, a switch contradicts a typed "false" and is not replaced by it.
         line.flags += [TypedFlag(option[2:], tuple(words[2:]) or ("true",)) for option in words[1:2]]
-    line.own_words.append(word)
     line.arguments.append(word)
+    return word
 
 
 def _take_values(flag: TypedFlag, rest: list[str], *, has_recipe: bool) -> TypedFlag:
@@ -200,18 +206,21 @@ def _take_values(flag: TypedFlag, rest: list[str], *, has_recipe: bool) -> Typed
 class RecipeCommand(TokenmillCommand):
     """A command whose one argument is a recipe, or a run that has one."""
 
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+    def read_line(self, ctx: Any, args: list[str]) -> CommandLine:
         """Set the recipe's flags aside, and answer ``RECIPE --help`` with them."""
         options: list[Any] = [each for each in self.get_params(ctx) if not is_argument(each)]
         takes_value = {name: not each.is_flag for each in options for name in each.opts + each.secondary_opts}
         for name, each in find_other_names(self.full_name, self.params).items():
             takes_value[name] = is_argument(each) or not each.is_flag
-        line = ctx.meta["line"] = split_words(args, takes_value)
+        switches = tuple(name for name in takes_value if not takes_value[name])
+        line = ctx.meta["line"] = SplitLine(own_options=tuple(takes_value), switches=switches)
+        own = CommandLine(self.full_name, self.get_params(ctx), args, line.take)
+        line.own_words = own.words()
         line.typed = ("tokenmill", str(self.name), *args)
         if self.name == "resume" and (line.job_name or line.output_file):
             refuse_usage(ctx, "Only `run` takes --job-name and --output FILE. Repeat that command with them.")
         names_recipe = bool(line.arguments) and self.name != "resume"
-        if names_recipe and not set(ctx.help_option_names).isdisjoint(line.own_words):
+        if names_recipe and own.has(*ctx.help_option_names):
             with show_errors(debug=False):
                 print_recipe_help(line.arguments[0], str(self.name))
             raise typer.Exit
@@ -227,7 +236,7 @@ class RecipeCommand(TokenmillCommand):
                 f"--output names the run folder, but {line.log_file} looks like a log file of sbatch. "
                 "Leave it out, since `tokenmill logs RUN` shows the logs, or name the folder with --run-dir.",
             )
-        return super().parse_args(ctx, line.own_words)
+        return own
 
     def invoke(self, ctx: Any) -> Any:
         """Run the command with its flags at hand."""

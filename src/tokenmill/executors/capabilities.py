@@ -250,3 +250,9 @@ class ReachesQueue(Protocol):
 
     def list_nodes(self) -> Set[str]:
         """Return the names of the cluster's nodes; none if they are not known."""
+
+
+class Promise(str):
+    """The answer of ``leave_gate`` if a queued job continues the run. Released callers expect a text."""
+
+    __slots__ = ()

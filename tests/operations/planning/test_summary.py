@@ -19,7 +19,7 @@ from tokenmill.backends.slurm.cluster.limits import ClusterFacts
 from tokenmill.cli import app
 from tokenmill.executors.control.preview import preview_recipe
 from tokenmill.executors.frozen.snapshot import Snapshot, estimate_snapshot_bytes
-from tokenmill.executors.planning.estimate import InputOrigin
+from tokenmill.executors.planning.estimate import InputOrigin, JobEstimate
 from tokenmill.executors.sites.site import Site
 from tokenmill.operations.goodput import Attempt, AttemptHistory
 from tokenmill.operations.planning.file_load import FileLoad
@@ -29,6 +29,7 @@ from tokenmill.recipes.role_checks import estimate_import
 from tokenmill.run_folder.files.training_status import TrainingStatus
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.training.planning.checkpoint_disk import CheckpointPlan, with_checkpoints
 
 OWN = ("own-model", "--run-dir=run", "--set=inputs.documents=texts.jsonl")
 DATA = ("data.yaml", "--run-dir=run")
@@ -340,3 +341,10 @@ def test_a_shard_beyond_the_time_limit_stops_plan_and_run_until_it_is_split() ->
     assert stop in refused.stderr
     fixes = re.findall(r"--set ([\w.]+=\d+)", stop)
     assert [summary(*DATA, *SLURM, "--set", fix)["stops"] for fix in fixes] == [[], []]
+
+
+def test_the_table_of_checkpoints_has_the_disk_that_the_summary_counts() -> None:
+    plan = CheckpointPlan(num_bytes=100, num_recent=2, every_steps=10, every_seconds=0)
+    estimate = with_checkpoints(JobEstimate(tables=(), values={}), plan, expected_bytes=100)
+    assert estimate.disk_bytes == 100
+    assert ("disk, counted in the summary", "100 B") in estimate.tables[0].rows

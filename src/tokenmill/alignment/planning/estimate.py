@@ -65,8 +65,8 @@ def estimate_alignment(config: ModelOptions, request: EstimateRequest) -> JobEst
     written = weight_bytes(
         sizes["checkpoint"].num_parameters if is_whole else num_learning(asked), asked.dtype
     )
-    disk_bytes = written + _saved_bytes(plan, estimate.duration)
-    return replace(with_checkpoints(estimate, plan), model_bytes=written, disk_bytes=disk_bytes)
+    estimate = with_checkpoints(estimate, plan, expected_bytes=_saved_bytes(plan, estimate.duration))
+    return replace(estimate, model_bytes=written, disk_bytes=written + estimate.disk_bytes)
 
 
 def _saved_bytes(plan: CheckpointPlan, duration: Duration | None) -> int:

@@ -31,6 +31,7 @@ from tokenmill.backends.slurm.scripts.script import (
 from tokenmill.child_python import python_command
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, SubmissionError, TokenmillError
+from tokenmill.executors.capabilities import Promise
 from tokenmill.executors.control.outage import SchedulerOutage
 from tokenmill.executors.frozen.snapshot import code_lines, read_frozen, snapshot_path
 from tokenmill.executors.launch import Launch, launches_of
@@ -318,7 +319,9 @@ def leave_gate(run_url: str, executor: _Submitter) -> str:
             f"refused the small job that submits what is left ({error.got or error.what}). Then type: "
             f"tokenmill resume {shlex.quote(run_url)} --detach"
         )
-    return "the run continues to its end: a small job behind the queued ones submits whatever is left"
+    return Promise(
+        "the run continues to its end: a small job behind the queued ones submits whatever is left"
+    )
 
 
 def _has_pending_gate(run_url: str) -> bool:

@@ -4,7 +4,7 @@ import difflib
 import os
 import re
 import shlex
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -100,9 +100,20 @@ def _is_further_key(word: str, before: Sequence[str]) -> bool:
 
 
 class CommandLine:
-    """The words after a command's name, matched with its parameters. Unknown words are kept for typer."""
+    """The words after a command's name, matched with its parameters. Unknown words are kept for typer.
 
-    def __init__(self, command: str, parameters: Sequence[Any], words: Sequence[str]) -> None:
+    Before each option or argument, ``take`` gets the remaining words. It may rewrite the first ones, or
+    remove those that are not for the command and return True.
+    """
+
+    def __init__(
+        self,
+        command: str,
+        parameters: Sequence[Any],
+        words: Sequence[str],
+        take: Callable[[list[str]], bool] = lambda _: False,
+    ) -> None:
+        self._take = take
         self._command = command
         self._arguments = [each for each in parameters if is_argument(each)]
         self._own = _find_own_names(parameters)
@@ -114,6 +125,8 @@ class CommandLine:
 
     def _read(self, words: list[str]) -> Iterator[_Item]:
         while words:
+            if self._take(words):
+                continue
             word = words.pop(0)
             if word == "--":
                 yield from (_Item(value=rest) for rest in words)

@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from tokenmill.executors.sites.section import SiteSection
-from tokenmill.executors.sites.site import PARTITION_FACTS, Site
+from tokenmill.executors.sites.site import PARTITION_FACTS, DefaultSite, Site
 
 __all__: list[str] = []
 
@@ -28,10 +28,16 @@ class _SiteWithOptions(Site):
     """A site whose flat sites have the options. They are no field of ``Site``, since no file has them."""
 
     options: Mapping[str, str]
+    site_class: type[Site]
+
+    @property
+    def is_default(self) -> bool:
+        """As ``Site.is_default``."""
+        return self._written.is_default
 
     @functools.cached_property
     def _written(self) -> Site:
-        return Site(**_read_fields(self))
+        return self.site_class(**_read_fields(self))
 
     def for_kind(self, *, has_gpus: bool, section: str = "") -> Site:
         """As ``Site.for_kind``."""
@@ -94,7 +100,8 @@ def pin_time(text: str, now: datetime | None = None) -> str:
 
 def with_options(site: Site, options: Mapping[str, str]) -> Site:
     """Return a site whose jobs all have these options of ``sbatch``, whatever its sections and flags say."""
-    return _SiteWithOptions(**_read_fields(site), options=options) if options else site
+    site_class = DefaultSite if site.is_default else Site
+    return _SiteWithOptions(**_read_fields(site), options=options, site_class=site_class) if options else site
 
 
 def read_options(site: Site) -> Mapping[str, str]:

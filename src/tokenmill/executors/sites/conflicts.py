@@ -36,6 +36,25 @@ def describe_conflicts(jobs: Sequence[Job], site: Site) -> list[str]:
     return [*_describe_replaced_requests(jobs, site), *_describe_options(jobs, site), *lines]
 
 
+def find_overruling_flag(option: str, resources: Mapping[str, Any], site: Site) -> str:
+    """Return the site's flag that replaces a typed option where ``describe_conflicts`` is silent; or "".
+
+    A job does not show whether a default value was typed. And a site that asks for no memory, or for all of
+    it, must not get a warning for the memory in every recipe.
+    """
+    has_gpus = bool(resources.get("gpus"))
+    flags = with_dashes(site.for_kind(has_gpus=has_gpus, section=resources.get("section", "")).flags)
+    names = []
+    if option in MEMORY:
+        given = sorted(MEMORY & flags.keys())
+        is_unlimited = all(re.fullmatch(r"(0+[A-Za-z]*)?", str(flags[name] or "")) for name in given)
+        if is_unlimited or resources.get("memory_bytes") == Resources.memory_bytes:
+            names = given
+    elif option == "cpus-per-task" and not has_gpus and resources.get("cpus") == Resources.cpus:
+        names = [option] if _read_number(flags.get(option)) > Resources.cpus else []
+    return ", ".join(f'{name}: "{flags[name] or ""}"' for name in names)
+
+
 def describe_older_reading(values: Mapping[str, Any]) -> list[str]:
     """Return what a release from before units and variables in sites does with a site's file."""
     with_units = []

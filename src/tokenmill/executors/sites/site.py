@@ -200,7 +200,7 @@ class Site:
     @property
     def is_default(self) -> bool:
         """Whether this stands for SLURM without a site file, so that a fix must name options."""
-        return self.name == "default"
+        return False
 
     def for_job(self, resources: Resources) -> "Site":
         """Return the flat site of a job, whose top-level values are those of the job's sections.
@@ -296,6 +296,15 @@ class Site:
         inherited = {name: value for name, value in with_dashes(self.flags).items() if name not in values}
         values["flags"] = override_flags(inherited, with_dashes(section.flags or {}))
         return replace(self, **values)
+
+
+class DefaultSite(Site):
+    """SLURM without a site file. This is no field of ``Site``, since no file may set it."""
+
+    @property
+    def is_default(self) -> bool:
+        """As ``Site.is_default``."""
+        return True
 
 
 def build_site(values: Mapping[str, Any], place: Place) -> Site:

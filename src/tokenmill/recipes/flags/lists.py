@@ -2,9 +2,10 @@
 
 import os
 import re
+import shlex
 from dataclasses import replace
 
-from tokenmill import config
+from tokenmill import config, storage
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.flags.typed import TypedFlag
 
@@ -31,6 +32,8 @@ def split_paths(flag: TypedFlag) -> tuple[list[str], list[float]]:
 
 def format_rewards(flag: TypedFlag, weights: TypedFlag | None) -> TypedFlag:
     """Return ``--reward`` with the value of the key ``rewards``."""
+    for item in flag.read_items():
+        _refuse_path(item, flag)
     functions = [re.sub(r"(\.py)?:", ".", item) for item in flag.read_items()]
     items: list[dict[str, object]] = [{"kind": "function", "function": function} for function in functions]
     if weights:
@@ -40,3 +43,16 @@ def format_rewards(flag: TypedFlag, weights: TypedFlag | None) -> TypedFlag:
             raise ConfigError("each reward function needs one number", where=f"{flag} {weights}", fix=fix)
         items = [item | {"weight": float(number)} for item, number in zip(items, numbers, strict=True)]
     return replace(flag, words=(config.format_value(items, str(flag)),))
+
+
+def _refuse_path(item: str, flag: TypedFlag) -> None:
+    """Answer a file's path with the module's name, by which the jobs import it."""
+    path, _, function = item.partition(":")
+    if "/" in path or (not function and path.endswith(".py") and os.path.isfile(path)):
+        folder, file = os.path.split(storage.absolute(path))
+        raise ConfigError(
+            "a reward is named by its module and its function, and not by a path",
+            where=str(flag),
+            fix=f"export PYTHONPATH={shlex.quote(folder)}${{PYTHONPATH:+:$PYTHONPATH}} and then give "
+            f"{flag.option} {file.removesuffix('.py')}:{function or 'FUNCTION'}",
+        )

@@ -57,13 +57,22 @@ def weight_bytes(num_parameters: int, dtype: str) -> int:
     return num_parameters * _ITEM_BYTES[dtype]
 
 
-def with_checkpoints(estimate: JobEstimate, plan: CheckpointPlan) -> JobEstimate:
-    """Return an estimate with the table and the values of its checkpoints."""
+def with_checkpoints(
+    estimate: JobEstimate, plan: CheckpointPlan, *, expected_bytes: int | None = None
+) -> JobEstimate:
+    """Return an estimate with the table and the values of its checkpoints.
+
+    ``expected_bytes`` is their peak in a job that may end before it has saved as many as it keeps.
+    """
+    disk_bytes = plan.peak_bytes if expected_bytes is None else expected_bytes
+    disk = {"disk, at most": plan.peak_bytes}
+    if disk_bytes < plan.peak_bytes:
+        disk = {"disk, counted in the summary": disk_bytes, "disk, if it trains for longer": plan.peak_bytes}
     seconds = plan.interval_seconds
     rows = (
         ("size of one, at most", units.size(plan.num_bytes)),
         ("recent, permanent, being written", f"{plan.num_recent}, {plan.num_permanent:,}, 1"),
-        ("disk, at most", units.size(plan.peak_bytes)),
+        *((label, units.size(num_bytes)) for label, num_bytes in disk.items()),
         ("steps between two, at most", f"{plan.every_steps:,}"),
         ("time between two, at most", "unknown" if seconds is None else units.duration(seconds)),
     )
@@ -75,5 +84,5 @@ def with_checkpoints(estimate: JobEstimate, plan: CheckpointPlan) -> JobEstimate
         estimate,
         tables=tables,
         values={**estimate.values, "checkpoints": values},
-        disk_bytes=plan.peak_bytes,
+        disk_bytes=disk_bytes,
     )
