@@ -5,6 +5,7 @@ asked through psutil and sysctl(3). Both psutil and ctypes are imported late, si
 """
 
 import contextlib
+import errno
 import fcntl
 import os
 import resource
@@ -296,6 +297,26 @@ def is_fuse(device: int) -> bool:
     mounts = _read_text("/proc/self/mountinfo").split("\n")
     numbers = [line.split()[2] for line in mounts if " - fuse" in line]
     return bool(numbers) and f"{os.major(device)}:{os.minor(device)}" in numbers
+
+
+def is_local_disk(device: int) -> bool:
+    """Whether a device is known to have a file system that no other machine changes."""
+    number = f"{os.major(device)}:{os.minor(device)}"
+    mounts = [
+        line for line in _read_text("/proc/self/mountinfo").split("\n") if line.split()[2:3] == [number]
+    ]
+    kinds = {line.partition(" - ")[2].partition(" ")[0] for line in mounts}
+    return bool(kinds & {"ext4", "xfs", "btrfs", "zfs", "f2fs", "tmpfs", "overlay"})
+
+
+def allocate(descriptor: int, num_bytes: int) -> None:
+    """Reserve disk space for a file, where the system can; raises OSError if there is not so much."""
+    try:
+        if hasattr(os, "posix_fallocate"):  # macOS lacks it
+            os.posix_fallocate(descriptor, 0, num_bytes)
+    except OSError as error:
+        if error.errno not in (errno.EINVAL, errno.EOPNOTSUPP):
+            raise
 
 
 def is_in_memory(path: str) -> bool:

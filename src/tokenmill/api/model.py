@@ -14,7 +14,6 @@ from tokenmill.api.arguments import PathLike, build_options, check_keywords, pat
 from tokenmill.api.model_options import ModelLoadOptions, TextOptions
 from tokenmill.api.options import output_of_function
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.evaluation.scoring import encode_choices, windows
 from tokenmill.inference.api.sampling_defaults import read_sampling_defaults
 from tokenmill.inference.api.scores import check_scores, score_between_steps
 from tokenmill.inference.generation.batching import MAX_ROWS, Batcher, SequenceState
@@ -179,6 +178,8 @@ class Model:
         texts = _texts(text, "text")
         if "" in texts:
             raise InputError("an empty text has no score", where=f"text {texts.index('')}")
+        from tokenmill.evaluation.scoring import encode_choices, windows
+
         pairs = encode_choices(self.tokenizer, _texts([context], "context")[0], texts)
         # The last token is read too, though it predicts nothing, so a window is one shorter than the context.
         scores = [
@@ -284,7 +285,9 @@ def load_model(model: PathLike, *, quiet: bool = False, **options: Unpack[LoadKe
     chosen = build_options(ModelLoadOptions, options, where)
     place = path_text(model, where)
     with _keeping_threads(), contextlib.ExitStack() as stack:
-        opened = stack.enter_context(chosen.open(place, output_of_function(quiet=quiet), max_rows=MAX_ROWS))
+        output = output_of_function(quiet=quiet)
+        # A program may read the parameters of engine.model, so all weights must be among them.
+        opened = stack.enter_context(chosen.open(place, output, max_rows=MAX_ROWS, keeps_bfloat16=False))
         return Model(*opened, stack.pop_all(), (place, chosen))
 
 

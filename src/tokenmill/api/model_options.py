@@ -17,6 +17,7 @@ from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.generation.detokenise import stop_condition
 from tokenmill.inference.generation.sampling import Penalties, SamplingConfig
 from tokenmill.inputs.weights_origin import find_origin
+from tokenmill.native.activity import COMPILING, on_activity, report_activity
 from tokenmill.native.compiling import on_first_compile
 from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.prompts import Conversation, prompt_ids
@@ -138,10 +139,11 @@ class ModelLoadOptions:
 
     def load_draft(self, model: "LoadedModel") -> "Draft | None":
         """The draft for a model, if there is one."""
-        from tokenmill.inference.speculative.drafts import load_draft
-
         if not self.draft and not self.typical_acceptance:
             return None
+        from tokenmill.inference.speculative.drafts import load_draft
+
+        report_activity("loading the draft")
         return load_draft(self.draft, self.draft_tokens, model, is_typical=self.typical_acceptance)
 
     def load(self, place: str) -> "LoadedModel":
@@ -149,8 +151,11 @@ class ModelLoadOptions:
         return self._load_part(place, self._engine_config(), None)
 
     @contextlib.contextmanager
-    def open(self, place: str, output: Output, *, max_rows: int) -> "Iterator[tuple[LoadedModel, Batcher]]":
+    def open(
+        self, place: str, output: Output, *, max_rows: int, keeps_bfloat16: bool = True
+    ) -> "Iterator[tuple[LoadedModel, Batcher]]":
         """Open a model and its batcher on ``tp`` ranks; print device, dtype and the weights' origin."""
+        announce_torch(output)
         import torch
 
         from tokenmill.inference.engine import DTYPES
@@ -164,12 +169,14 @@ class ModelLoadOptions:
             device = describe(torch.device(config.device), DTYPES[config.dtype], plain=config.plain)
             print(device + on_ranks, file=sys.stderr)
         with contextlib.ExitStack() as stack:
-            ranks = stack.enter_context(open_ranks(functools.partial(self._load_rank, place), config))
-            print_origin(find_origin(place, ranks.model.url), output)
-            if self.compile and not config.plain:
-                print("starting torch.compile; the first start takes longest", file=sys.stderr)
-            with compile_notice():
-                batcher = stack.enter_context(ranks.batcher(max_rows=min(max_rows, MAX_ROWS)))
+            with on_activity(functools.partial(_print_activity, output)):
+                load = functools.partial(self._load_rank, place, keeps_bfloat16=keeps_bfloat16)
+                ranks = stack.enter_context(open_ranks(load, config))
+                print_origin(find_origin(place, ranks.model.url), output)
+                if self.compile and not config.plain:
+                    print("starting torch.compile; the first start takes longest", file=sys.stderr)
+                with _report_compiling(output):
+                    batcher = stack.enter_context(ranks.batcher(max_rows=min(max_rows, MAX_ROWS)))
             yield ranks.model, batcher
 
     def _engine_config(self) -> EngineConfig:
@@ -194,19 +201,28 @@ class ModelLoadOptions:
         return resolve_engine(config)
 
     def _load_rank(
-        self, place: str, config: EngineConfig, world: "World | None"
+        self, place: str, config: EngineConfig, world: "World | None", *, keeps_bfloat16: bool = False
     ) -> "tuple[LoadedModel, Draft | None]":
-        model = self._load_part(place, config, world)
+        model = self._load_part(place, config, world, keeps_bfloat16=keeps_bfloat16)
         return model, self.load_draft(model)
 
-    def _load_part(self, place: str, config: EngineConfig, world: "World | None") -> "LoadedModel":
+    def _load_part(
+        self, place: str, config: EngineConfig, world: "World | None", *, keeps_bfloat16: bool = False
+    ) -> "LoadedModel":
         import torch
 
         from tokenmill.inference.loading import load_model
+        from tokenmill.inference.quick_start import StartOptions
 
+        report_activity("loading the model")
         torch.set_num_threads(self.threads or max(system.count_cores() // self.tp, 1))
         loaded = load_model(
-            place, config, tokenizer=self.tokenizer, world=world, allow_modules=self.allow_modules or ()
+            place,
+            config,
+            tokenizer=self.tokenizer,
+            world=world,
+            allow_modules=self.allow_modules or (),
+            start=StartOptions(is_quick=True, keeps_bfloat16=keeps_bfloat16),
         )
         if not self.threads and loaded.engine.model.config.num_parameters < SMALL_MODEL:
             torch.set_num_threads(1)
@@ -304,9 +320,27 @@ class TextOptions:
         )
 
 
+def announce_torch(output: Output) -> None:
+    """Say that torch is about to be imported, which takes seconds."""
+    if "torch" not in sys.modules:
+        _print_activity(output, "loading PyTorch")
+
+
+def _print_activity(output: Output, text: str) -> None:
+    # Only on a terminal, since programs read the first lines of a server for its address.
+    if sys.stderr.isatty() and not (output.quiet or output.json):
+        print(text, file=sys.stderr, flush=True)
+
+
+def _report_compiling(output: Output) -> contextlib.AbstractContextManager[None]:
+    """Report that Numba compiles, which takes so long that a log says it too."""
+    if sys.stderr.isatty() or output.quiet or output.json:
+        return on_first_compile(functools.partial(report_activity, COMPILING))
+    return compile_notice()
+
+
 @contextlib.contextmanager
 def compile_notice() -> Iterator[None]:
     """Print a notice when the block begins to compile a kernel that is not cached."""
-    text = "compiling kernels for this machine; later starts are faster"
-    with on_first_compile(lambda: print(text, file=sys.stderr, flush=True)):
+    with on_first_compile(lambda: print(COMPILING, file=sys.stderr, flush=True)):
         yield

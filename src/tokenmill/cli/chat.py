@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tokenmill.api.model_options import ModelLoadOptions, TextOptions
+from tokenmill.api.model_options import ModelLoadOptions, TextOptions, announce_torch
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.conversation.screen import print_note
 from tokenmill.cli.generate import ModelArgument, TemplateOption
@@ -47,6 +47,7 @@ def chat(
 
     Type /help to list the commands. If the input is a pipe, each line is one message.
     """
+    announce_torch(output)
     from tokenmill.api.model import Model
     from tokenmill.cli.conversation.session import ChatSession
 

@@ -3,7 +3,7 @@
 import contextlib
 import os
 import shlex
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Annotated, Any
 
@@ -17,6 +17,7 @@ from tokenmill.errors import TokenmillError
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.launch import Executor
 from tokenmill.html import units
+from tokenmill.operations.cleanup.caches import free_cache, list_computed_caches
 from tokenmill.operations.cleanup.imports import (
     stat_free_imports,
     stat_imported_weights,
@@ -63,7 +64,7 @@ class _Request:
 
 @command
 def gc(
-    run_dir: Annotated[str, typer.Argument(metavar="RUN", help="A run, or a folder of runs.")],
+    run_dir: Annotated[str, typer.Argument(metavar="[RUN]", help="A run, or a folder of runs.")] = "",
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only list what would be removed.")] = False,
     *,
     release: Annotated[
@@ -81,6 +82,12 @@ def gc(
             "command does not ask and cannot be undone, so try --dry-run first.",
         ),
     ] = False,
+    cache: Annotated[
+        bool,
+        typer.Option(
+            "--cache", help="Also delete the packed weights and compiled kernels in your cache folder."
+        ),
+    ] = False,
     yes: Annotated[bool, typer.Option("--yes", hidden=True)] = False,  # as in `remove`; gc never asks
     placement: PlacementOptions,
     output: Output,
@@ -88,8 +95,13 @@ def gc(
     """Free disk space, and show the sizes of runs and caches.
 
     The command deletes the files that dead attempts have left. It also packs the records and logs of finished
-    shards into fewer files.
+    shards into fewer files. Without a run, it looks only at the caches.
     """
+    if not run_dir:
+        if release or superseded:
+            raise typer.BadParameter("--release and --superseded need a run, as in `tokenmill gc runs`")
+        _show_with_caches({"dry_run": dry_run}, lambda: None, "", output, frees=cache)
+        return
     problems: list[str] = []
     urls = [] if is_run(storage.absolute(run_dir)) else find_runs([run_dir], problems.append)
     for problem in problems:
@@ -109,13 +121,43 @@ def gc(
     total = _add_sizes(results)
     value = results[0] if not urls else {"dry_run": dry_run, "runs": results, "failures": failures}
     value["left"] = [asdict(file) for file in left.values()]
-    caches = {} if output.quiet else disk.measure_caches()
-    value["caches"] = {folder: use.num_bytes for folder, use in caches.items()}
     quiet = "\n".join(orphan["url"] for result in results for orphan in result["orphans"])
-    output.show(value, lambda: _print_results(results, total, caches, request, run_dir), quiet=quiet)
+    _show_with_caches(
+        value, lambda: _print_results(results, total, request, run_dir), quiet, output, frees=cache
+    )
     _warn_of_left(left.values())
     if failures:
         raise typer.Exit(1)
+
+
+def _show_with_caches(
+    value: Mapping[str, Any], print_runs: Callable[[], None], quiet: str, output: Output, *, frees: bool
+) -> None:
+    """Free the caches that can be computed again if that is asked for, and show them after the runs."""
+    computed = {}
+    lines = []
+    for what, folder in list_computed_caches().items() if frees or not output.quiet else ():
+        use = disk.measure_folders([str(folder)], None if frees else disk.MAX_MEASURED_FILES)
+        freed = use.num_bytes if frees else 0
+        if frees and not value["dry_run"]:
+            freed = free_cache(folder, print_warning)
+        computed[what] = {"folder": str(folder), "bytes": use.num_bytes, "freed_bytes": freed}
+        if frees:
+            removed = "would be removed" if value["dry_run"] else "removed"
+            lines.append(f"cached {what}: {units.size(freed)} {removed} from {folder}")
+        elif use.num_bytes:
+            lines.append(f"cached {what} take {use.describe()}; to free that: tokenmill gc --cache")
+    caches = {} if output.quiet else disk.measure_caches()
+    lines += [
+        f"cache, with downloads that gc leaves alone: {use.describe()} in {at}" for at, use in caches.items()
+    ]
+
+    def print_all() -> None:
+        print_runs()
+        print("\n".join(lines) or "the caches are empty")
+
+    sizes = {folder: use.num_bytes for folder, use in caches.items()}
+    output.show({**value, "caches": sizes, "computed_caches": computed}, print_all, quiet=quiet)
 
 
 def _collect_runs(urls: Sequence[str], request: _Request) -> tuple[list[dict[str, Any]], dict[str, str]]:
@@ -236,7 +278,6 @@ def _collect_superseded(run_dir: str, request: _Request, executor: Executor) -> 
 def _print_results(
     results: Sequence[Mapping[str, Any]],
     total: disk.DiskUse,
-    caches: Mapping[str, disk.DiskUse],
     request: _Request,
     run_dir: str,
 ) -> None:
@@ -263,8 +304,6 @@ def _print_results(
     if num_bytes := request.releasable.total().freed_bytes:
         fix = f"tokenmill gc {shlex.quote(run_dir)} --release"
         print(f"imported models take {units.size(num_bytes)}, and can be imported again; to free that: {fix}")
-    for folder, use in caches.items():
-        print(f"cache, which gc leaves alone: {use.describe()} in {folder}")
 
 
 def _label(url: str) -> str:

@@ -14,7 +14,6 @@ from tokenmill import storage
 from tokenmill.api.model_options import ModelLoadOptions, TextOptions
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.conversation.screen import print_note
-from tokenmill.data.formats.text_encoding import form_of
 from tokenmill.errors import InputError
 from tokenmill.run_folder.secrets.streams import data_stream
 from tokenmill.tokens.prompts import Conversation
@@ -93,8 +92,6 @@ def generate(
     output: Output,
 ) -> None:
     """Continue or answer prompts with a model."""
-    from tokenmill.api.model import Model
-
     target = getattr(text_options, "output_file", "")  # released callers pass TextOptions
     if target and storage.exists(target):
         raise InputError("the output file exists already", where=target, fix="name a new file, or remove it")
@@ -105,6 +102,8 @@ def generate(
     if chat or system:
         inputs = [_build_chat(prompt, system) for prompt in inputs]
     with model_options.open(model, output, max_rows=len(inputs)) as (loaded, batcher):
+        from tokenmill.api.model import Model
+
         sequences, results = _print_answers(inputs, Model(loaded, batcher), text_options, output)
         if target:
             lines = [json.dumps(result, ensure_ascii=False) + "\n" for result in results]
@@ -201,6 +200,8 @@ def _read_prompts(file: str) -> list[str | Conversation]:
 
 def _lines_of(file: str) -> list[str]:
     """Lines of a file in any encoding of Unicode; raises InputError."""
+    from tokenmill.data.formats.text_encoding import form_of
+
     try:
         data = Path(file).read_bytes()
         form = form_of(data[:_HEAD_BYTES])

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tokenmill import storage
-from tokenmill.api.model_options import ModelLoadOptions
+from tokenmill.api.model_options import ModelLoadOptions, announce_torch
 from tokenmill.api.used_weights import print_origin
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.generate import ModelArgument, TemplateOption
@@ -121,6 +121,7 @@ def serve(
 
     The server also has the API of Text Generation Inference. With --site, it runs as a SLURM job.
     """
+    announce_torch(output)
     from tokenmill.serving.app import check_address, make_app
     from tokenmill.serving.service import Service
 

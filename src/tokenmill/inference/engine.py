@@ -46,7 +46,6 @@ from tokenmill.models.transformer import Transformer
 from tokenmill.parallel import devices
 from tokenmill.parallel.collectives import Group, World
 from tokenmill.parallel.devices import threads
-from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -481,6 +480,8 @@ def resolve_engine(config: EngineConfig, local_rank: int | None = None) -> Engin
 
 def task_engine(config: EngineConfig, task: Task) -> EngineConfig:
     """Call ``resolve_engine`` for a task's local rank, and log device and dtype."""
+    from tokenmill.parallel.gpu_check import choose_task_device
+
     set_triton(is_on=config.triton)  # an earlier job of this process may have turned it off
     set_plain(plain=config.plain)
     if task.world_size > 1:  # an array's next shard may get the kept engine, whose verdict must stay

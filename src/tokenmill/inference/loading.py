@@ -5,9 +5,10 @@ Hugging Face folder, OWNER/NAME         ├──▶ engine, tokenizer
 GGUF file                              ─┘
 """
 
+import functools
 import logging
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -21,19 +22,29 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import DTYPES, Engine, resolve_engine
 from tokenmill.inference.memory_check import check_memory
-from tokenmill.inference.newest_checkpoint import find_newest_checkpoint
-from tokenmill.inference.stored_weights import checkpoint_tensors, load_part, packed_gguf_model, whole_tensors
-from tokenmill.inference.unfinished_runs import refuse_unfinished_training
+from tokenmill.inference.quick_start import ModelEntries, StartOptions
+from tokenmill.inference.stored_weights import (
+    build_empty_model,
+    checkpoint_tensors,
+    fill_keeping_bfloat16,
+    fill_packed,
+    load_part,
+    packed_gguf_model,
+    whole_tensors,
+)
 from tokenmill.inputs.model_names import hub_name, open_hub_model, path_or_hub
 from tokenmill.inputs.weights_origin import refuse_adapter
 from tokenmill.kernels.cpu.panel_products import has_panel_kernels
 from tokenmill.listing.options import InputOptions, split_options
 from tokenmill.models.by_name import fetch_model
+from tokenmill.models.gguf.file import parts_of
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.huggingface.convert import CONFIG_NAME, HfModel
 from tokenmill.models.layers.named import changed_code_warning
 from tokenmill.models.stored import StoredModel, find_model
+from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.native.activity import report_activity
 from tokenmill.object_store.names import RUN_JSON
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
@@ -49,6 +60,7 @@ from tokenmill.run_folder.originals import (
 )
 from tokenmill.run_folder.reading import folders_of, refuse_swept
 from tokenmill.tokens.files import load_gguf_tokenizer, load_tokenizer
+from tokenmill.tokens.gguf_tokenizer import tokenizer_files
 from tokenmill.tokens.special import GENERATION_NAME, TOKENIZER_NAME, parse_companion
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -56,6 +68,7 @@ __all__ = ["LoadedModel", "checkpoint_engine", "folder_of", "load_model", "lone_
 
 _RESULT = re.compile(r"(.+):([\w-]+)\.([\w-]+)")
 _RUN = re.compile(r"(.+)/(?:jobs|latest)/[\w-]+/.+")
+_PLAIN_START = StartOptions()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,6 +84,8 @@ class LoadedModel:
     """The content of the model's ``generation_config.json``."""
     tuning: Mapping[str, Any] = field(default_factory=dict)
     """A checkpoint's record of its fine-tuning, with keys such as the ``system_prompt``."""
+    start: StartOptions = _PLAIN_START
+    """How it was loaded, which its draft model inherits."""
 
 
 def load_model(
@@ -81,6 +96,7 @@ def load_model(
     known: Tokenizer | None = None,
     world: World | None = None,
     allow_modules: Sequence[str] = (),
+    start: StartOptions = _PLAIN_START,
 ) -> LoadedModel:
     """Load a model, or a rank's part of it.
 
@@ -92,6 +108,7 @@ def load_model(
         known: a loaded tokenizer, reused if the checkpoint was trained with it.
         world: the ranks that divide the model, which all make this call; None: the whole model.
         allow_modules: modules or packages that a checkpoint may import for its custom layers.
+        start: shortcuts for a person who waits.
 
     Raises:
         ConfigError: the model does not fit into memory, or needs code that is not allowed.
@@ -108,20 +125,24 @@ def load_model(
     explicit = _tokenizer_at(folder_of(tokenizer, "tokenizer")) if tokenizer else None
     tuning = {}
     if INDEX_NAME in names:
+        entries = _find_entries([url] if config.weights else [], config, start)
         checkpoint = open_folder(url)
         tuning = checkpoint.state.extra.get(TUNING_KEY, {})
-        engine = checkpoint_engine(checkpoint, config, world, where=place)
+        engine = checkpoint_engine(checkpoint, config, world, where=place, entries=entries)
         if known is not None and known.sha256 == checkpoint.state.extra.get("tokenizer_sha256"):
             explicit = explicit or known
         loaded = explicit or _tokenizer_of_training(url, place)
         engine.check_tokenizer(loaded)
     elif (stored := _find_external(url, names, place)).kind == "huggingface":
-        engine = _external_engine(HfModel(url, options.implementation or "auto"), config, world, place)
-        loaded = explicit or _tokenizer_at(url)
+        entries = _find_entries([url] if config.weights else [], config, start)
+        folder = HfModel(url, options.implementation or "auto")
+        engine = _external_engine(folder, config, world, place, entries, start)
+        loaded = explicit or _tokenizer_at(url, is_lazy=start.is_quick)
     else:
+        entries = _find_entries(parts_of(stored.url), config, start)
         model = GgufModel(stored.url)
-        engine = _external_engine(model, config, world, place)
-        loaded = explicit or _gguf_tokenizer(model, stored.url)
+        engine = _external_engine(model, config, world, place, entries, start)
+        loaded = explicit or _gguf_tokenizer(model, stored.url, entries, is_lazy=start.is_quick)
     return LoadedModel(
         engine=engine,
         tokenizer=loaded,
@@ -129,7 +150,12 @@ def load_model(
         url=url,
         generation_config=_read_generation_config(url, names, loaded),
         tuning=tuning,
+        start=start,
     )
+
+
+def _find_entries(urls: Sequence[str], config: EngineConfig, start: StartOptions) -> ModelEntries:
+    return ModelEntries(urls if start.is_quick else (), (config.dtype, config.weights))
 
 
 def _read_generation_config(url: str, names: set[str], tokenizer: Tokenizer) -> dict[str, Any]:
@@ -158,19 +184,32 @@ def _find_external(url: str, names: set[str], place: str) -> StoredModel:
 
 
 def checkpoint_engine(
-    checkpoint: Checkpoint, config: EngineConfig, world: World | None, *, where: str, is_job: bool = False
+    checkpoint: Checkpoint,
+    config: EngineConfig,
+    world: World | None,
+    *,
+    where: str,
+    is_job: bool = False,
+    entries: ModelEntries | None = None,
 ) -> Engine:
     """Engine of a checkpoint under a resolved config; otherwise as ``load_model`` and ``check_memory``."""
     sizes, world = TransformerConfig(**checkpoint.state.model), world or lone_world(config)
     check_memory(sizes, config, where=where, num_ranks=world.mesh.world_size, is_job=is_job)
     if (warning := changed_code_warning(checkpoint.state, where)) and world.everyone.rank == 0:
         logging.getLogger("tokenmill.inference").warning("warning: %s", warning)
-    model = load_part(sizes, checkpoint_tensors(checkpoint), world, DTYPES[config.dtype], config.weights)
+    tensors = checkpoint_tensors(checkpoint)
+    load = functools.partial(load_part, sizes, tensors, world, DTYPES[config.dtype], config.weights)
+    model = _load_packed(sizes, config, world, entries or ModelEntries(), load) if config.weights else load()
     return Engine(model, config, checkpoint.state)
 
 
 def _external_engine(
-    model: HfModel | GgufModel, config: EngineConfig, world: World | None, place: str
+    model: HfModel | GgufModel,
+    config: EngineConfig,
+    world: World | None,
+    place: str,
+    entries: ModelEntries,
+    start: StartOptions,
 ) -> Engine:
     if isinstance(model, HfModel) and model.has_score:
         raise InputError(
@@ -185,18 +224,57 @@ def _external_engine(
         logging.getLogger("tokenmill.inference").warning("%s", model.config.transformers.describe())
     if isinstance(model, GgufModel) and _stays_packed(model.config, config, world):
         check_memory(model.config, config, where=place, packed_bytes=model.packed_bytes())
-        part = packed_gguf_model(model, world)
+        pack = functools.partial(packed_gguf_model, model, world)
+        part = _load_packed(model.config, config, world, entries, pack)
     else:
         check_memory(model.config, config, where=place, num_ranks=world.mesh.world_size)
         tensors = whole_tensors(model.tensors())
-        part = load_part(model.config, tensors, world, DTYPES[config.dtype], config.weights)
+        load = functools.partial(
+            load_part, model.config, tensors, world, DTYPES[config.dtype], config.weights
+        )
+        if config.weights:
+            part = _load_packed(model.config, config, world, entries, load)
+        elif start.keeps_bfloat16 and _decodes_bfloat16(model.config, config, world):
+            part = fill_keeping_bfloat16(build_empty_model(model.config, world), model.tensors())
+        else:
+            part = load()
     return Engine(part, replace(config, seq_len=config.seq_len or model.seq_len))
 
 
+def _load_packed(
+    sizes: TransformerConfig,
+    config: EngineConfig,
+    world: World,
+    entries: ModelEntries,
+    pack: Callable[[], Transformer],
+) -> Transformer:
+    """Return the model that a function packs or quantizes; a whole one on a CPU goes through the cache."""
+    is_cached = _uses_panels(sizes, config, world)
+    weights = entries.read_weights() if is_cached else None
+    if weights:
+        return fill_packed(build_empty_model(sizes, world), weights)
+    report_activity(
+        f"quantizing the weights to {config.weights}" if config.weights else "packing the weights"
+    )
+    model = pack()
+    if is_cached:
+        entries.write_weights(model)
+    return model
+
+
+def _uses_panels(model: TransformerConfig, config: EngineConfig, world: World) -> bool:
+    is_whole = config.device == "cpu" and world.mesh.world_size == 1
+    return is_whole and model.is_quantisable and has_panel_kernels()
+
+
 def _stays_packed(model: TransformerConfig, config: EngineConfig, world: World) -> bool:
-    is_plain = (config.device, config.dtype, config.weights, config.compile) == ("cpu", "float32", "", False)
-    is_dense = model.is_quantisable
-    return config.packed_gguf and is_plain and is_dense and world.mesh.world_size == 1 and has_panel_kernels()
+    is_plain = (config.dtype, config.weights, config.compile) == ("float32", "", False)
+    return config.packed_gguf and is_plain and _uses_panels(model, config, world)
+
+
+def _decodes_bfloat16(model: TransformerConfig, config: EngineConfig, world: World) -> bool:
+    """Return whether the CPU decoder takes a model; torch would have to widen the weights at every step."""
+    return _stays_packed(model, config, world)
 
 
 def lone_world(config: EngineConfig) -> World:
@@ -242,6 +320,9 @@ def _find_folder(place: str, port: str, implementation: str) -> str:
 
 def _results(run: str, port: str, place: str, job: str = "") -> list[str]:
     """Folders that the complete jobs of a run have written to a port, in order of the jobs."""
+    from tokenmill.inference.newest_checkpoint import find_newest_checkpoint
+    from tokenmill.inference.unfinished_runs import refuse_unfinished_training
+
     if port == "tokenizer" and not job:
         run = find_run_with_tokenizer(run)
     folders = []
@@ -285,14 +366,14 @@ def tokenizer_of(url: str, place: str, tokenizer: str = "") -> Tokenizer:
     )
 
 
-def _tokenizer_at(url: str) -> Tokenizer:
+def _tokenizer_at(url: str, *, is_lazy: bool = False) -> Tokenizer:
     """Tokenizer of a folder or a file."""
     folder = url.rpartition("/")[0] if url.endswith((".json", ".model")) else url
     names = storage.list_names(folder)
     pieces = [
         Piece(url=f"{folder}/{name}", name=name, file_index=0, start=0, end=0, num_bytes=0) for name in names
     ]
-    return load_tokenizer(pieces, where=url)
+    return load_tokenizer(pieces, where=url, is_lazy=is_lazy)
 
 
 def _tokenizer_of_training(url: str, place: str) -> Tokenizer:
@@ -314,11 +395,14 @@ def _tokenizer_of_training(url: str, place: str) -> Tokenizer:
     )
 
 
-def _gguf_tokenizer(model: GgufModel, url: str) -> Tokenizer:
+def _gguf_tokenizer(model: GgufModel, url: str, entries: ModelEntries, *, is_lazy: bool) -> Tokenizer:
     """Tokenizer of a GGUF file, given the files in its folder."""
     folder = url.rpartition("/")[0]
     beside = {name: f"{folder}/{name}" for name in storage.list_names(folder)}
-    return load_gguf_tokenizer(model.metadata, beside, where=url)
+    if TOKENIZER_NAME in beside:
+        return load_gguf_tokenizer(model.metadata, beside, where=url)
+    files = entries.load_tokenizer_files(functools.partial(tokenizer_files, model.metadata, where=url))
+    return Tokenizer(files[TOKENIZER_NAME], where=url, files=files, is_lazy=is_lazy)
 
 
 def _name_of(place: str) -> str:

@@ -9,18 +9,22 @@ The host never holds more than a tensor, and the device never holds the unquanti
 import functools
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from tokenmill.checkpoint import Checkpoint
 from tokenmill.errors import FormatError
+from tokenmill.inference.quantization.bfloat16_layers import Bfloat16Embedding, Bfloat16Linear
 from tokenmill.inference.quantization.quantised import (
     QuantisedEmbedding,
     QuantisedLinear,
     check_quantisable,
     quantise_layers,
 )
+from tokenmill.kernels.cpu.memory import release_freed_memory
+from tokenmill.kernels.cpu.panels import PanelWeight
 from tokenmill.kernels.packed_products import BLOCK
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.parameters import check_finite, exact_names, fill_buffers, placements, set_dtype
@@ -107,20 +111,71 @@ def load_part(
 
 def packed_gguf_model(stored: GgufModel, world: World) -> Transformer:
     """The whole frozen model on a CPU, in float32 but for the weights that the file has in blocks."""
-    with torch.device("meta"):
-        model = Transformer(stored.config, with_shared_parts(Layout.of(world), world, stored.config))
-    layers = {name: one for name, one in model.named_modules() if isinstance(one, ColumnLinear | RowLinear)}
-    packed = stored.packed_names({"embed.weight", *(f"{name}.weight" for name in layers)})
+    model = build_empty_model(stored.config, world)
+    packed = stored.packed_names(_list_matrices(model))
     for name, weight in stored.panels(packed):
-        for own in (name, *(copy for copy, source in model.tied.items() if source == name)):
-            path = own.removesuffix(".weight")
-            if path == "embed":
-                del model.embed.weight
-                model.embed.quantised, model.embed.placements = QuantisedEmbedding(weight), {}
-            else:
-                model.set_submodule(path, QuantisedLinear(weight, layers[path].bias, ""))
-            model.tied.pop(own, None)
-    _fill(model, whole_tensors(stored.tensors(skipped=packed)), world.device, torch.float32, "")
+        _set_matrix(model, name, weight)
+        release_freed_memory()
+    return _fill_rest(model, stored.tensors(skipped=packed))
+
+
+def build_empty_model(config: TransformerConfig, world: World) -> Transformer:
+    """Build a whole model on the meta device."""
+    with torch.device("meta"):
+        return Transformer(config, with_shared_parts(Layout.of(world), world, config))
+
+
+def fill_packed(model: Transformer, weights: Iterable[tuple[str, Tensor | PanelWeight]]) -> Transformer:
+    """Give an empty model the weights of one that was packed before, without a copy."""
+    plain = []
+    for name, weight in weights:
+        if isinstance(weight, PanelWeight):
+            _set_matrix(model, name, weight)
+        else:
+            plain.append((name, weight))
+    return _fill_rest(model, plain, dtype=None)
+
+
+def fill_keeping_bfloat16(model: Transformer, tensors: Iterable[tuple[str, Tensor]]) -> Transformer:
+    """Give an empty model its weights in float32, but for the matrices that are stored in bfloat16."""
+    matrices = _list_matrices(model)
+    plain = []
+    for name, weight in tensors:
+        if name in matrices and weight.dtype == torch.bfloat16:
+            # A copy is aligned, and stays valid if the file is overwritten under a running server.
+            _set_matrix(model, name, weight.clone(memory_format=torch.contiguous_format))
+        else:
+            plain.append((name, weight.float() if weight.is_floating_point() else weight))
+    return _fill_rest(model, plain)
+
+
+def _list_matrices(model: Transformer) -> set[str]:
+    layers = [path for path, layer in model.named_modules() if isinstance(layer, ColumnLinear | RowLinear)]
+    return {f"{path}.weight" for path in ("embed", *layers)}
+
+
+def _set_matrix(model: Transformer, name: str, weight: Tensor | PanelWeight) -> None:
+    """Replace the layers of a weight by ones that keep it packed, or in bfloat16."""
+    for own in (name, *(copy for copy, source in model.tied.items() if source == name)):
+        path = own.removesuffix(".weight")
+        layer: Any = model.get_submodule(path)
+        if layer is model.embed:
+            del layer.weight
+            layer.placements = {}
+            layer.quantised = (
+                QuantisedEmbedding(weight) if isinstance(weight, PanelWeight) else Bfloat16Embedding(weight)
+            )
+        elif isinstance(weight, PanelWeight):
+            model.set_submodule(path, QuantisedLinear(weight, layer.bias, ""))
+        else:
+            model.set_submodule(path, Bfloat16Linear(weight, layer.bias))
+        model.tied.pop(own, None)
+
+
+def _fill_rest(
+    model: Transformer, tensors: Iterable[tuple[str, Tensor]], dtype: torch.dtype | None = torch.float32
+) -> Transformer:
+    _fill(model, whole_tensors(tensors), torch.device("cpu"), dtype, "")
     return model.eval().requires_grad_(False)
 
 

@@ -97,7 +97,9 @@ def read_special(
         FormatError: a file is damaged, or names a token that the tokenizer lacks.
     """
     configs = {
-        name: parse_companion(name, data, where) for name, data in files.items() if name.endswith(".json")
+        name: parse_companion(name, data, where)
+        for name, data in files.items()
+        if name.endswith(".json") and name != TOKENIZER_NAME
     }
     names = _names(configs)
     ids = configs.get(GENERATION_NAME, {}) | {}

@@ -45,7 +45,8 @@ class QuantisedLinear(nn.Module):
         self._parts = _tensors_of(self.stored)
         self.bias, self._margins = bias, margins
         self._summed = summed if summed is not None and summed.tp.size > 1 else None
-        release_freed_memory()  # else freed temporaries add up to the size of the unquantised model
+        if isinstance(weight, Tensor):
+            release_freed_memory()  # else freed temporaries add up to the size of the unquantised model
 
     @property
     def packed(self) -> PackedWeight:

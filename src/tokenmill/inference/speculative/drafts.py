@@ -59,7 +59,9 @@ def load_draft(name: str, num_tokens: int, model: LoadedModel, *, is_typical: bo
         )
     if name == NGRAM:
         return NgramDraft(num_tokens)
-    draft = load_model(name, replace(model.engine.config, seq_len=0), known=model.tokenizer)
+    draft = load_model(
+        name, replace(model.engine.config, seq_len=0), known=model.tokenizer, start=model.start
+    )
     check_vocabulary(model.tokenizer, draft.tokenizer, where=name)
     return ModelDraft(draft.engine, num_tokens)
 

@@ -2,18 +2,22 @@
 
 Vectors have 16 lanes of 32 bits everywhere; LLVM divides them among narrower registers. Only dot products
 name instructions (Intel's Software Developer's Manual, volume 2), and each has a form in plain arithmetic
-for other processors. A function compiles in less than half a second, so nothing is kept on disk.
+for other processors. The object code is kept in ``native.model_cache``.
 """
 
 import ctypes
 import functools
 import inspect
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass, is_dataclass
 from typing import Any
+
+import numpy as np
 
 from tokenmill.internals import require_internal
 from tokenmill.native import optional
+from tokenmill.native.activity import COMPILING, report_activity
+from tokenmill.native.model_cache import CacheEntry
 
 __all__ = [
     "BYTE",
@@ -267,12 +271,52 @@ class Code:
 def compile_function(emit: Callable[..., None], processor: Processor) -> Any:
     """Make ``emit(code, *integers)`` a C function of 64-bit integers, which releases the interpreter."""
     with _compiler:  # LLVM's context is shared with Numba
-        module, machine = _module(emit, processor)
-        engine = _llvm.create_mcjit_compiler(module, machine)
+        code = _load_object(emit, processor)
+        engine = _llvm.create_mcjit_compiler(_llvm.parse_assembly(""), _machine(processor))
+        engine.add_object_file(_llvm.ObjectFileRef.from_data(code))
         engine.finalize_object()
-        _engines.append(engine)
+        _engines.append((engine, code))
         address = engine.get_function_address("kernel")
     return ctypes.CFUNCTYPE(None, *[ctypes.c_int64] * _num_arguments(emit))(address)
+
+
+def _load_object(emit: Callable[..., None], processor: Processor) -> bytes:
+    """Return the object code of a function, from the cache if it is there."""
+    target = processor, _llvm.get_process_triple(), _llvm.llvm_version_info
+    try:
+        entry = CacheEntry("code", (_describe(emit), target), ("kernels",))
+    except TypeError:
+        entry = None
+    found = entry.read() if entry else None
+    if found:
+        return found[1]["object"].tobytes()
+    report_activity(COMPILING)
+    module, machine = _module(emit, processor)
+    code: bytes = machine.emit_object(module)
+    if entry:
+        entry.write(None, {"object": np.frombuffer(code, np.uint8)})
+    return code
+
+
+def _describe(value: Any) -> Any:
+    """Return plain values that determine a function of this package, given its source.
+
+    Raises:
+        TypeError: the function is another package's, or holds a value that has no such description.
+    """
+    if isinstance(value, functools.partial):
+        return _describe((value.func, value.args, sorted(value.keywords.items())))
+    if inspect.isfunction(value) and value.__globals__.get("__package__") == __package__:
+        cells = [cell.cell_contents for cell in value.__closure__ or ()]
+        held = cells, value.__defaults__, sorted((value.__kwdefaults__ or {}).items())
+        return value.__module__, value.__qualname__, value.__code__.co_firstlineno, _describe(held)
+    if is_dataclass(value) and not isinstance(value, type):
+        return _describe(astuple(value))
+    if isinstance(value, tuple | list):
+        return [_describe(each) for each in value]
+    if value is None or isinstance(value, int | float | str):
+        return value
+    raise TypeError(f"no description of {value!r}")
 
 
 def assembly(emit: Callable[..., None], processor: Processor) -> str:
@@ -292,14 +336,19 @@ def _module(emit: Callable[..., None], processor: Processor) -> tuple[Any, Any]:
     builder = _ir.IRBuilder(body)
     emit(Code(builder, processor), *function.args)
     builder.ret_void()
+    machine = _machine(processor)
+    module.triple = machine.triple
+    module.data_layout = str(machine.target_data)  # it says how symbols are spelled, which differs on macOS
+    parsed = _llvm.parse_assembly(str(module))
+    parsed.verify()
+    return parsed, machine
+
+
+def _machine(processor: Processor) -> Any:
     _llvm.initialize_native_target()
     _llvm.initialize_native_asmprinter()
     target = _llvm.Target.from_triple(_llvm.get_process_triple())
-    parsed = _llvm.parse_assembly(str(module))
-    parsed.verify()
-    return parsed, target.create_target_machine(
-        cpu=processor.name, features=processor.features, opt=2, jit=True
-    )
+    return target.create_target_machine(cpu=processor.name, features=processor.features, opt=2, jit=True)
 
 
 def _num_arguments(emit: Callable[..., None]) -> int:

@@ -30,6 +30,7 @@ _PLAIN = {0: np.float32, 1: np.float16}
 _CHUNK_BYTES = 1 << 22
 """Bytes dequantised at once."""
 _MAX_DIMS = 4
+_read_length = struct.Struct("<Q").unpack_from
 
 
 def parts_of(url: str) -> list[str]:
@@ -157,11 +158,22 @@ class GgufFile:
         return value
 
     def _string(self) -> str:
-        length = self._number("Q")
-        start, self._offset = self._offset, self._offset + length
-        if self._offset > len(self._data):
-            raise ValueError("the file ends within a string")
-        return self._data[start : self._offset].decode()
+        return self._strings(1)[0]
+
+    def _strings(self, count: int) -> list[str]:
+        """Read strings in a loop without calls of methods, since a vocabulary has hundreds of thousands."""
+        data = self._data
+        size = len(data)
+        end = self._offset
+        strings = []
+        for _ in range(count):
+            start = end + 8
+            end = start + _read_length(data, end)[0]
+            if end > size:
+                raise ValueError("the file ends within a string")
+            strings.append(data[start:end].decode())
+        self._offset = end
+        return strings
 
     def _typed_value(self, kind: int) -> Any:
         if kind == _STRING:
@@ -169,6 +181,8 @@ class GgufFile:
         if kind != _ARRAY:
             return self._number(_NUMBERS[kind])
         kind, length = self._number("I"), self._number("Q")
+        if kind == _STRING:
+            return self._strings(length)
         if kind not in _NUMBERS:
             return [self._typed_value(kind) for _ in range(length)]
         code = f"<{length}{_NUMBERS[kind]}"

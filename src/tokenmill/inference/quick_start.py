@@ -1,0 +1,104 @@
+"""Packed weights and tokenizers as entries of ``native.model_cache``, for a model's second start."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from tokenmill import storage
+from tokenmill.inference.quantization.quantised import QuantisedEmbedding, QuantisedLinear
+from tokenmill.kernels.cpu.panels import PANEL_ROWS, BlockFormat, PanelWeight
+from tokenmill.models.transformer import Transformer
+from tokenmill.native.model_cache import Bytes, CacheEntry
+
+__all__: list[str] = []
+
+_WEIGHTS_CODE = ("models", "kernels", "inference")
+
+
+@dataclass(frozen=True, kw_only=True)
+class StartOptions:
+    """Shortcuts of loading that change no result. Jobs take none, so they write no weights into a home."""
+
+    is_quick: bool = False
+    """Cache packed weights and the tokenizer of a GGUF file, and load the fast encoder only for much text."""
+    keeps_bfloat16: bool = False
+    """Leave matrices of bfloat16 as they are in a float32 model; they are then not among its parameters."""
+
+
+class ModelEntries:
+    """The cache's entries for a model; make them before you open its files.
+
+    Args:
+        urls: the model's files or folders. If there are none, or remote ones, nothing is cached.
+        variant: the options on which the packed weights depend.
+    """
+
+    def __init__(self, urls: Sequence[str] = (), variant: object = None) -> None:
+        self._weights: CacheEntry | None = None
+        self._tokenizer: CacheEntry | None = None
+        if urls and all(map(storage.is_local, urls)):
+            files = [file for url in urls for file in _list_files(storage.local_path(url))]
+            self._weights = CacheEntry("weights", (variant, torch.__version__), _WEIGHTS_CODE, files)
+            self._tokenizer = CacheEntry("tokenizer", None, ("tokens", "models"), files)
+
+    def read_weights(self) -> list[tuple[str, Tensor | PanelWeight]] | None:
+        """Return the weights by their names, or None if they are not cached."""
+        found = self._weights.read() if self._weights else None
+        if found is None:
+            return None
+        layouts, arrays = found
+        return [(name, _from_bytes(layouts[name], data)) for name, data in arrays.items()]
+
+    def write_weights(self, model: Transformer) -> None:
+        """Cache the weights of a whole model on a CPU, if any of them are packed."""
+        weights = dict(_list_weights(model))
+        if self._weights and any(isinstance(each, PanelWeight) for each in weights.values()):
+            parts = {name: _to_bytes(weight) for name, weight in weights.items()}
+            layouts = {name: layout for name, (layout, _) in parts.items()}
+            self._weights.write(layouts, {name: data for name, (_, data) in parts.items()})
+
+    def load_tokenizer_files(self, convert: Callable[[], Mapping[str, bytes]]) -> Mapping[str, bytes]:
+        """Return the files into which a function converts the model's tokenizer, from the cache if it can."""
+        if self._tokenizer is None:
+            return convert()
+        if found := self._tokenizer.read():
+            return {name: data.tobytes() for name, data in found[1].items()}
+        files = convert()
+        self._tokenizer.write(None, {name: np.frombuffer(data, np.uint8) for name, data in files.items()})
+        return files
+
+
+def _list_files(path: Path) -> list[Path]:
+    return [each for each in path.rglob("*") if each.is_file()] if path.is_dir() else [path]
+
+
+def _list_weights(model: Transformer) -> Iterator[tuple[str, Tensor | PanelWeight]]:
+    yield from model.state_dict().items()
+    seen = set()
+    for path, layer in model.named_modules():
+        if isinstance(layer, QuantisedLinear | QuantisedEmbedding) and id(layer.stored) not in seen:
+            assert isinstance(layer.stored, PanelWeight)
+            seen.add(id(layer.stored))  # a tied output layer may share the embedding's weight
+            yield "embed.weight" if layer is model.embed.quantised else f"{path}.weight", layer.stored
+
+
+def _to_bytes(weight: Tensor | PanelWeight) -> tuple[dict[str, Any], Bytes]:
+    if isinstance(weight, PanelWeight):
+        shape = weight.num_rows, weight.num_columns
+        return {"shape": shape, "format": asdict(weight.format)}, weight.data.view(np.uint8).ravel()
+    layout = {"shape": weight.shape, "dtype": str(weight.dtype).removeprefix("torch.")}
+    return layout, weight.contiguous().view(-1).view(torch.uint8).numpy()
+
+
+def _from_bytes(layout: Mapping[str, Any], data: Bytes) -> Tensor | PanelWeight:
+    if "dtype" in layout:
+        return torch.from_numpy(data).view(getattr(torch, layout["dtype"])).view(layout["shape"])
+    form = BlockFormat(**layout["format"] | {"table": tuple(layout["format"]["table"])})
+    num_rows, num_columns = layout["shape"]
+    panels = data.view(form.record).reshape(-(-num_rows // PANEL_ROWS), -1)
+    return PanelWeight(format=form, data=panels, num_rows=num_rows, num_columns=num_columns)

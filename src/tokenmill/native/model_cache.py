@@ -1,0 +1,241 @@
+"""The cache of what a model's first start computes: packed weights, tokenizers and machine code.
+
+    KIND-NAME.bin    array array … index, the index's length, the index's checksum
+
+NAME says what an entry is of, and a stamp in the index says from which state of the files and of the code it
+was made. So a new entry replaces an outdated one. A file appears whole and never changes, and all of it is
+checked when it is read. No failure of the cache is an error, since the caller can compute the entry.
+"""
+
+import contextlib
+import errno
+import functools
+import hashlib
+import json
+import mmap
+import os
+import shutil
+import struct
+import sys
+import time
+import zlib
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import numpy as np
+import numpy.typing as npt
+
+from tokenmill import system
+from tokenmill.environment import variable
+from tokenmill.native.activity import report_activity
+from tokenmill.native.folders import PACKAGE, user_cache
+from tokenmill.quantities import parse_size
+
+__all__: list[str] = []
+
+Bytes = npt.NDArray[np.uint8]
+LIMIT_VARIABLE = "TOKENMILL_MODEL_CACHE_SIZE"
+DEFAULT_LIMIT = "5G"
+"""It holds a model of 8 billion parameters in four bits."""
+_VERSION = 1
+_TRAILER = struct.Struct("<QI")
+_ALIGNMENT_BYTES = 64
+_SUMMED_BYTES = 4096
+_SETTLED_SECONDS = 2
+"""Some file systems count whole seconds, so a younger file could change again and keep its times."""
+_CLAIM_SECONDS = 900
+"""After so long without a write, another process may try to write the entry."""
+
+
+def cache_folder() -> Path:
+    """Return the folder of the entries."""
+    return user_cache() / "models"
+
+
+def read_limit() -> int:
+    """Return the bytes that the cache may take, or 0 if it is off; raises ConfigError for a wrong size."""
+    return parse_size(variable(LIMIT_VARIABLE) or DEFAULT_LIMIT, LIMIT_VARIABLE)
+
+
+class CacheEntry:
+    """One entry, which may not exist yet. Make it before you read its sources.
+
+    Args:
+        kind: a word for its content.
+        variant: plain values that tell it from other entries of these sources.
+        code: the folders of tokenmill whose modules compute it.
+        sources: the files from which it is computed.
+    """
+
+    def __init__(self, kind: str, variant: object, code: Sequence[str], sources: Iterable[Path] = ()) -> None:
+        self._kind = kind
+        self._limit = read_limit()
+        self._sources = sorted(sources)
+        name = _hash((variant, self._sources, os.getuid(), sys.byteorder))
+        self._path = cache_folder() / f"{kind}-{name}.bin"
+        self._states = _stat_sources(self._sources)
+        self._stamp = _hash((_VERSION, name, self._states, [_digest_code(folder) for folder in code]))
+
+    def read(self) -> tuple[Any, dict[str, Bytes]] | None:
+        """Return what was written; None if the entry is missing, damaged, foreign or outdated."""
+        if not self._limit or self._states is None:
+            return None
+        try:
+            with self._path.open("rb") as file:
+                index = _read_index(file)
+                if index["stamp"] != self._stamp:
+                    return None
+                data = _load(file)
+            arrays = {name: data[start:end] for name, (start, end) in index["places"].items()}
+            if _checksum(arrays.values()) != index["checksum"]:
+                return None
+        except (OSError, ValueError, KeyError, struct.error):
+            return None
+        with contextlib.suppress(OSError):
+            os.utime(self._path)  # the entry that was not used for longest goes first
+        return index["values"], arrays
+
+    def write(self, values: Any, arrays: Mapping[str, Bytes]) -> None:
+        """Store JSON values and named arrays if there is room, and else report why not."""
+        if not self._limit or self._states is None or self._states != _stat_sources(self._sources):
+            return
+        num_bytes = sum(len(array) + _ALIGNMENT_BYTES for array in arrays.values())
+        if num_bytes > self._limit:
+            fix = f"export {LIMIT_VARIABLE}={(num_bytes >> 30) + 2}G"
+            report_activity(f"the cache is too small for the {self._kind}; for a faster start: {fix}")
+            return
+        try:
+            self._publish(values, arrays, num_bytes)
+        except FileExistsError:
+            report_activity(f"not cached in {cache_folder()}: another start is writing, or has just failed")
+        except OSError as error:
+            report_activity(f"not cached in {cache_folder()}: {error.strerror}")
+
+    def _publish(self, values: Any, arrays: Mapping[str, Bytes], num_bytes: int) -> None:
+        partial = self._path.with_suffix(".partial")
+        file = _claim(partial)
+        try:
+            with file:
+                self._path.unlink(missing_ok=True)
+                _shrink(self._limit - num_bytes)
+                _reserve(file, num_bytes)
+                _write_content(file, {"stamp": self._stamp, "values": values}, arrays)
+            partial.replace(self._path)
+        except BaseException as error:
+            partial.unlink(missing_ok=True)
+            if isinstance(error, OSError):
+                partial.touch()  # an empty claim keeps the next starts from running into the quota too
+            raise
+        _shrink(self._limit)  # other processes may have written at the same time
+
+
+def _stat_sources(paths: Sequence[Path]) -> list[tuple[int, ...]] | None:
+    """Return what changes with the content of files; None if that cannot be relied on.
+
+    No program can set the time of the last change of an inode. Device numbers differ between nodes.
+    """
+    try:
+        states = [path.stat() for path in paths]
+    except OSError:
+        return None
+    if any(abs(time.time() - each.st_ctime) < _SETTLED_SECONDS for each in states):
+        return None
+    return [(each.st_ino, each.st_size, each.st_mtime_ns, each.st_ctime_ns) for each in states]
+
+
+@functools.cache
+def _digest_code(folder: str) -> str:
+    digest = hashlib.sha256()
+    for parent, folders, names in os.walk(PACKAGE / folder):
+        folders[:] = sorted(set(folders) - {"__pycache__"})
+        for name in sorted(name for name in names if name.endswith(".py") and not name.startswith(".")):
+            digest.update(Path(parent, name).read_bytes())
+    return digest.hexdigest()
+
+
+def _hash(value: object) -> str:
+    return hashlib.sha256(ascii(value).encode()).hexdigest()[:32]
+
+
+def _checksum(arrays: Iterable[Bytes]) -> int:
+    """Return the CRC of the sums of all pages, which is as fast as memory, unlike a CRC of all bytes."""
+    checksum = 0
+    for array in arrays:
+        end = len(array) - len(array) % _SUMMED_BYTES
+        sums = array[:end].view(np.uint64).reshape(-1, _SUMMED_BYTES // 8).sum(axis=1)
+        checksum = zlib.crc32(sums.tobytes() + array[end:].tobytes(), checksum)
+    return checksum
+
+
+def _read_index(file: BinaryIO) -> Any:
+    end = file.seek(-_TRAILER.size, os.SEEK_END)
+    length, checksum = _TRAILER.unpack(file.read())
+    file.seek(end - length)
+    text = file.read(length)
+    if zlib.crc32(text) != checksum:
+        raise ValueError("the index is damaged")
+    return json.loads(text)
+
+
+def _load(file: BinaryIO) -> Bytes:
+    """Map a file of a local disk, and read any other.
+
+    On NFS, a process that has mapped a file is killed by SIGBUS once another node has removed that file.
+    """
+    status = os.fstat(file.fileno())
+    if system.is_local_disk(status.st_dev):
+        return np.frombuffer(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY), np.uint8)
+    memory = np.zeros(status.st_size + _ALIGNMENT_BYTES, np.uint8)
+    data = memory[-memory.ctypes.data % _ALIGNMENT_BYTES :][: status.st_size]
+    file.seek(0)
+    file.readinto(data.data)  # type: ignore[attr-defined]  # BinaryIO does not declare it
+    return data
+
+
+def _claim(partial: Path) -> BinaryIO:
+    """Create the file of an unfinished entry; raises FileExistsError in all but one of many processes."""
+    partial.parent.mkdir(parents=True, exist_ok=True)
+    for path, status in _list_files("*.partial"):
+        if time.time() - status.st_mtime > _CLAIM_SECONDS:
+            path.unlink(missing_ok=True)
+    # Only the user may read it, since the model may be private.
+    return os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb")
+
+
+def _reserve(file: BinaryIO, num_bytes: int) -> None:
+    """Raise OSError unless as much space stays free as an entry takes."""
+    if shutil.disk_usage(cache_folder()).free < 2 * num_bytes:
+        raise OSError(errno.ENOSPC, "too little space is free")
+    system.allocate(file.fileno(), 2 * num_bytes)  # a user's quota shows only when space is asked for
+    file.truncate(num_bytes)
+
+
+def _write_content(file: BinaryIO, index: Mapping[str, Any], arrays: Mapping[str, Bytes]) -> None:
+    places = {}
+    for name, array in arrays.items():
+        places[name] = (file.tell(), file.tell() + len(array))
+        file.write(array.data)
+        file.write(bytes(-len(array) % _ALIGNMENT_BYTES))
+    text = json.dumps({**index, "places": places, "checksum": _checksum(arrays.values())}).encode()
+    file.write(text + _TRAILER.pack(len(text), zlib.crc32(text)))
+    file.truncate()
+
+
+def _list_files(pattern: str) -> list[tuple[Path, os.stat_result]]:
+    files = []
+    for path in cache_folder().glob(pattern):
+        with contextlib.suppress(OSError):  # another process has just removed it
+            files.append((path, path.stat()))
+    return files
+
+
+def _shrink(max_bytes: int) -> None:
+    """Remove the entries that were not used for longest, until all files fit into a size."""
+    excess = sum(status.st_size for _, status in _list_files("*")) - max_bytes
+    for path, status in sorted(_list_files("*.bin"), key=lambda file: file[1].st_mtime):
+        if excess > 0:
+            path.unlink(missing_ok=True)
+            excess -= status.st_size
+    if excess > 0:
+        raise OSError(errno.ENOSPC, "other starts are filling the cache")
