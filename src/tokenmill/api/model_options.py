@@ -155,7 +155,6 @@ class ModelLoadOptions:
         self, place: str, output: Output, *, max_rows: int, keeps_bfloat16: bool = True
     ) -> "Iterator[tuple[LoadedModel, Batcher]]":
         """Open a model and its batcher on ``tp`` ranks; print device, dtype and the weights' origin."""
-        announce_torch(output)
         import torch
 
         from tokenmill.inference.engine import DTYPES
@@ -169,7 +168,7 @@ class ModelLoadOptions:
             device = describe(torch.device(config.device), DTYPES[config.dtype], plain=config.plain)
             print(device + on_ranks, file=sys.stderr)
         with contextlib.ExitStack() as stack:
-            with on_activity(functools.partial(_print_activity, output)):
+            with on_activity(functools.partial(print_activity, output)):
                 load = functools.partial(self._load_rank, place, keeps_bfloat16=keeps_bfloat16)
                 ranks = stack.enter_context(open_ranks(load, config))
                 print_origin(find_origin(place, ranks.model.url), output)
@@ -320,13 +319,8 @@ class TextOptions:
         )
 
 
-def announce_torch(output: Output) -> None:
-    """Say that torch is about to be imported, which takes seconds."""
-    if "torch" not in sys.modules:
-        _print_activity(output, "loading PyTorch")
-
-
-def _print_activity(output: Output, text: str) -> None:
+def print_activity(output: Output, text: str) -> None:
+    """Say what takes time."""
     # Only on a terminal, since programs read the first lines of a server for its address.
     if sys.stderr.isatty() and not (output.quiet or output.json):
         print(text, file=sys.stderr, flush=True)

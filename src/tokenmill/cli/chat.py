@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tokenmill.api.model_options import ModelLoadOptions, TextOptions, announce_torch
+from tokenmill.api.model_options import ModelLoadOptions, TextOptions
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.conversation.screen import print_note
-from tokenmill.cli.generate import ModelArgument, TemplateOption
+from tokenmill.cli.generate import ModelArgument, TemplateOption, importing_engine
 from tokenmill.cli.trained_prompt import choose_system_prompt, choose_template_options
 from tokenmill.errors import ConfigError, GangError, TokenmillError
 from tokenmill.inference.api.sampling_defaults import read_sampling_defaults
@@ -47,9 +47,9 @@ def chat(
 
     Type /help to list the commands. If the input is a pipe, each line is one message.
     """
-    announce_torch(output)
-    from tokenmill.api.model import Model
-    from tokenmill.cli.conversation.session import ChatSession
+    with importing_engine(output):
+        from tokenmill.api.model import Model
+        from tokenmill.cli.conversation.session import ChatSession
 
     template_options(chat_template_kwargs)  # refuses a mistake before the model is loaded
     with model_options.open(model, output, max_rows=1) as (loaded, batcher):

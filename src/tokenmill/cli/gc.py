@@ -62,6 +62,22 @@ class _Request:
     """The imports that stay for lack of the option."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class GcOptions:
+    """The options that do not apply to a run."""
+
+    cache: Annotated[
+        bool,
+        typer.Option(
+            "--cache", help="Also delete the packed weights and compiled kernels in your cache folder."
+        ),
+    ] = False
+    yes: Annotated[bool, typer.Option("--yes", hidden=True)] = False  # as in `remove`; gc never asks
+
+
+_NO_OPTIONS = GcOptions()
+
+
 @command
 def gc(
     run_dir: Annotated[str, typer.Argument(metavar="[RUN]", help="A run, or a folder of runs.")] = "",
@@ -82,13 +98,7 @@ def gc(
             "command does not ask and cannot be undone, so try --dry-run first.",
         ),
     ] = False,
-    cache: Annotated[
-        bool,
-        typer.Option(
-            "--cache", help="Also delete the packed weights and compiled kernels in your cache folder."
-        ),
-    ] = False,
-    yes: Annotated[bool, typer.Option("--yes", hidden=True)] = False,  # as in `remove`; gc never asks
+    options: GcOptions = _NO_OPTIONS,
     placement: PlacementOptions,
     output: Output,
 ) -> None:
@@ -100,7 +110,7 @@ def gc(
     if not run_dir:
         if release or superseded:
             raise typer.BadParameter("--release and --superseded need a run, as in `tokenmill gc runs`")
-        _show_with_caches({"dry_run": dry_run}, lambda: None, "", output, frees=cache)
+        _show_with_caches({"dry_run": dry_run}, lambda: None, "", output, frees=options.cache)
         return
     problems: list[str] = []
     urls = [] if is_run(storage.absolute(run_dir)) else find_runs([run_dir], problems.append)
@@ -123,7 +133,7 @@ def gc(
     value["left"] = [asdict(file) for file in left.values()]
     quiet = "\n".join(orphan["url"] for result in results for orphan in result["orphans"])
     _show_with_caches(
-        value, lambda: _print_results(results, total, request, run_dir), quiet, output, frees=cache
+        value, lambda: _print_results(results, total, request, run_dir), quiet, output, frees=options.cache
     )
     _warn_of_left(left.values())
     if failures:

@@ -1,9 +1,11 @@
 """``tokenmill generate``, and the arguments that it shares with ``chat`` and ``serve``."""
 
+import contextlib
+import gc
 import json
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -11,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from tokenmill import storage
-from tokenmill.api.model_options import ModelLoadOptions, TextOptions
+from tokenmill.api.model_options import ModelLoadOptions, TextOptions, print_activity
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.conversation.screen import print_note
 from tokenmill.errors import InputError
@@ -101,9 +103,10 @@ def generate(
     system = getattr(text_options, "system", "")
     if chat or system:
         inputs = [_build_chat(prompt, system) for prompt in inputs]
-    with model_options.open(model, output, max_rows=len(inputs)) as (loaded, batcher):
+    with importing_engine(output):
         from tokenmill.api.model import Model
 
+    with model_options.open(model, output, max_rows=len(inputs)) as (loaded, batcher):
         sequences, results = _print_answers(inputs, Model(loaded, batcher), text_options, output)
         if target:
             lines = [json.dumps(result, ensure_ascii=False) + "\n" for result in results]
@@ -113,6 +116,21 @@ def generate(
         if not (output.quiet or output.json):
             print_note(_describe_sampling(text_options), is_dim=True)
         _print_accepted(batcher, model_options)
+
+
+@contextlib.contextmanager
+def importing_engine(output: Output) -> Iterator[None]:
+    """Announce the import of torch, and keep the garbage collector away from its objects, which all stay."""
+    if "torch" in sys.modules:
+        yield
+        return
+    print_activity(output, "loading PyTorch")
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def _print_answers(

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tokenmill import storage
-from tokenmill.api.model_options import ModelLoadOptions, announce_torch
+from tokenmill.api.model_options import ModelLoadOptions
 from tokenmill.api.used_weights import print_origin
 from tokenmill.cli.command import Output, command
-from tokenmill.cli.generate import ModelArgument, TemplateOption
+from tokenmill.cli.generate import ModelArgument, TemplateOption, importing_engine
 from tokenmill.cli.resources import NO_RESOURCES, ResourceOptions, with_resources
 from tokenmill.cli.serve_job import JobOptions, arguments_of, submit
 from tokenmill.cli.trained_prompt import choose_template_options
@@ -121,9 +121,9 @@ def serve(
 
     The server also has the API of Text Generation Inference. With --site, it runs as a SLURM job.
     """
-    announce_torch(output)
-    from tokenmill.serving.app import check_address, make_app
-    from tokenmill.serving.service import Service
+    with importing_engine(output):
+        from tokenmill.serving.app import check_address, make_app
+        from tokenmill.serving.service import Service
 
     template_options(server_options.chat_template_kwargs)  # refuses a mistake before the model is loaded
     hosts, origins = _items(server_options.allowed_hosts), _origins(server_options.allowed_origins)

@@ -233,7 +233,7 @@ def _external_engine(
             load_part, model.config, tensors, world, DTYPES[config.dtype], config.weights
         )
         if config.weights:
-            part = _load_packed(model.config, config, world, entries, load)
+            part = _load_packed(model.config, config, world, entries, load, model)
         elif start.keeps_bfloat16 and _decodes_bfloat16(model.config, config, world):
             part = fill_keeping_bfloat16(build_empty_model(model.config, world), model.tensors())
         else:
@@ -247,11 +247,14 @@ def _load_packed(
     world: World,
     entries: ModelEntries,
     pack: Callable[[], Transformer],
+    source: HfModel | GgufModel | None = None,
 ) -> Transformer:
     """Return the model that a function packs or quantizes; a whole one on a CPU goes through the cache."""
     is_cached = _uses_panels(sizes, config, world)
     weights = entries.read_weights() if is_cached else None
     if weights:
+        if isinstance(source, HfModel):
+            source.warn_of_left_out()  # as reading its tensors would
         return fill_packed(build_empty_model(sizes, world), weights)
     report_activity(
         f"quantizing the weights to {config.weights}" if config.weights else "packing the weights"

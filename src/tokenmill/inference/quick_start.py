@@ -43,7 +43,7 @@ class ModelEntries:
         self._tokenizer: CacheEntry | None = None
         if urls and all(map(storage.is_local, urls)):
             files = [file for url in urls for file in _list_files(storage.local_path(url))]
-            self._weights = CacheEntry("weights", (variant, torch.__version__), _WEIGHTS_CODE, files)
+            self._weights = CacheEntry("weights", (variant, str(torch.__version__)), _WEIGHTS_CODE, files)
             self._tokenizer = CacheEntry("tokenizer", None, ("tokens", "models"), files)
 
     def read_weights(self) -> list[tuple[str, Tensor | PanelWeight]] | None:

@@ -90,7 +90,7 @@ class CacheEntry:
             arrays = {name: data[start:end] for name, (start, end) in index["places"].items()}
             if _checksum(arrays.values()) != index["checksum"]:
                 return None
-        except (OSError, ValueError, KeyError, struct.error):
+        except (OSError, ValueError, KeyError, OverflowError, struct.error):
             return None
         with contextlib.suppress(OSError):
             os.utime(self._path)  # the entry that was not used for longest goes first

@@ -6,6 +6,7 @@ uses ``gigatoken``, many times faster, if it agrees with ``tokenizers`` on probe
 """
 
 import copy
+import functools
 import hashlib
 import json
 import re
@@ -98,7 +99,6 @@ class Tokenizer:
 
     Attributes:
         data: bytes of the ``tokenizer.json``.
-        vocab_size: one more than the largest id.
         end_id: id of the token that ends a document.
         special: further special tokens, and the chat template.
         ignored_options: the truncation and padding that the file holds, in words; empty if it has none.
@@ -124,7 +124,6 @@ class Tokenizer:
             raise FormatError("this is not a tokenizer.json", where=where, got=str(error)) from error
         self.ignored_options = _switch_off_options(self._tokenizer)
         self._tokenizer.encode_special_tokens = True
-        self.vocab_size = max(self._tokenizer.get_vocab(with_added_tokens=True).values()) + 1
         self.special = read_special(self._tokenizer, files, where=where, end_token=end_token)
         self.end_id = self.special.end_id
         added = self._tokenizer.get_added_tokens_decoder().values()
@@ -152,6 +151,11 @@ class Tokenizer:
     def load(cls, url: str, *, end_token: str = "") -> "Tokenizer":
         """Read a ``tokenizer.json``; raises what the constructor raises, and InputError for no file."""
         return cls(storage.read_bytes(url), where=url, end_token=end_token)
+
+    @functools.cached_property
+    def vocab_size(self) -> int:
+        """One more than the largest id."""
+        return int(max(self._tokenizer.get_vocab(with_added_tokens=True).values())) + 1
 
     @property
     def sha256(self) -> str:

@@ -16,7 +16,7 @@ def list_computed_caches() -> dict[str, Path]:
 
 
 def free_cache(folder: Path, warn: Callable[[str], None]) -> int:
-    """Remove the files below a folder and return their bytes; running processes keep what they have loaded."""
+    """Remove the files below a folder and return their bytes; a process keeps what it has loaded."""
     num_bytes = 0
     errors = []
     for path in [Path(parent, name) for parent, _, names in os.walk(folder) for name in names]:

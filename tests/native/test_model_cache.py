@@ -1,0 +1,132 @@
+"""The cache returns what was written or nothing, stays within its limit, and never stops a start."""
+
+import errno
+import json
+import os
+from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
+
+import numpy as np
+import pytest
+from typer.testing import CliRunner
+
+from tokenmill import cli
+from tokenmill.errors import ConfigError
+from tokenmill.native import model_cache
+from tokenmill.native.activity import on_activity
+from tokenmill.native.model_cache import LIMIT_VARIABLE, CacheEntry, cache_folder
+
+DATA = np.random.default_rng(0).integers(256, size=10_001, dtype=np.uint8)
+
+
+@pytest.fixture(autouse=True)
+def notes(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setattr(model_cache, "_SETTLED_SECONDS", 0)
+    found = []
+    with on_activity(found.append):
+        yield found
+
+
+def entry(variant=0, *sources):
+    return CacheEntry("weights", variant, ["native"], sources)
+
+
+def written(*key):
+    made = entry(*key)
+    made.write([1], {"odd": DATA[:3], "data": DATA})
+    return made
+
+
+@pytest.mark.parametrize("is_local", [True, False])
+def test_arrays_are_aligned_private_and_outlive_their_file(monkeypatch, is_local):
+    monkeypatch.setattr("tokenmill.system.is_local_disk", lambda _: is_local)
+    values, arrays = written().read()
+    assert entry()._path.stat().st_mode & 0o077 == 0
+    entry()._path.unlink()
+    assert (values, arrays["data"].tobytes(), arrays["data"].ctypes.data % 64) == ([1], DATA.tobytes(), 0)
+
+
+def test_a_damaged_or_foreign_file_is_made_again():
+    path = written()._path
+    good = path.read_bytes()
+    flipped = [good[:at] + bytes([good[at] ^ 128]) + good[at + 1 :] for at in (0, 5000, 10_000, -30, -5, -2)]
+    for bad in (b"", good[:-1], good[64:], bytes(len(good)), written(1)._path.read_bytes(), *flipped):
+        path.write_bytes(bad)
+        assert entry().read() is None
+        assert written().read()
+
+
+def test_a_change_of_the_source_or_the_code_replaces_the_entry(tmp_path, monkeypatch):
+    source = tmp_path / "model"
+    source.write_text("one")
+    earlier = written(0, source)
+    (tmp_path / "other").write_text("two")
+    os.utime(tmp_path / "other", ns=(0, source.stat().st_mtime_ns))
+    (tmp_path / "other").replace(source)
+    assert entry(0, source).read() is None
+    written(0, source)
+    earlier.write([2], {"data": DATA})  # its source changed while it was read
+    assert entry(0, source).read()[0] == [1]
+    assert len(os.listdir(cache_folder())) == 1
+    monkeypatch.setattr(model_cache, "_digest_code", lambda _: "new")
+    assert entry(0, source).read() is None
+    monkeypatch.setattr(model_cache, "_SETTLED_SECONDS", 10**6)
+    assert written(0, source).read() is None
+
+
+def test_the_least_recently_used_entry_goes(monkeypatch):
+    monkeypatch.setenv(LIMIT_VARIABLE, "25K")
+    for number in (0, 1):
+        os.utime(written(number)._path, (number, number))
+    entry(0).read()
+    written(2)
+    assert [bool(entry(number).read()) for number in range(3)] == [True, False, True]
+
+
+def test_nothing_is_written_beyond_the_limit(monkeypatch, notes):
+    for limit in ("0", "5K"):
+        monkeypatch.setenv(LIMIT_VARIABLE, limit)
+        written()
+        assert not cache_folder().exists()
+    assert [LIMIT_VARIABLE in note for note in notes] == [True]
+    monkeypatch.setenv(LIMIT_VARIABLE, "much")
+    with pytest.raises(ConfigError, match=LIMIT_VARIABLE):
+        entry()
+
+
+def test_a_quota_is_left_free_and_tried_again_only_later(notes):
+    with mock.patch("tokenmill.system.allocate", side_effect=OSError(errno.EDQUOT, "over quota")):
+        assert written().read() is None
+    [claim] = cache_folder().iterdir()
+    assert (claim.stat().st_size, written().read()) == (0, None)
+    assert "over quota" in notes[0]
+    os.utime(claim, (0, 0))
+    assert written().read()
+
+
+def test_a_home_that_cannot_be_written_is_no_error(tmp_path, notes):
+    (tmp_path / "cache").touch()
+    assert written().read() is None
+    assert "not cached" in notes[0]
+
+
+def test_many_writers_leave_one_entry():
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(written, [0] * 32))
+    assert entry().read()
+    assert len(os.listdir(cache_folder())) == 1
+
+
+def test_gc_frees_only_what_can_be_computed_again():
+    files = [written()._path, *(cache_folder().parent / name for name in ("kernels/v/a.nbc", "samples/a"))]
+    for file in files[1:]:
+        file.parent.mkdir(parents=True)
+        file.write_text("four")
+    invoke = CliRunner().invoke
+    assert "tokenmill gc --cache" in invoke(cli.app, "gc").stdout
+    assert "would be removed" in invoke(cli.app, "gc --cache --dry-run").stdout
+    assert invoke(cli.app, "gc --release").exit_code == 2
+    result = json.loads(invoke(cli.app, "gc --cache --json").stdout)
+    assert result["computed_caches"]["kernels"]["freed_bytes"] == 4
+    assert [file.exists() for file in files] == [False, False, True]
