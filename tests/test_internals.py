@@ -203,7 +203,7 @@ def importing(path):
 
 REQUIRED = {
     "torch.autograd.Variable._execution_engine": start_backward,
-    "numba.np.arrayobj.populate_array": importing("kernels/cpu/atomics.py"),
+    "numba.core.cgutils": importing("kernels/cpu/atomics.py"),
     "torch.utils._pytree.tree_unflatten": lambda: parameter_update._pytree.__wrapped__("tree_unflatten"),
     "torch.utils._python_dispatch.TorchDispatchMode": importing("models/layers/measure.py"),
     "numba.core.codegen.get_host_cpu_features": importing("kernels/cpu/machine_code.py"),

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import tokenmill
-from tokenmill.native.cache import digest_of, remove_stale
+from tokenmill.compat.kernel_sources import digest_of, remove_stale
 
 SOURCE = Path(tokenmill.__file__).parents[1]
 KERNELS = """
@@ -17,9 +17,6 @@ def inner(x):
     return x + {added}
 """
 CALLER = """
-from pathlib import Path
-from tokenmill.native.cache import remove_stale
-remove_stale(Path(__file__).parent)
 from tokenmill.native import compiled
 from inner import inner
 
@@ -79,3 +76,36 @@ def test_a_folder_that_cannot_be_written_is_left_alone(
     remove_stale.cache_clear()
     assert not remove_stale(tmp_path)
     assert len(digest_of(tmp_path)) == 64
+
+
+LOADED = """
+import sys
+import numpy as np
+from tokenmill.native import compiled
+
+def make(step):
+    return compiled(lambda x: x + step)
+
+one, two = make(1), make(2)
+
+@compiled
+def both(x):
+    if x < 0:
+        raise ValueError("negative")
+    found = np.empty(2, np.int64)
+    found[0], found[1] = one(x), two(x)
+    return found
+
+print(one(0), two(0), both(0))
+try:
+    both(-1)
+except ValueError as error:
+    print(error, "numba.np.linalg" in sys.modules)
+"""
+
+
+@pytest.mark.not_quick
+def test_stored_kernels_of_one_name_stay_apart_and_load_without_the_compiler(tmp_path: Path) -> None:
+    (tmp_path / "outer.py").write_text(LOADED)
+    assert say(tmp_path).startswith("1 2 [1 2]\nnegative")
+    assert say(tmp_path) == "1 2 [1 2]\nnegative False"

@@ -24,7 +24,7 @@ from pathlib import Path
 import tokenmill
 from tokenmill import storage
 from tokenmill.child_python import python_command
-from tokenmill.environment import variable, variables
+from tokenmill.environment import set_defaults, variable, variables
 from tokenmill.errors import GangError, TokenmillError, VersionError
 from tokenmill.executors.array import PoolLink, work_array
 from tokenmill.executors.attempt import TaskPosition
@@ -34,7 +34,7 @@ from tokenmill.executors.gang_rank import work_gang
 from tokenmill.executors.gangs.ending import holds_nccl, leave_nccl, report_exit
 from tokenmill.executors.launch import PREEMPTIBLE_MARK, is_queued
 from tokenmill.executors.stop import Stop, find_seconds_left
-from tokenmill.native.folders import use_node_caches
+from tokenmill.native.folders import use_node_caches, user_cache
 from tokenmill.run_folder import secrets
 from tokenmill.run_folder.evidence.earlier import OTHER_IMAGE_MESSAGE
 from tokenmill.run_folder.files.versions import check_code, code_digest, read_driver_version
@@ -154,8 +154,7 @@ def _enter_container(code: str) -> None:
     if snapshot := sys._xoptions.get(loader.IMAGE_OPTION):
         os.environ["PYTHONPATH"] = python_path(f"{snapshot}/modules")  # for this task's children
         loader.import_modules_from(str(snapshot))
-    cache = variable("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
-    os.environ.setdefault("NUMBA_CACHE_DIR", os.path.join(cache, "tokenmill", "kernels", code))
+    set_defaults({"NUMBA_CACHE_DIR": str(user_cache() / "kernels")})
 
 
 def load_secrets(job_url: str) -> dict[str, str]:

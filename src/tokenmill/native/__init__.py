@@ -20,6 +20,7 @@ from tokenmill.errors import MissingExtraError
 from tokenmill.internals import has_internal, warn_of_fallback
 from tokenmill.native.cache import KernelFiles
 from tokenmill.native.compiling import ForkingCache
+from tokenmill.native.dependencies import note_options
 from tokenmill.native.pending import kernel_of
 
 __all__ = ["Function", "compiled", "compiled_inline", "compiled_lean", "compiled_numeric", "optional"]
@@ -30,14 +31,19 @@ _REORDERED = frozenset({"reassoc", "contract", "nsz"})
 """LLVM fast-math flags, without those that assume no NaNs."""
 _CACHE_INTERNALS = (
     "base.BaseContext.refresh",
+    "bytecode.FunctionIdentity._unique_ids",
     "caching.NullCache.load_overload",
     "caching.NullCache.save_overload",
+    "codegen.CPUCodeLibrary._get_module_for_linking",
     "codegen.CPUCodeLibrary.has_dynamic_globals",
     "codegen.CPUCodegen.magic_tuple",
     "compiler.CompileResult._rebuild",
     "compiler.CompileResult._reduce",
     "compiler.CompileResult.lifted",
+    "imputils.builtin_registry.functions",
+    "runtime.rtsys.initialize",
     "serialize.dumps",
+    "typing.templates.builtin_registry.attributes",
 )
 """Parts of Numba that ``cache`` needs. Without them each process compiles: its own cache is not safe."""
 
@@ -84,6 +90,7 @@ def compiled_numeric(function: Function) -> Function:
 def _compiled(function: Function, **options: Any) -> Function:
     if importlib.util.find_spec("numba") is None:  # fail at import, not in the middle of a run
         _numba(function)
+    note_options(function, options)
     return cast("Function", kernel_of(function, functools.partial(_dispatcher, function, options)))
 
 
@@ -97,6 +104,9 @@ def _dispatcher(function: Function, options: Mapping[str, Any]) -> Any:
     kernel = numba.njit(nogil=True, **options)(function)
     if numba.config.DISABLE_JIT:
         return kernel
+    if str(function.__module__).startswith("tokenmill."):
+        # Ours take no types of Numba's extensions, whose import would cost more than loading a kernel.
+        kernel._compilation_chain_init_hook = lambda: None
     if not hasattr(kernel, "_cache"):
         warn_of_fallback("numba.core.dispatcher.Dispatcher._cache")
     elif all(has_internal(f"numba.core.{name}") for name in _CACHE_INTERNALS):

@@ -1,6 +1,6 @@
 """Compiled Numba kernels on disk: one file for each, named by all that its code depends on.
 
-    MODULE.KERNEL-SOURCES-VARIANT.nbc     SOURCES: every file with kernels; VARIANT: types, CPU, versions
+    MODULE.KERNEL-VERSION-VARIANT.nbc     VERSION: see ``dependencies``; VARIANT: types, CPU, libraries
 
 Numba's own cache does not do for a cluster. It is found by the path of the source, so a copy of the package
 compiles everything again. It ignores the files of the kernels that a kernel calls, so it can run stale code.
@@ -13,23 +13,31 @@ import functools
 import hashlib
 import importlib
 import inspect
+import itertools
+import logging
 import os
 import pickle
+import pkgutil
 import sys
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from tokenmill.native import pending
-from tokenmill.native.folders import PACKAGE, KernelFolders, is_copy, kernel_folders
+from tokenmill.native import dependencies, pending, stale
+from tokenmill.native.dependencies import Description, UnknownDependencyError, hash_text
+from tokenmill.native.folders import PACKAGE, KernelFolders, kernel_folders
 
-__all__ = ["KernelFiles", "digest_of", "is_stored", "own_folders", "remove_stale"]
+__all__ = ["KernelFiles", "is_stored", "own_folders"]
 
-_DIGEST_FILE = "kernels"
-_DECORATORS = (b"@compiled", b"@intrinsic", b"@_instructions")
-_NAME_CHARS = 16
+_FORMAT = "v2"
+_COMPILER = hash_text(Path(__file__).with_name("__init__.py").read_text(encoding="utf-8"))
+"""Digest of the source that decides how Numba compiles."""
+_SETTINGS = ("BOUNDSCHECK", "OPT", "LOOP_VECTORIZE", "SLP_VECTORIZE", "DEBUGINFO_DEFAULT", "USING_SVML")
+"""Without these, NUMBA_BOUNDSCHECK=1 would load unchecked code, and leave slow code to later runs."""
+_RUNTIME_PREFIXES = ("NRT_", "nrt_", "_nrt_", ".numba.unresolved")
 _preloaded: dict[str, bytes] = {}
 """The files that ``preload_kernels`` has read, by their names."""
+_log = logging.getLogger("tokenmill.native")
 
 
 class KernelFiles:
@@ -38,62 +46,92 @@ class KernelFiles:
     def __init__(self, numba: Any, function: Callable[..., Any]) -> None:
         self._numba = numba
         self._function = function
-        self._source = Path(inspect.getfile(function)).absolute()
 
     @functools.cached_property
-    def _place(self) -> tuple[str, KernelFolders]:
-        """Digest of the sources, and the folders. A custom kernel may call those beside it, and ours."""
-        if self._source.is_relative_to(PACKAGE):
-            return _own_digest(), own_folders()
-        digest = _hash(_own_digest() + _digest_beside(self._source.parent))
-        return digest, kernel_folders(digest, self._source.parent)
+    def _folders(self) -> KernelFolders:
+        source = Path(inspect.getfile(self._function)).absolute()
+        return kernel_folders(_FORMAT, PACKAGE if source.is_relative_to(PACKAGE) else source.parent)
 
     @property
     def cache_path(self) -> str:
         """Folder into which kernels are written."""
-        return str(self._place[1].writable[0])
+        return str(self._folders.writable[0])
 
     def _name(self, sig: Any, codegen: Any) -> str:
+        """Return the name of the kernel's file; empty if it cannot be stored."""
         function = self._function
-        cells = self._numba.core.serialize.dumps([cell.cell_contents for cell in function.__closure__ or ()])
-        types = [(str(kind), repr(kind)) for kind in getattr(sig, "args", sig)]
-        versions = (self._numba.__version__, sys.implementation.cache_tag, sys.modules["numpy"].__version__)
-        source = (function.__code__.co_firstlineno, _digest_of_file(self._source), cells)
-        # Without these, NUMBA_BOUNDSCHECK=1 would load unchecked code, and leave slow code to later runs.
-        settings = (bool(self._numba.config.BOUNDSCHECK), repr(self._numba.config.OPT))
-        variant = _hash(repr((types, codegen.magic_tuple(), versions, source, settings)))
-        return f"{function.__module__}.{function.__name__}-{self._place[0]}-{variant}.nbc"
+        try:
+            digest = dependencies.freeze_kernel(function)
+            types = [dependencies.describe_type(kind) for kind in getattr(sig, "args", sig)]
+        except UnknownDependencyError as error:
+            _warn_once(f"the kernel {function.__qualname__} is compiled in every process, since {error}")
+            return ""
+        versions = [sys.modules[name].__version__ for name in ("numba", "llvmlite", "numpy")]
+        settings = [repr(getattr(self._numba.config, name, None) or 0) for name in _SETTINGS]
+        closure = digest if function.__closure__ else ""  # the kernels of a factory do not replace each other
+        variant = (types, codegen.magic_tuple(), versions, sys.implementation.cache_tag, settings, closure)
+        return f"{_name_version(function, digest)}-{hash_text(repr(variant))}.nbc"
+
+    def read(self, sig: Any, target_context: Any) -> bytes:
+        """Return what is stored for a signature; empty if no folder has a sound file of it."""
+        name = self._name(sig, target_context.codegen())
+        if name in _preloaded:
+            return _preloaded.pop(name)
+        payloads = (_read(folder / name) for folder in self._folders.searched if name)
+        return next(filter(None, payloads), b"")
 
     def load_overload(self, sig: Any, target_context: Any) -> Any:
         """The kernel compiled for a signature; None if no folder has a sound file of it."""
-        target_context.refresh()
-        name = self._name(sig, target_context.codegen())
-        for folder in self._place[1].searched:
-            with contextlib.suppress(OSError):
-                data = _preloaded.pop(name, b"") or (folder / name).read_bytes()
-                checksum, payload = data[:32], data[32:]
-                if hashlib.sha256(payload).digest() == checksum:  # a node that crashes leaves empty files
-                    parts = pickle.loads(payload)  # noqa: S301 - from the installation or the user's folders
-                    return self._numba.core.compiler.CompileResult._rebuild(target_context, *parts)
-        return None
+        payload = self.read(sig, target_context)
+        if not payload:
+            target_context.refresh()  # here, or each child that compiles would do it
+            # Symbols differ only by this counter, which every process starts at 1. Two kernels of one name,
+            # as a factory or a notebook makes them, would be linked as one.
+            start = int.from_bytes(os.urandom(6))
+            self._numba.core.bytecode.FunctionIdentity._unique_ids = itertools.count(start)
+            return None
+        symbols, parts = pickle.loads(payload)  # noqa: S301 - from the installation or the user's folders
+        _provide(symbols, target_context)
+        return self._numba.core.compiler.CompileResult._rebuild(target_context, *parts)
 
     def save_overload(self, sig: Any, data: Any) -> None:
         """Write a compiled kernel into the first folder that has room."""
-        if data.library.has_dynamic_globals or data.lifted:  # it holds addresses of this process
+        name = self._name(sig, data.codegen)
+        if (
+            not name or data.library.has_dynamic_globals or data.lifted
+        ):  # those hold addresses of this process
             return
-        payload = self._numba.core.serialize.dumps(data._reduce())
-        for folder in self._place[1].writable:
+        payload = self._numba.core.serialize.dumps((_list_symbols(data.library), data._reduce()))
+        for folder in self._folders.writable:
             with contextlib.suppress(OSError):
-                _write(folder / self._name(sig, data.codegen), hashlib.sha256(payload).digest() + payload)
+                _write(folder / name, hashlib.sha256(payload).digest() + payload)
+                stale.remove_replaced(folder / name)
+                stale.remove_unused(folder)
                 return
 
     def flush(self) -> None:
         """Nothing to forget: a name never gets other code."""
 
 
+def _list_symbols(library: Any) -> list[str]:
+    """Return the functions and variables that compiled code expects from the process."""
+    module = library._get_module_for_linking()
+    names = [each.name for each in (*module.functions, *module.global_variables) if each.is_declaration]
+    return [name for name in names if not name.startswith("llvm.")]
+
+
+def _provide(symbols: list[str], target_context: Any) -> None:
+    """Start as little of Numba as defines some symbols; its compiler takes a second, and imports SciPy."""
+    others = [name for name in symbols if not name.startswith(_RUNTIME_PREFIXES)]
+    if not all(map(importlib.import_module("llvmlite.binding").address_of_symbol, others)):
+        target_context.refresh()
+    elif others != symbols:
+        importlib.import_module("numba.core.runtime").rtsys.initialize(target_context)
+
+
 def own_folders() -> KernelFolders:
     """Folders of tokenmill's kernels."""
-    return kernel_folders(_own_digest(), PACKAGE)
+    return kernel_folders(_FORMAT, PACKAGE)
 
 
 def preload_kernels() -> None:
@@ -101,87 +139,57 @@ def preload_kernels() -> None:
     if not pending.has_kernels():
         return
     pending.make_all()
-    importlib.import_module("numba.core.entrypoints").init_all()
-    importlib.import_module("numba.core.registry").cpu_target.target_context.refresh()
-    for folder in own_folders().searched:
-        for path in folder.glob(f"*-{_own_digest()}-*.nbc"):
-            module = sys.modules.get(path.name.partition("-")[0].rpartition(".")[0])
-            if module is not None and path.name not in _preloaded:
-                _digest_of_file(Path(inspect.getfile(module)).absolute())
-                _preloaded[path.name] = path.read_bytes()
+    _provide(["NRT_Free"], importlib.import_module("numba.core.registry").cpu_target.target_context)
+    known: dict[Any, Description] = {}
+    for path in list_files():
+        kernel, _, _ = path.name.partition("-")
+        if path.name in _preloaded or kernel.rpartition(".")[0] not in sys.modules:
+            continue
+        if path.name.rpartition("-")[0] == _find_version(kernel, known) and (payload := _read(path)):
+            _preloaded[path.name] = payload
 
 
 def is_stored(kernels: Iterable[str]) -> bool:
     """Whether each of tokenmill's kernels with these dotted names is stored, for some types and CPU."""
-    files = (path for folder in own_folders().searched for path in folder.glob(f"*-{_own_digest()}-*.nbc"))
-    return set(kernels) <= {path.name.partition("-")[0] for path in files}
+    versions = {path.name.rpartition("-")[0] for path in list_files()}
+    known: dict[Any, Description] = {}
+    return all(versions and _find_version(kernel, known) in versions for kernel in kernels)
 
 
-@functools.cache
-def _own_digest() -> str:
-    digest = digest_of(PACKAGE)
-    if not is_copy():
-        _remove_unless(PACKAGE, digest)
-    return digest[:_NAME_CHARS]
+def list_files() -> list[Path]:
+    """Return the files of tokenmill's kernels, of all versions."""
+    return [path for folder in own_folders().searched for path in folder.glob("tokenmill.*.nbc")]
 
 
-@functools.cache
-def remove_stale(folder: Path) -> bool:
-    """Clear the compiled code below a package's folder if its sources changed; True if any was removed.
-
-    Checks once per process. Concurrent calls are safe: removed code is compiled again. A read-only folder is
-    left alone.
-    """
-    return _remove_unless(folder, digest_of(folder))
-
-
-def _remove_unless(folder: Path, digest: str) -> bool:
-    stamp = folder / "__pycache__" / _DIGEST_FILE
-    with contextlib.suppress(OSError):
-        if stamp.read_text() == digest:
-            return False
-    stale = [path for path in folder.rglob("__pycache__/*.nb[ic]") if digest[:_NAME_CHARS] not in path.name]
-    removed = [path for path in stale if _remove(path)]
-    with contextlib.suppress(OSError):
-        _write(stamp, digest.encode())
-    return bool(removed)
-
-
-def digest_of(folder: Path) -> str:
-    """Digest of the sources below a folder that hold kernels."""
-    return _digest_of_sources(folder, folder.rglob("*.py"))
-
-
-@functools.cache
-def _digest_beside(folder: Path) -> str:
-    return _digest_of_sources(folder, filter(lambda path: os.access(path, os.R_OK), folder.glob("*.py")))
-
-
-def _digest_of_sources(folder: Path, paths: Iterable[Path]) -> str:
-    digest = hashlib.sha256()
-    for path in sorted(paths):
-        data = path.read_bytes()
-        if any(decorator in data for decorator in _DECORATORS):
-            digest.update(str(path.relative_to(folder)).encode() + b"\0" + data + b"\0")
-    return digest.hexdigest()
-
-
-@functools.cache
-def _digest_of_file(path: Path) -> str:
-    """Digest of a source file; for code without one, a text that no other process has."""
-    return hashlib.sha256(path.read_bytes() if path.is_file() else os.urandom(16)).hexdigest()
-
-
-def _hash(text: str) -> str:
-    return hashlib.sha256(text.encode()).hexdigest()[:_NAME_CHARS]
-
-
-def _remove(path: Path) -> bool:
+def _find_version(kernel: str, known: dict[Any, Description]) -> str:
+    """Return how the files of a kernel begin, by its dotted name; empty if it can have none."""
+    module, _, name = kernel.rpartition(".")
     try:
-        path.unlink()
+        function = pkgutil.resolve_name(f"{module}:{name}").py_func
+        return _name_version(function, dependencies.digest_kernel(function, known))
+    except (AttributeError, ValueError, UnknownDependencyError):
+        return ""
+
+
+def _name_version(function: Callable[..., Any], digest: str) -> str:
+    return f"{function.__module__}.{function.__name__}-{hash_text(_FORMAT + _COMPILER + digest)}"
+
+
+@functools.cache
+def _warn_once(text: str) -> None:
+    _log.warning("warning: %s", text)
+
+
+def _read(path: Path) -> bytes:
+    """Return the payload of a file; empty if it is missing or damaged, as after the crash of a node."""
+    try:
+        with path.open("rb") as file:
+            checksum = file.read(32)
+            payload = file.read()
+            stale.note_use(path, os.fstat(file.fileno()).st_mtime)
     except OSError:
-        return False
-    return True
+        return b""
+    return payload if hashlib.sha256(payload).digest() == checksum else b""
 
 
 def _write(path: Path, data: bytes) -> None:
@@ -192,4 +200,4 @@ def _write(path: Path, data: bytes) -> None:
         partial.write_bytes(data)
         partial.replace(path)
     finally:
-        _remove(partial)
+        partial.unlink(missing_ok=True)

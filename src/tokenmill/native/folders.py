@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tokenmill import system
-from tokenmill.environment import set_defaults, variable
+from tokenmill.environment import set_defaults, user_variable, variable
 
 __all__ = [
     "PACKAGE",
@@ -67,16 +67,17 @@ def is_copy() -> bool:
 
 @functools.cache
 def kernel_folders(digest: str, package: Path) -> KernelFolders:
-    """Folders for the kernels of the sources in ``package``, which have this digest."""
+    """Folders for the kernels of the sources in ``package``; ``digest`` names the subfolder of a cache."""
     on_node = node_folder() / "numba" / digest
     if chosen := variable("NUMBA_CACHE_DIR"):
         own = [Path(chosen).absolute() / digest]
-        others = []
     else:
         # what is written into a copy would be lost to the next run
         own = [] if is_copy() else [package / "__pycache__"]
         own.append(user_cache() / "kernels" / digest)
-        others = [folder / "__pycache__" for folder in (package, *_installations())]
+    # A task in a container sets the variable itself, and still takes the kernels of its image.
+    packages = () if user_variable("NUMBA_CACHE_DIR") else (package, *_installations())
+    others = [folder / "__pycache__" for folder in packages]
     searched = dict.fromkeys([*own, *others, on_node])
     return KernelFolders(searched=tuple(searched), writable=(*filter(_can_write, own), on_node))
 

@@ -386,7 +386,7 @@ def test_a_run_waits_for_its_image_and_then_works_in_it(here: Path, caplog: pyte
     [status] = run_recipe(recipe, run, SlurmExecutor(site))
     assert status.state == "complete"
     seen = Path(run, "latest/j/seen")
-    kernels = f"{here}/.cache/tokenmill/kernels/{worker.code_digest()}"
+    kernels = f"{here}/.cache/tokenmill/kernels"
     assert [path.read_text() for path in seen.iterdir()] == [f"{NOTE}|yes|{kernels}"]
     assert (
         f"{here.parent}/runs/a b:{here.parent}/runs/a b"

@@ -12,8 +12,6 @@ __all__: list[str] = []
 _PURPOSE = "threads that share products"
 types, ir = optional("numba.core.types", _PURPOSE), optional("llvmlite.ir", _PURPOSE)
 cgutils = require_internal("numba.core.cgutils", _PURPOSE)
-arrayobj = require_internal("numba.np.arrayobj", _PURPOSE)
-_populate_array = require_internal("numba.np.arrayobj.populate_array", _PURPOSE)
 intrinsic: Callable[[Callable[..., Any]], Callable[..., Any]] = optional(
     "numba.extending", _PURPOSE
 ).intrinsic
@@ -103,7 +101,8 @@ def matrix_at(context: Any, address: Any, num_rows: Any, num_columns: Any, like:
         data = builder.inttoptr(arguments[0], item.as_pointer())
         shape = list(arguments[1:3])
         strides = [builder.mul(shape[1], size), size]
-        _populate_array(made, data, shape, strides, size, meminfo=None)
+        populate = require_internal("numba.np.arrayobj.populate_array", _PURPOSE)  # only compiling imports it
+        populate(made, data, shape, strides, size, meminfo=None)
         return made._getvalue()
 
     return like(types.int64, types.int64, types.int64, like), generate

@@ -1,0 +1,293 @@
+"""Finds all that the compiled code of a kernel depends on, and makes a digest of it.
+
+    kernel ──> bytecode, options, defaults, closure, globals ──> constants, by their values
+                                                             └─> kernels, intrinsics, classes: the same again
+
+Numba compiles the objects of the process and freezes their values, so those are read here, and no source
+file. A constant that comes from another module, a file or a variable is thus covered, and so is a source
+that is edited while a process runs.
+"""
+
+import dis
+import enum
+import functools
+import hashlib
+import sys
+import types
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+from tokenmill.native.pending import PendingKernel
+
+__all__: list[str] = []
+
+DIGEST_CHARS = 16
+_LIBRARIES = frozenset({"numba", "llvmlite", "numpy", "builtins"})
+"""Their versions are in the name of a kernel's file, so their functions need only be named."""
+_IMPORTERS = ("tokenmill.internals", "tokenmill.native")
+"""Their functions hand out parts of libraries, or make kernels."""
+_SCALARS = (type(None), type(...), bool, int, float, complex, str, bytes, range, slice)
+_options: dict[Callable[..., Any], Mapping[str, Any]] = {}
+
+
+class UnknownDependencyError(Exception):
+    """A kernel uses something that another process could not recognize, so it must not be stored."""
+
+
+class Description(NamedTuple):
+    """A function or a class, without the functions and classes that it uses."""
+
+    digest: str
+    used: tuple[Any, ...]
+
+
+_frozen: dict[Any, Description] = {}
+"""Each function and class as it was when this process first took code that depends on it."""
+
+
+def note_options(function: Callable[..., Any], options: Mapping[str, Any]) -> None:
+    """Record the options with which a function is compiled."""
+    _options[function] = options
+
+
+def hash_text(text: str) -> str:
+    """Return a digest that is short enough for the name of a file."""
+    return hashlib.sha256(text.encode()).hexdigest()[:DIGEST_CHARS]
+
+
+def digest_kernel(function: Callable[..., Any], known: dict[Any, Description]) -> str:
+    """Return the digest of a kernel's function and of all that it uses; ``known`` keeps what has been read.
+
+    Raises:
+        UnknownDependencyError: it uses an object whose value cannot be read.
+    """
+    order = [function]
+    numbers = {function: 0}
+    parts = []
+    for each in order:
+        if each not in known:
+            known[each] = _Reader().describe(each)
+        for used in known[each].used:
+            if used not in numbers:
+                numbers[used] = len(order)
+                order.append(used)
+        parts.append((known[each].digest, [numbers[used] for used in known[each].used]))
+    return hash_text(repr(parts))
+
+
+def freeze_kernel(function: Callable[..., Any]) -> str:
+    """Return the digest of a kernel that this process is about to load, compile or store.
+
+    Raises:
+        UnknownDependencyError: also if a value has changed since an earlier call. New code would then mix
+            the new value with the old one, which is frozen in the kernels that are loaded.
+    """
+    known: dict[Any, Description] = {}
+    digest = digest_kernel(function, known)
+    changed = [each for each, found in known.items() if _frozen.setdefault(each, found) != found]
+    if changed:
+        raise UnknownDependencyError(f"a global of {changed[0].__qualname__} has changed since its first use")
+    return digest
+
+
+def describe_type(kind: Any) -> object:
+    """Describe a type of Numba, whose own text lacks the fields of a named tuple and the values of an enum."""
+    if not _is_library(type(kind).__module__):
+        raise UnknownDependencyError(f"the type {kind} comes from an extension of Numba")
+    python_class = getattr(kind, "instance_class", None)
+    parts = [*getattr(kind, "types", ()), *([kind.dtype] if getattr(kind, "dtype", kind) != kind else [])]
+    described = python_class and _Reader().read(python_class)
+    return str(kind), repr(kind), described, [describe_type(part) for part in parts]
+
+
+class _Reader:
+    """Turns one function or class into nested lists of texts."""
+
+    def __init__(self) -> None:
+        self._used: list[Any] = []
+        self._names: tuple[str, ...] = ()
+        self._open: list[int] = []
+
+    def describe(self, value: Any) -> Description:
+        parts = self._list_members(value) if isinstance(value, type) else self._list_inputs(value)
+        text = repr((value.__module__, value.__qualname__, self.read(parts)))
+        return Description(hash_text(text), tuple(self._used))
+
+    def _list_members(self, kind: type) -> object:
+        members = {
+            name: member
+            for name, member in vars(kind).items()
+            if isinstance(member, types.FunctionType) or not name.startswith(("__", "_abc_"))
+        }
+        members.pop("__repr__", None)  # that of a dataclass has state
+        return kind.__bases__, members
+
+    def _list_inputs(self, function: Any) -> object:
+        digest, loaded, self._names = _read_code(function.__code__)
+        return (
+            digest,
+            _options.get(function),
+            {name: function.__globals__[name] for name in loaded if name in function.__globals__},
+            function.__closure__,
+            function.__defaults__,
+            function.__kwdefaults__,
+            _list_extensions(function, self._names),
+        )
+
+    def read(self, value: Any) -> object:
+        if type(value) in _SCALARS:
+            return repr(value)
+        if id(value) in self._open:  # it contains itself
+            return self._open.index(id(value))
+        self._open.append(id(value))
+        found = self._read_object(value)
+        self._open.pop()
+        return found
+
+    def _read_object(self, value: Any) -> object:
+        if isinstance(value, type | types.FunctionType):
+            return self._read_definition(value)
+        if isinstance(value, tuple | list):
+            return self.read(type(value)), [self.read(part) for part in value]
+        if isinstance(value, set | frozenset):
+            return "set", [self.read(part) for part in sorted(value, key=repr)]
+        if isinstance(value, dict | types.MappingProxyType):
+            return "dict", [(self.read(key), self.read(part)) for key, part in value.items()]
+        if isinstance(value, types.ModuleType):
+            return value.__name__ if _is_library(value.__name__) else self._read_module(value)
+        return self.read(_take_apart(value))
+
+    def _read_module(self, module: types.ModuleType) -> object:
+        names = [name for name in self._names if not name.startswith("__") and hasattr(module, name)]
+        if not names:
+            raise UnknownDependencyError(f"it passes on the module {module.__name__} as a whole")
+        return module.__name__, self.read({name: getattr(module, name) for name in names})
+
+    def _read_definition(self, value: Any) -> object:
+        name = f"{value.__module__}.{value.__qualname__}"
+        if isinstance(value, enum.EnumMeta):
+            return name, self.read({key: member.value for key, member in vars(value)["_member_map_"].items()})
+        if isinstance(value, type) and hasattr(value, "_field_defaults"):
+            return name, self.read([getattr(value, "_fields", ()), value._field_defaults])
+        if _is_library(value.__module__):
+            return name
+        self._used.append(value)
+        return "used"
+
+
+def _take_apart(value: Any) -> object:
+    """Return plainer values that determine an object."""
+    kind = type(value)
+    package = kind.__module__.partition(".")[0]
+    parts: object
+    if kind is PendingKernel or (package == "numba" and hasattr(value, "py_func")):
+        is_ours = value.py_func in _options
+        parts = value.py_func if is_ours else (value.py_func, value.targetoptions, value.locals)
+    elif package == "numpy" and hasattr(value, "tobytes") and not value.dtype.hasobject:
+        content = hashlib.sha256(value.tobytes()).hexdigest()
+        parts = (kind, repr(value.dtype), value.shape, value.strides, content)
+    elif kind.__module__.startswith(("numpy.dtypes", "numba.core.types", "llvmlite.ir", "typing")):
+        parts = (str(value), getattr(value, "instance_class", None))
+    elif kind is types.CellType:
+        parts = [] if value == types.CellType() else [value.cell_contents]
+    elif isinstance(value, enum.Enum):
+        parts = (kind, value.value)
+    elif kind is functools.partial:
+        parts = (value.func, value.args, value.keywords)
+    elif kind in (property, functools.cached_property):
+        parts = (kind, value.fget if kind is property else value.func)
+    elif kind is types.MethodType:
+        parts = (value.__func__, value.__self__)
+    elif hasattr(value, "__wrapped__") and not hasattr(value, "ufunc"):  # an intrinsic, or a cached function
+        parts = (kind, value.__wrapped__)
+    elif kind is types.BuiltinFunctionType or (package == "numpy" and callable(value)):
+        parts = (getattr(value, "__module__", None), repr(value))
+    elif hasattr(kind, "__dataclass_fields__"):
+        parts = (kind, [getattr(value, name) for name in kind.__dataclass_fields__])
+    elif package == "numba" and hasattr(value, "_dispatcher"):  # made by ``vectorize``
+        parts = (value._dispatcher, value.types if value._frozen else None)
+    else:
+        raise UnknownDependencyError(f"it uses an object of the class {kind.__module__}.{kind.__qualname__}")
+    return parts
+
+
+@functools.cache
+def _is_library(module: str | None) -> bool:
+    package = str(module).partition(".")[0]
+    if package in _LIBRARIES or module in _IMPORTERS:
+        return True
+    if package not in sys.stdlib_module_names:
+        return False
+    # A user's module may hide one of Python's, such as ``statistics``.
+    file = getattr(sys.modules.get(package), "__file__", None)
+    return file is None or bool(file.startswith(dis.__file__.rpartition("/")[0]))
+
+
+def _list_extensions(function: Any, names: tuple[str, ...]) -> list[Any]:
+    """Return the implementations that are registered with Numba for a function, or for a name in its code."""
+    if "numba.extending" not in sys.modules:
+        return []
+    templates = sys.modules["numba.core.typing.templates"].builtin_registry
+    lowerings = sys.modules["numba.core.imputils"].builtin_registry
+    count = len(templates.functions) + len(templates.attributes) + len(lowerings.functions)
+    return [
+        implementation
+        for key, implementation in _read_registries(templates, lowerings, count)
+        if key is function or (getattr(key, "__name__", key) in names and _is_near(implementation, function))
+    ]
+
+
+@functools.lru_cache(maxsize=1)
+def _read_registries(templates: Any, lowerings: Any, count: int) -> list[tuple[Any, Any]]:
+    """Return what others than Numba have implemented, and how; ``count`` grows with each registration."""
+    found = [(key, implementation) for implementation, key, _ in lowerings.functions]
+    for template in (*templates.functions, *templates.attributes):
+        if hasattr(template, "_overload_func"):
+            found.append((getattr(template, "_attr", template.key), template._overload_func))
+    plain = [(key, each) for key, each in found if isinstance(each, types.FunctionType)]
+    # An intrinsic registers its code while it is compiled, and is read where it is called.
+    return [(key, each) for key, each in plain if key is not each and not _is_library(each.__module__)]
+
+
+def _is_near(implementation: Any, function: Any) -> bool:
+    """Return whether both are the user's; installed extensions implement ``len`` for their own types."""
+    packages = {str(each.__module__).partition(".")[0] for each in (implementation, function)}
+    is_installed = "-packages/" in implementation.__code__.co_filename
+    return "tokenmill" not in packages and (len(packages) == 1 or not is_installed)
+
+
+@functools.cache
+def _read_code(code: types.CodeType) -> tuple[str, tuple[str, ...], tuple[str, ...]]:
+    """Return a digest of code without its path and lines, the globals that it loads, and all of its names."""
+    for index in _find_arguments(code, "IMPORT_NAME"):
+        if not _is_library(code.co_names[index]):
+            raise UnknownDependencyError(f"{code.co_qualname} imports a module inside the function")
+    loaded = [code.co_names[argument >> 1] for argument in _find_arguments(code, "LOAD_GLOBAL")]
+    names = list(code.co_names)
+    constants: list[object] = []
+    for constant in code.co_consts:
+        if isinstance(constant, types.CodeType):
+            digest, inner_loaded, inner_names = _read_code(constant)
+            constants.append(digest)
+            loaded += inner_loaded
+            names += inner_names
+        else:
+            constants.append(_Reader().read(constant))
+    if "getattr" in loaded:
+        names += [constant for constant in code.co_consts if isinstance(constant, str)]
+    arguments = (code.co_varnames, code.co_argcount, code.co_kwonlyargcount, code.co_flags)
+    text = repr((code.co_code, code.co_exceptiontable, code.co_names, arguments, constants))
+    return hash_text(text), tuple(dict.fromkeys(loaded)), tuple(dict.fromkeys(names))
+
+
+def _find_arguments(code: types.CodeType, operation: str) -> Iterator[int]:
+    """Yield the arguments of one operation; ``dis.get_instructions`` takes longer than loading a kernel."""
+    operations = code.co_code[::2]
+    arguments = code.co_code[1::2]
+    index = operations.find(dis.opmap[operation])
+    while index >= 0:
+        first = index
+        while operations[first - 1] == dis.EXTENDED_ARG:
+            first -= 1
+        yield int.from_bytes(arguments[first : index + 1])
+        index = operations.find(dis.opmap[operation], index + 1)

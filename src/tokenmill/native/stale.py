@@ -1,0 +1,49 @@
+"""Removes the files of kernels that are no longer used.
+
+A file of another version is not stale at once: the frozen code of a run, another environment or another kind
+of node may share the folder. Removing too much is safe, since a missing kernel is compiled again.
+"""
+
+import contextlib
+import os
+import time
+from pathlib import Path
+
+from tokenmill.native.dependencies import DIGEST_CHARS
+
+__all__: list[str] = []
+
+MAX_VERSIONS = 4
+"""Of one kernel, for the same types and processor."""
+MAX_UNUSED_DAYS = 90
+_DAY_SECONDS = 86_400
+_DIGEST = "[0-9a-f]" * DIGEST_CHARS
+
+
+def note_use(path: Path, modified: float) -> None:
+    """Renew the date of a file at most once a day; many file systems record no reads."""
+    if time.time() - modified > _DAY_SECONDS:
+        with contextlib.suppress(OSError):
+            os.utime(path)
+
+
+def remove_replaced(new: Path) -> None:
+    """Remove the versions of a kernel that were used longest ago, after a new one has been written."""
+    kernel, _, variant = new.name.rsplit("-", 2)
+    with contextlib.suppress(OSError):  # another process is doing the same
+        others = set(new.parent.glob(f"{kernel}-{_DIGEST}-{variant}")) - {new}
+        for path in sorted(others, key=os.path.getmtime, reverse=True)[MAX_VERSIONS - 1 :]:
+            path.unlink()
+
+
+def remove_unused(folder: Path) -> None:
+    """Remove old files, at most once a day; also beside the folder, where releases had one for each source."""
+    stamp = folder / "kernels.checked"
+    with contextlib.suppress(OSError):
+        if stamp.exists() and time.time() - stamp.stat().st_mtime < _DAY_SECONDS:
+            return
+        stamp.touch()
+        for each in (folder, *folder.parent.glob(_DIGEST)):
+            for path in (*each.glob(f"*-{_DIGEST}-{_DIGEST}.nbc"), *each.glob(f".{_DIGEST}.partial")):
+                if time.time() - path.stat().st_mtime > MAX_UNUSED_DAYS * _DAY_SECONDS:
+                    path.unlink()
