@@ -1,6 +1,7 @@
 """``tokenmill gc``."""
 
 import contextlib
+import functools
 import os
 import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -13,7 +14,7 @@ from tokenmill import recipes, storage
 from tokenmill.api.options import print_warning
 from tokenmill.api.placement import PlacementOptions, load_placement, make_idle_executor
 from tokenmill.cli.command import Output, command
-from tokenmill.errors import TokenmillError
+from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.launch import Executor
 from tokenmill.html import units
@@ -108,9 +109,7 @@ def gc(
     shards into fewer files. Without a run, it looks only at the caches.
     """
     if not run_dir:
-        if release or superseded:
-            raise typer.BadParameter("--release and --superseded need a run, as in `tokenmill gc runs`")
-        _show_with_caches({"dry_run": dry_run}, lambda: None, "", output, frees=options.cache)
+        _collect_caches(options, output, dry_run=dry_run, needs_run=release or superseded)
         return
     problems: list[str] = []
     urls = [] if is_run(storage.absolute(run_dir)) else find_runs([run_dir], problems.append)
@@ -132,12 +131,18 @@ def gc(
     value = results[0] if not urls else {"dry_run": dry_run, "runs": results, "failures": failures}
     value["left"] = [asdict(file) for file in left.values()]
     quiet = "\n".join(orphan["url"] for result in results for orphan in result["orphans"])
-    _show_with_caches(
-        value, lambda: _print_results(results, total, request, run_dir), quiet, output, frees=options.cache
-    )
+    print_runs = functools.partial(_print_results, results, total, request, run_dir)
+    _show_with_caches(value, print_runs, quiet, output, frees=options.cache)
     _warn_of_left(left.values())
     if failures:
         raise typer.Exit(1)
+
+
+def _collect_caches(options: GcOptions, output: Output, *, dry_run: bool, needs_run: bool) -> None:
+    if needs_run:
+        fix = "name a run or a folder of runs, as in `tokenmill gc runs --release`"
+        raise ConfigError("--release and --superseded need a run", fix=fix, tag="unknown_flag")
+    _show_with_caches({"dry_run": dry_run}, lambda: None, "", output, frees=options.cache)
 
 
 def _show_with_caches(

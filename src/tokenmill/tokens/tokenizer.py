@@ -220,9 +220,8 @@ class Tokenizer:
     def _count_lazy(self, texts: Sequence[str]) -> None:
         self._lazy_characters -= sum(map(len, texts))
         if self._lazy_characters <= 0:
-            checked = copy.copy(
-                self
-            )  # other threads must not use the encoder before it has passed the probes
+            # Other threads must not use the encoder before it has passed the probes.
+            checked = copy.copy(self)
             checked._load_fast()
             vars(self).update(vars(checked))
 
