@@ -20,13 +20,14 @@ BASE = (
     "numba",
 )
 """Packages that such a machine may lack."""
-NEEDS_MORE = {"tokenmill.training.on_the_fly": "orjson"}
+NEEDS_MORE = {"tokenmill.training.on_the_fly": "orjson", "tokenmill.inference.generation.cpu_steps": "numba"}
 NEEDS_MORE |= dict.fromkeys(
     (
         f"tokenmill.kernels.cpu.{n}"
         for n in (
             *("atomics", "numba_ops", "paged_attention", "machine_code", "product_code"),
             *("pass_program", "pass_steps", "tile_code"),
+            *("step_code", "row_code", "attention_code", "recurrent_code"),
         )
     ),
     "numba",

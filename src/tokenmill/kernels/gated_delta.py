@@ -35,7 +35,7 @@ from tokenmill.kernels.libraries.fla_library import (
 
 __all__ = ["gated_delta", "gated_delta_checks", "gated_delta_chunked", "gated_delta_reference"]
 
-_UNIT_EPS = 1e-6
+UNIT_EPS = 1e-6
 """Added to the squared length of queries and keys, as in flash-linear-attention."""
 
 
@@ -199,7 +199,7 @@ def _unit_heads(query: Tensor, key: Tensor, state: Tensor) -> tuple[Tensor, Tens
 
     def unit(part: Tensor) -> Tensor:
         part = part.to(state.dtype)
-        part = part * torch.rsqrt(part.square().sum(dim=-1, keepdim=True) + _UNIT_EPS)
+        part = part * torch.rsqrt(part.square().sum(dim=-1, keepdim=True) + UNIT_EPS)
         return part[:, :, :, None].expand(-1, -1, -1, state.shape[1] // key.shape[2], -1).flatten(2, 3)
 
     return unit(query) * key.shape[3] ** -0.5, unit(key)

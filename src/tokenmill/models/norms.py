@@ -28,20 +28,20 @@ class RMSNorm(nn.Module):
     def __init__(self, hidden_size: int, eps: float, layout: Layout, *, adds_one: bool = False) -> None:
         super().__init__()
         self.weight = nn.Parameter(torch.empty(hidden_size))
-        self.eps, self._adds_one = eps, adds_one
+        self.eps, self.adds_one = eps, adds_one
         self.placements = {"weight": replicated((hidden_size,), layout)}
         self.draws: dict[str, Initialiser] = {"weight": constant(0.0 if adds_one else 1.0)}
 
     def forward(self, inputs: Tensor) -> Tensor:
         """Normalise [..., H]."""
-        if not self._adds_one:
+        if not self.adds_one:
             return rms_norm(inputs, self.weight, self.eps)
         exact = torch.promote_types(inputs.dtype, torch.float32)  # low precision would round 1 + weight
         return rms_norm(inputs.to(exact), 1 + self.weight.to(exact), self.eps).to(inputs.dtype)
 
     def add(self, inputs: Tensor, stream: Tensor) -> tuple[Tensor, Tensor]:
         """Add [..., H] to the residual stream [..., H]; give the normalised sum and the sum."""
-        if not self._adds_one:
+        if not self.adds_one:
             return add_rms_norm(inputs, stream, self.weight, self.eps)
         summed = inputs + stream
         return self.forward(summed), summed

@@ -20,6 +20,7 @@ SIZES = {
     "head_dim": 8,
     "intermediate_size": 40,
 }
+EXPERTS = {"num_experts": 4, "num_active": 4, "intermediate_size": 8}
 
 
 def engine(weights="", **options: object) -> Engine:
@@ -39,6 +40,13 @@ def engine(weights="", **options: object) -> Engine:
         {"qk_norm": "all", "weights": "nf4"},
         {"weights": "int4"},
         {"model_type": "phi3"},
+        {"sliding_window": 3, "attention_sinks": True, "attention_soft_cap": 0.3, "logit_soft_cap": 0.5},
+        {"norms": "after", "parallel_residual": True, "residual_factor": 0.5, "mlp_bias": True},
+        {"rope_score_mscale": 1.0, "rope_factor": 2.0},
+        {"mup_base_hidden_size": 12, "mup_base_head_dim": 4},
+        {"init": "zero_outputs", "tied_embeddings": False},
+        {"query_growth": 0.5, "rope_original_seq_len": 4, "no_rope_layers": (1,), "attention_gate": True},
+        {"experts": EXPERTS, "num_dense_layers": 1, "parallel_residual": True},
         {"qkv_bias": True, "tied_embeddings": False, "rope_dim": 4},
         {"rope_scaling": "llama3", "rope_factor": 4.0, "rope_original_seq_len": 32},
         {
@@ -73,11 +81,40 @@ def test_same_scores(options: dict[str, object]) -> None:
     torch.testing.assert_close(found[0], found[1], rtol=1e-5, atol=tolerance)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
-    "options", [{"sliding_window": 8}, {"norms": "after"}, {"rope_score_mscale": 1.0, "rope_factor": 2.0}]
+    "options",
+    [
+        {"sliding_window": 270, "full_layers": (0,), "window_rope_theta": 50.0},
+        {
+            "mamba": {"num_heads": 4, "head_dim": 70, "state_size": 5, "num_groups": 2},
+            "attention_layers": (0,),
+        },
+        {"delta_net": {"num_heads": 4, "num_key_heads": 2, "key_dim": 6, "value_dim": 70}},
+    ],
 )
-def test_other_models_are_left_to_torch(options: dict[str, object]) -> None:
-    assert PagedModel(engine(**options), num_pages=8)._cpu is None
+@torch.inference_mode()
+def test_long_sequences_and_their_forks(options):
+    model = PagedModel(engine(**options), num_pages=80)
+    ids = torch.randint(80, (600,), generator=torch.Generator().manual_seed(1)).tolist()
+    [whole] = model.read([SequenceInput(pages=range(40), start=0, ids=ids, num_scored=600)])
+    plain = model.engine.model
+    torch.testing.assert_close(whole.logits, plain.logits(plain(torch.tensor([ids])))[0], rtol=0, atol=2e-5)
+    model.read([SequenceInput(pages=range(40), start=0, ids=ids[:510], num_scored=0)])
+    model.fork(range(40), range(40, 80), 510)
+    with threads(2):
+        for place in range(510, 515):
+            other = SequenceInput(pages=range(40), start=place, ids=[0], num_scored=1)
+            own = SequenceInput(pages=range(40, 80), start=place, ids=[ids[place]], num_scored=1)
+            assert torch.equal(model.read([other, own])[1].logits[0], whole.logits[place])
+
+
+@torch.inference_mode()
+def test_experts_in_bfloat16_share_their_cache_between_long_and_short_passes():
+    model = PagedModel(Engine(engine(experts=EXPERTS).model, EngineConfig(dtype="bfloat16")), num_pages=5)
+    [whole] = model.read([SequenceInput(pages=range(5), start=0, ids=range(80), num_scored=1)])
+    [last] = model.read([SequenceInput(pages=range(5), start=79, ids=[79], num_scored=1)])
+    torch.testing.assert_close(last.logits, whole.logits, rtol=0, atol=0.05)
 
 
 @pytest.mark.parametrize("weights", ["", "int8", "int4", "nf4"])
@@ -108,7 +145,9 @@ def test_bfloat16_gives_the_logits_of_float32_for_the_same_weights(weights):
     torch.testing.assert_close(*logits, rtol=0, atol=0.05 if rounds_inputs else 0)
 
 
-@pytest.mark.parametrize("options", [{}, {"sliding_window": 8}])
+@pytest.mark.parametrize(
+    "options", [{}, {"sliding_window": 8}, {"experts": EXPERTS | {"capacity_factor": 1.0}}]
+)
 @torch.inference_mode()
 def test_a_cache_of_bfloat16(options):
     logits = {}

@@ -4,11 +4,12 @@ import numpy as np
 import pytest
 import torch
 from rounding import rounding_limit
+from torch.nn import functional
+from x86_emulation import emulate
 
 from tokenmill.inference.engine import threads
 from tokenmill.kernels.cpu import machine_code, paged_attention
-from tokenmill.kernels.cpu.pass_program import Program
-from tokenmill.kernels.cpu.pass_steps import _softmax
+from tokenmill.kernels.cpu.pass_program import AttentionOptions, Program
 from tokenmill.kernels.packed_products import KINDS, pack, unpacked
 
 
@@ -93,9 +94,45 @@ def test_a_cache_of_bfloat16_rounds_keys_and_values_and_nothing_else(num_heads, 
     assert torch.equal(*found)
 
 
+@pytest.mark.parametrize(("processor", "window"), [("x86-64", 0), ("znver4", 300)])
 @pytest.mark.parametrize("shift", [-900.0, 0.0, 900.0])
-def test_softmax_finds_the_maximum_of_any_sign(shift):
-    scores = 30 * torch.randn(77) + shift
-    expected = scores.softmax(0)
-    _softmax(scores.numpy())
-    torch.testing.assert_close(scores, expected)
+def test_segments_merge_for_scores_of_any_sign_and_ignore_other_slots(shift, processor, window, monkeypatch):
+    emulate(monkeypatch, processor)
+    torch.manual_seed(0)
+    # small integers, and a factor that undoes 1 / √D, make the scores exact
+    queries, memory = (
+        torch.randint(-1, 2, (3, 7, 100)).float(),
+        torch.randint(-1, 2, (2, 900, 1, 100)).float(),
+    )
+    queries[..., 0], memory[0, ..., 0] = shift, 1
+    slots = torch.randperm(900).numpy()
+    seen = [slots[:769], slots[800:803], slots[:1]]
+    memory[:, slots[769:]] = torch.nan
+    program, found = Program(), torch.empty(3, 7, 100)
+    program.attend(
+        [queries.flatten(1)], memory, found.flatten(1), AttentionOptions(factor=10.0, window=window)
+    )
+    program.run(3, seen, torch.tensor([[[1.0], [0.0]]]).repeat(3, 1, 50).numpy())
+    for query, own, mixed in zip(queries, seen, found, strict=True):
+        keys, values = memory[:, own[-window:], 0]
+        torch.testing.assert_close(mixed, (query @ keys.T).softmax(1) @ values, equal_nan=True)
+
+
+@pytest.mark.parametrize(
+    ("name", "reference"),
+    [
+        ("silu", functional.silu),
+        ("gelu", functional.gelu),
+        ("gelu_tanh", lambda x: functional.gelu(x, approximate="tanh")),
+        ("sigmoid", torch.sigmoid),
+        ("soft_cap", lambda x: 50 * (x / 50).tanh()),
+    ],
+)
+def test_functions_equal_those_of_torch(name, reference):
+    sizes = torch.cat([torch.tensor([0, torch.nan]), torch.logspace(-6, 6, 997)])
+    inputs, outputs, program = torch.stack([sizes, -sizes]), torch.empty(2, 999), Program()
+    program.apply(name, inputs, outputs, factor=50.0)
+    program.run(2)
+    torch.testing.assert_close(
+        outputs, reference(inputs.double()).float(), rtol=5e-7, atol=5e-7, equal_nan=True
+    )

@@ -4,7 +4,7 @@ offline (a list of prompts) ─▶ batching (scheduler) ─▶ paged_model ─�
 
 requests     decoding (prompts, stopping criteria, results), sequences
 KV cache     pages (allocator, prefix caching), paged_cache (tensors, attention), kv_cache (as rows)
-decoders     cpu_decoder, compiled_decoder; a GPU has ``inference.gpu``
+decoders     cpu_decoder (with cpu_steps and cpu_coverage), compiled_decoder; a GPU has ``inference.gpu``
 sampling     sampling (one row), next_tokens (a step)
 """
 

@@ -1,15 +1,15 @@
-"""CPU fast path: a whole forward pass is one program of Numba kernels, see ``kernels.cpu.pass_program``.
+"""CPU fast path: a whole forward pass is one program of compiled kernels, see ``kernels.cpu.pass_program``.
 
-    norm ─▶ q k v ─▶ RoPE, cache ─▶ attend ─▶ output, add ─▶ norm ─▶ gate up ─▶ swiglu ─▶ down, add
-
-A token's logits are bitwise independent of the rest of the batch and of the chunking of the prefill.
+``cpu_coverage`` says which models it takes, and ``cpu_steps`` turns their blocks into steps. Without experts,
+a token's logits are bitwise independent of the rest of the batch and of the chunking of the prefill.
 Activations are float32 between the steps, also for weights of bfloat16.
 Shapes: T new tokens of any sequences, H hidden_size, V vocab_size.
 """
 
+import functools
 import importlib
+import logging
 from collections.abc import Callable, Sequence
-from dataclasses import MISSING, fields
 from typing import Any
 
 import numpy as np
@@ -18,11 +18,9 @@ import torch
 from torch import Tensor
 
 from tokenmill.errors import MissingExtraError
+from tokenmill.inference.generation.cpu_coverage import find_obstacle
 from tokenmill.inference.generation.paged_cache import PagedSpan, PageMemory
 from tokenmill.inference.generation.pages import PAGE_SIZE
-from tokenmill.inference.quantization.quantised import QuantisedEmbedding, QuantisedLinear
-from tokenmill.kernels.cpu.panels import PanelWeight
-from tokenmill.models.rope import rotary_tables
 from tokenmill.models.transformer import Transformer
 
 __all__ = ["CpuDecoder", "cpu_decoder"]
@@ -31,56 +29,48 @@ MAX_TOKENS = 64
 """Tokens of a pass, whose activations stay in a processor's cache; more take several passes."""
 Product = Callable[[Any, Any], object]
 """Multiplies rows [T, I] by a weight into rows [T, O]."""
-_OPTIONS = ("norm_eps", "tied_embeddings", "qkv_bias", "qk_norm")
-"""Supported model options, beside sizes and RoPE options."""
-_PROGRAM = "tokenmill.kernels.cpu.pass_program"
+_STEPS = "tokenmill.inference.generation.cpu_steps"
+_log = logging.getLogger("tokenmill.inference")
 
 
 def cpu_decoder(model: Transformer, memory: PageMemory, num_positions: int) -> "CpuDecoder | None":
     """Decoder for sequences of up to ``num_positions``, or None if the fast path does not apply.
 
-    It needs Numba and an unsharded float32 or bfloat16 model on a CPU, with supported options only.
+    For a model on a CPU, a warning then gives the reason, once in a process.
     """
-    config, weight = model.config, next(model.parameters())
-    changed = [
-        field.name
-        for field in fields(config)
-        if field.compare and field.default is not MISSING and getattr(config, field.name) != field.default
-    ]
-    is_whole = model.layout.tp.size == model.layout.pp.size == 1
-    if (
-        not is_whole
-        or not model.chunk.has_embedding
-        or not (weight.is_cpu and weight.dtype in (torch.float32, torch.bfloat16))
-        or config.score_factor != 1
-        or not config.intermediate_size
-        or any(name not in _OPTIONS and not name.startswith("rope_") for name in changed)
-    ):
+    if not next(model.parameters()).is_cpu:
         return None
-    try:
-        importlib.import_module(_PROGRAM)
-    except MissingExtraError:
-        return None
-    return CpuDecoder(model, memory, num_positions)
+    obstacle = find_obstacle(model)
+    if not obstacle:
+        try:
+            importlib.import_module(_STEPS)
+        except MissingExtraError:
+            obstacle = "needs Numba, which the extra `data` installs"
+        else:
+            return CpuDecoder(model, memory, num_positions)
+    if model.layout.tp.rank == model.layout.pp.rank == 0:
+        _warn_once(obstacle)
+    return None
+
+
+@functools.cache
+def _warn_once(obstacle: str) -> None:
+    _log.warning("warning: decoding with torch's modules, which is slower: the CPU decoder %s", obstacle)
 
 
 class CpuDecoder:
     """Forward passes over new tokens; arguments as for ``cpu_decoder``."""
 
     def __init__(self, model: Transformer, memory: PageMemory, num_positions: int) -> None:
-        config = model.config
-        self._embedding, self._num_positions = _weight(model.embed.quantised or model.embed), num_positions
-        self._num_slots = memory.num_slots
-        positions, half = torch.arange(num_positions)[None], config.head_dim // 2
-        self._switch_len = config.switch_len
-        lengths = [0, self._switch_len + 1] if self._switch_len else [0]  # LongRoPE: short, then long
-        tables = [rotary_tables(config, positions, torch.float32, torch.tensor([[each]])) for each in lengths]
-        self._rope = torch.cat([torch.stack(pair, dim=3)[0, 0, ..., :half] for pair in tables]).numpy()
-        stream, normed, logits = map(_buffer, (config.hidden_size, config.hidden_size, config.vocab_size))
-        self._stream, self._normed, self._logits = stream.numpy(), normed.numpy(), logits.numpy()
-        self._blocks, self._head = (importlib.import_module(_PROGRAM).Program() for _ in range(2))
-        _add_blocks(self._blocks, model, memory, stream, normed)
-        self._head.multiply(normed, _weight(model.embed if model.head is None else model.head), logits)
+        self._config = model.config
+        self._memory = memory
+        self._steps = importlib.import_module(_STEPS).ModelSteps(model, memory, MAX_TOKENS)
+        self._normed = self._steps.normed.numpy()
+        self._logits = self._steps.logits.numpy()
+
+    def suits(self, num_tokens: int) -> bool:
+        """Whether to take a pass. Experts prefer a long one whole: each piece of it would read them all."""
+        return num_tokens <= MAX_TOKENS or self._config.experts is None
 
     def read(
         self,
@@ -114,31 +104,31 @@ class CpuDecoder:
         With ``wanted``, only the states at these indices; a pass without any skips most of the last block.
         """
         seen = [slots for part in parts for slots in part.seen]
-        if any(page * PAGE_SIZE >= self._num_slots for part in parts for page in part.pages):
+        if any(max(part.pages) * PAGE_SIZE >= self._memory.num_slots for part in parts):
             raise IndexError("a page is outside the memory")  # the kernels do not check bounds
-        positions = [
-            position + self._num_positions * (0 < self._switch_len < length)
-            for part, length in zip(parts, text_lens, strict=True)
-            for position in part.places
-        ]
-        states_th, wanted = self._embed(list(ids)), range(len(ids)) if wanted is None else wanted
+        positions = [position for part in parts for position in part.places]
+        lengths = [length for part, length in zip(parts, text_lens, strict=True) for _ in range(part.length)]
+        recurrent = self._find_recurrent_states(parts) if self._steps.blocks.state_size else []
+        states_th = np.empty((len(ids), self._config.hidden_size), np.float32)
+        wanted = range(len(ids)) if wanted is None else wanted
         whole_passes = {index // MAX_TOKENS for index in wanted}
         for start in range(0, len(ids), MAX_TOKENS):
             rows, count = slice(start, start + MAX_TOKENS), min(MAX_TOKENS, len(ids) - start)
-            self._stream[:count] = states_th[rows]
+            self._steps.embed(list(ids[rows]), positions[rows])
+            turns = self._steps.turns.look_up(positions[rows], lengths[rows])
             cache_only = start // MAX_TOKENS not in whole_passes
-            self._blocks.run(count, seen[rows], self._rope[positions[rows]], cache_only=cache_only)
+            self._steps.blocks.run(count, seen[rows], turns, cache_only=cache_only, states=recurrent[rows])
             states_th[rows] = self._normed[:count]
         return states_th[list(wanted)]
 
-    def _embed(self, ids: list[int]) -> npt.NDArray[np.float32]:
-        # copies are NumPy's: torch's would wake its own threads, which then compete with those of the pass
-        if isinstance(self._embedding, PanelWeight):
-            return self._embedding.rows(np.array(ids)).values()
-        table: Tensor = self._embedding
-        if table.dtype == torch.float32:
-            return table.numpy()[ids]
-        return (table.view(torch.int16).numpy()[ids].astype(np.int32) << 16).view(np.float32)
+    def _find_recurrent_states(self, parts: Sequence[PagedSpan]) -> list[Tensor]:
+        """Return the state of each token's sequence: one tensor for all layers, kept as that of the first."""
+        found = []
+        for part, (length, state) in zip(parts, self._memory.states_of(parts, 0), strict=True):
+            if not part.start:
+                state["all"] = torch.zeros(self._steps.blocks.state_size, dtype=torch.float32)
+            found += [state["all"]] * length
+        return found
 
     def logits(self, states_rh: Tensor) -> Tensor:
         """Logits [R, V] of hidden states."""
@@ -146,43 +136,6 @@ class CpuDecoder:
         for start in range(0, len(logits_rv), MAX_TOKENS):
             rows = states_rh[start : start + MAX_TOKENS].float().numpy()
             self._normed[: len(rows)] = rows
-            self._head.run(len(rows))
+            self._steps.head.run(len(rows))
             logits_rv[start : start + MAX_TOKENS] = self._logits[: len(rows)]
         return torch.from_numpy(logits_rv)
-
-
-def _add_blocks(program: Any, model: Any, memory: PageMemory, stream: Tensor, normed: Tensor) -> None:
-    """Add the steps from embeddings in ``stream`` to last states in ``normed``."""
-    config, eps = model.config, model.config.norm_eps
-    queries, keys = config.num_heads * config.head_dim, config.num_kv_heads * config.head_dim
-    mixed, *heads = map(_buffer, (queries, queries, keys, keys))
-    gate, up = _buffer(config.intermediate_size), _buffer(config.intermediate_size)
-    like = heads[1].view(MAX_TOKENS, -1, config.head_dim)
-    for number, block in enumerate(model.layers.values()):
-        attention, mlp = block.attention, block.mlp
-        program.normalise(stream, _weight(block.attention_norm), eps, normed)
-        for layer, outputs in zip((attention.query, attention.key, attention.value), heads, strict=True):
-            bias = None if layer.bias is None else layer.bias.float()
-            program.multiply(normed, _weight(layer), outputs, bias)
-        if attention.query_norm is not None:
-            for norm, outputs in ((attention.query_norm, heads[0]), (attention.key_norm, heads[1])):
-                program.normalise(outputs, _weight(norm), eps, outputs)
-        program.attend(heads, memory.of(number, like, like), mixed)
-        program.multiply(mixed, _weight(attention.output), stream, stream)
-        program.normalise(stream, _weight(block.mlp_norm), eps, normed)
-        program.multiply(normed, _weight(mlp.gate), gate)
-        program.multiply(normed, _weight(mlp.up), up)
-        program.gate(gate, up)
-        program.multiply(gate, _weight(mlp.down), stream, stream)
-    program.normalise(stream, _weight(model.norm), eps, normed)
-
-
-def _weight(layer: Any) -> Any:
-    if isinstance(layer, QuantisedLinear | QuantisedEmbedding):
-        return layer.stored
-    weight = layer.weight.detach().contiguous()
-    return weight.float() if weight.dim() == 1 else weight
-
-
-def _buffer(width: int) -> Tensor:
-    return torch.empty(MAX_TOKENS, width, dtype=torch.float32)

@@ -93,16 +93,25 @@ class PageMemory:
         self.states: dict[int, dict[int, RecurrentState]] = {}
         self._layers: dict[int, tuple[Tensor, Tensor]] = {}
 
-    def of(self, layer: int, key: Tensor, value: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the memory of a layer, [slots, KVH, D] each, for keys and values [T, KVH, D]."""
+    def of(self, layer: int, key: Tensor, value: Tensor, *, by_head: bool = False) -> tuple[Tensor, Tensor]:
+        """Return the memory of a layer, [slots, KVH, D] each, for keys and values [T, KVH, D].
+
+        With ``by_head`` new memory keeps the slots of each head together, which a CPU then reads in long runs.
+        """
         if layer not in self._layers:
             made = [new.new_empty(self.num_slots, *new.shape[1:], dtype=self._dtype) for new in (key, value)]
+            if by_head:
+                made = [
+                    each.view(each.shape[1], self.num_slots, each.shape[2]).transpose(0, 1) for each in made
+                ]
             self._read_dtype = key.dtype
             self._layers[layer] = made[0], made[1]
         return self._layers[layer]
 
     def write(self, layer: int, slots_t: Tensor, key: Tensor, value: Tensor) -> None:
         """Store keys and values [1, KVH, T, D] of a layer."""
+        if key.dtype != self._read_dtype:  # the CPU decoder, which computes in float32, made the memory
+            self._read_dtype = key.dtype
         new_key = key[0].transpose(0, 1)
         new_value = value[0].transpose(0, 1)
         for memory, new in zip(self.of(layer, new_key, new_value), (new_key, new_value), strict=True):

@@ -2,6 +2,7 @@
 
 import contextlib
 from collections.abc import Sequence
+from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -95,7 +96,7 @@ class PagedModel:
         parts, lengths = [each.part for each in inputs], [each.text_len for each in inputs]
         if self._gpu is not None:
             return self._outputs(self._gpu.states(ids, parts, lengths, _scored_indices(inputs)), inputs)
-        if self._cpu is not None:
+        if self._cpu is not None and self._cpu.suits(len(ids)):
             states_rh = torch.from_numpy(self._cpu.states(ids, parts, lengths, _scored_indices(inputs)))
             return SequenceOutput(self._cpu.logits(states_rh), states_rh.to(self.engine.stage.dtype))
         if self._compiled is not None and all(len(each.ids) == each.num_scored == 1 for each in inputs):
@@ -123,8 +124,10 @@ class PagedModel:
         """Copy a sequence of ``length`` tokens, with its recurrent states, from some pages to others."""
         spans = (PagedSpan(pages=pages, start=0, end=length) for pages in (source, target))
         self._memory.move(*(span.slots for span in spans))
-        states = self._memory.states.get(source[0], {})  # a pass replaces their tensors, so these are shared
-        self._memory.states[target[0]] = {layer: dict(state) for layer, state in states.items()}
+        states = self._memory.states.get(source[0], {})
+        # the modules replace the tensors of a state, which can so be shared; the CPU decoder writes into them
+        copy = dict if self._cpu is None else deepcopy
+        self._memory.states[target[0]] = {layer: copy(state) for layer, state in states.items()}
 
     def keep(self, pages: Sequence[int], start: int, kept: Sequence[int]) -> None:
         """Compact the accepted path of a draft tree that begins at ``start``; nodes are numbered from 1.

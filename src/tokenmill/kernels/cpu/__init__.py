@@ -3,6 +3,7 @@
 one thread        one_thread ─▶ numba_ops; paged_attention
 quantized matmul  panel_products ─▶ product_code ─▶ machine_code; panels is the layout of the weights
 a forward pass    pass_program ─▶ pass_steps ─▶ tile_code, product_code; atomics synchronises its threads
+its other steps   attention_code, row_code, recurrent_code ─▶ step_code ─▶ machine_code
 allocator         memory
 """
 

@@ -42,6 +42,7 @@ LANES = 16
 vector: Callable[[Any, int], Any] = _ir.VectorType
 BYTE, WORD, INT, LONG = (_ir.IntType(bits) for bits in (8, 16, 32, 64))
 FLOAT = _ir.FloatType()
+DOUBLE = _ir.DoubleType()
 FLOATS, INTS = vector(FLOAT, LANES), vector(INT, LANES)
 _LINE_BYTES = 64
 _engines: list[Any] = []

@@ -1,6 +1,6 @@
 """Attention of new tokens to a paged KV cache: Numba kernels for one CPU thread.
 
-``pass_steps`` takes its rotation from here, and has a faster attention. This module needs Numba. All arrays
+They are the plain reference of the faster ``attention_code``. This module needs Numba. All arrays
 of numbers are contiguous float32. Shapes: T new tokens, N heads, KVH heads of keys, D head_dim, P pages of a
 text, K positions. A memory is a pair of arrays, keys and values, [slots, KVH, D] each.
 """

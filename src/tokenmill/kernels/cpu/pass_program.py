@@ -10,27 +10,29 @@ the caller does all parts. Results do not depend on the number of threads.
 import ctypes
 import functools
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from tokenmill.kernels.cpu import machine_code, pass_steps
+from tokenmill.kernels.cpu import attention_code, machine_code, pass_steps, recurrent_code, row_code
 from tokenmill.kernels.cpu.atomics import add, load, replace, sched_yield
 from tokenmill.kernels.cpu.numba_ops import Floats, Places
 from tokenmill.kernels.cpu.panel_products import as_panels
 from tokenmill.kernels.cpu.panels import BLOCK_COLUMNS, PANEL_ROWS, PanelWeight
 from tokenmill.kernels.cpu.product_code import ProductKernel, product_kernel
-from tokenmill.kernels.cpu.tile_code import LANES, TILE_KEYS, TILE_ROWS
+from tokenmill.kernels.cpu.step_code import STEP, TOKEN_FIELDS, step_kernel
+from tokenmill.kernels.cpu.tile_code import LANES, TILE_ROWS, call_kernel
 from tokenmill.kernels.packed_products import PackedWeight
 from tokenmill.native import compiled_lean
 
 __all__: list[str] = []
 
-_PRODUCT, _NORM, _GATE, _KEEP, _ATTEND, _ROUND, _INTEGER_PRODUCT = range(7)
+_PRODUCT, _ROUND, _INTEGER_PRODUCT, _ROWS, _ATTEND, _MERGE, _CONVOLVE, _SCAN = range(8)
 _TAKEN, _DONE = 0, 1
 _SPINS = 20_000
 """Polls before a waiting thread yields its processor."""
@@ -38,20 +40,43 @@ _PART_PRODUCTS = 1 << 20
 """Multiplications in a part of a large step."""
 _MAX_PARTS = 16
 """Parts of a step for each thread."""
+_NO_WINDOW = 1 << 40
+
+
+@dataclass(frozen=True, kw_only=True)
+class AttentionOptions:
+    """Options of the attention of one block."""
+
+    factor: float = 1.0
+    """Factor of the scores beside 1 / √D."""
+    window: int = 0
+    """Keys that a token sees, its own included; 0: all."""
+    soft_cap: float = 0.0
+    sinks: Tensor | None = None
+    """[N]: each head's score of a key without a value."""
+    query_turns: int = 0
+    """First column of the queries' cosines and sines in the ``turns`` of a pass."""
+    key_turns: int = 0
+    """The same for the keys."""
 
 
 class Program:
     """Steps over buffers [max tokens, …] at fixed addresses; contiguous float32, but for weight matrices."""
 
     def __init__(self) -> None:
-        self._steps = np.zeros(0, pass_steps.STEP)
+        self.state_size = 0
+        """Floats that the recurrent steps keep for each sequence; they begin as zeros."""
+        self._steps = np.zeros(0, STEP)
         self._fields: list[dict[str, Any]] = []  # they keep the tensors alive
-        self._parts: dict[tuple[int, int], Places] = {}
-        self._group = 0
+        self._parts: dict[tuple[int, int, int], Places] = {}
         self._rounded: dict[tuple[int, int], Tensor] = {}
+        self._calls: list[tuple[int, Callable[[int], None]]] = []
+        self._num_caching = 0  # steps up to the last one that writes a cache or a state
+        self._tokens = np.zeros(len(TOKEN_FIELDS), np.int64)
+        self._partial_bytes = 0  # of attention, for a token and a segment
+        self._partials = torch.empty(0, dtype=torch.uint8)
         # compiled now, by a pass without steps: compiling forks, so no other thread may be in Numba
-        zeros, floats = np.zeros(2, np.int64), np.zeros((1, 1, 1), np.float32)
-        _work(self._steps, np.zeros((0, 4), np.int64), zeros, zeros, zeros, floats, floats[0])
+        _work(self._steps, np.zeros((0, 4), np.int64), np.zeros(2, np.int64), 0, np.zeros((1, 1), np.float32))
 
     def multiply(
         self,
@@ -92,29 +117,128 @@ class Program:
             self._add(_ROUND, code=key[1], inputs=inputs, outputs=rounded, width=width, stride=stride)
         self._add(_INTEGER_PRODUCT, code=_address(kernel.multiply), inputs=rounded, stride=stride, **fields)
 
-    def normalise(self, inputs: Tensor, weight: Tensor, eps: float, outputs: Tensor) -> None:
-        """Add an RMS norm of every run of as many numbers as the weight has."""
-        sizes = {"width": len(weight), "size": inputs.shape[1] // len(weight)}
-        self._add(_NORM, inputs=inputs, outputs=outputs, weight=weight, eps=eps, **sizes)
+    def normalise(
+        self, inputs: Tensor, weight: Tensor, eps: float, outputs: Tensor, bias: Tensor | None = None
+    ) -> None:
+        """Add an RMS norm, or with a bias a LayerNorm, of every run of W numbers; weights are [W] or [runs, W]."""
+        width = weight.shape[-1]
+        code = step_kernel(row_code.normalise, is_layer_norm=bias is not None)
+        sizes = {
+            "width": width,
+            "size": inputs.shape[1] // width,
+            "row_bytes": 4 * width * (weight.dim() - 1),
+        }
+        self._add(
+            _ROWS, code=code, inputs=inputs, outputs=outputs, weight=weight, added=bias, eps=eps, **sizes
+        )
+
+    def apply(
+        self,
+        function: str,
+        inputs: Tensor,
+        outputs: Tensor,
+        *,
+        factor: float = 1.0,
+        times: Tensor | None = None,
+        added: Tensor | None = None,
+    ) -> None:
+        """Add the step outputs = function(inputs) · times + added, for one of ``row_code.FUNCTIONS``.
+
+        All but the outputs may be views [max tokens, rows, width] whose rows are evenly spaced.
+        """
+        size = inputs.shape[1] if inputs.dim() == 3 else 1
+        code = step_kernel(
+            row_code.apply, function=function, multiplies=times is not None, adds=added is not None
+        )
+        operands = {"stride": inputs, "row_bytes": times, "added_stride": added}
+        sizes = {name: 4 * each.stride(0) // size for name, each in operands.items() if each is not None}
+        sizes |= {"size": size, "width": inputs.shape[-1]}
+        self._add(
+            _ROWS,
+            code=code,
+            inputs=inputs,
+            outputs=outputs,
+            weight=times,
+            added=added,
+            factor=factor,
+            **sizes,
+        )
 
     def gate(self, gate: Tensor, up: Tensor) -> None:
         """Add SiLU(gate) · up, in the place of the gate."""
-        self._add(_GATE, inputs=up, outputs=gate, width=gate.shape[1])
+        self.apply("silu", gate, gate, times=up)
 
-    def attend(self, heads: Sequence[Tensor], memory: Sequence[Tensor], outputs: Tensor) -> None:
-        """Add rotation and attention of queries, keys and values, with a memory [slots, KVH, D] of both."""
-        _, size, width = memory[0].shape
-        group = heads[0].shape[1] // heads[1].shape[1]
-        self._group, sizes = max(self._group, group), {"size": size, "width": width, "group": group}
-        fields = dict(
-            zip(("inputs", "new_keys", "new_values", "keys", "values"), (*heads, *memory), strict=True)
+    def attend(
+        self,
+        heads: Sequence[Tensor],
+        memory: Sequence[Tensor],
+        outputs: Tensor,
+        options: AttentionOptions | None = None,
+    ) -> None:
+        """Add rotation and attention of queries, keys and values, with a memory [slots, KVH, D] of both.
+
+        With queries alone, an earlier step has stored the keys and values.
+        """
+        options = options or AttentionOptions()
+        keys, values = memory
+        assert keys.stride() == values.stride()
+        _, size, width = keys.shape
+        group = heads[0].shape[1] // (size * width)
+        item_bytes = keys.element_size()
+        self._partial_bytes = max(self._partial_bytes, size * group * attention_code.partial_bytes(width))
+        shared = {"inputs": heads[0], "size": size, "group": group, "window": options.window or _NO_WINDOW}
+        cache = {"keys": keys, "values": values, **shared}
+        cache |= {"stride": keys.stride(0) * item_bytes, "head_stride": keys.stride(1) * item_bytes}
+        new = dict(zip(("new_keys", "new_values"), heads[1:], strict=False))
+        turns = {"query_turns": 4 * options.query_turns, "key_turns": 4 * options.key_turns}
+        code = step_kernel(attention_code.rotate_and_keep, width=width, item_bytes=item_bytes)
+        self._add(_ROWS, code=code, factor=options.factor * width**-0.5, **cache, **new, **turns)
+        if new:
+            self._num_caching = len(self._fields)
+        code = step_kernel(
+            attention_code.attend,
+            width=width,
+            group=group,
+            item_bytes=item_bytes,
+            is_capped=options.soft_cap > 0,
         )
-        for operation in (_KEEP, _ATTEND):
-            self._add(operation, outputs=outputs, item_bytes=memory[0].element_size(), **sizes, **fields)
+        self._add(_ATTEND, code=code, factor=options.soft_cap, **cache)
+        code = step_kernel(attention_code.merge, width=width, has_sinks=options.sinks is not None)
+        self._add(_MERGE, code=code, outputs=outputs, weight=options.sinks, **shared)
+
+    def convolve(self, inputs: Tensor, weight: Tensor) -> None:
+        """Add a causal convolution and SiLU in place; the weight [taps + 1, channels] ends with the bias."""
+        size = len(weight) - 1
+        width = inputs.shape[1]
+        code = step_kernel(recurrent_code.convolve, size=size)
+        self._add_recurrent(
+            _CONVOLVE, (size - 1) * width, code=code, inputs=inputs, weight=weight, width=width
+        )
+
+    def scan(self, heads: Sequence[Tensor], constants: Tensor, key_dim: int, outputs: Tensor) -> None:
+        """Add ``recurrent_code.scan`` of queries, keys, values, time steps and, for the delta rule, b."""
+        fields = dict(zip(("inputs", "new_keys", "new_values", "time_steps", "added"), heads, strict=False))
+        size = len(constants)
+        width = outputs.shape[1]
+        code = step_kernel(
+            recurrent_code.scan, key_dim=key_dim, value_dim=width // size, is_delta="added" in fields
+        )
+        sizes = {"size": size, "group": size * key_dim // heads[0].shape[1]}
+        self._add_recurrent(
+            _SCAN, key_dim * width, code=code, weight=constants, outputs=outputs, **sizes, **fields
+        )
+
+    def call(self, function: Callable[[int], None]) -> None:
+        """Add a pause of all threads, in which the caller runs a function of the number of tokens."""
+        self._calls.append((len(self._fields), function))
+
+    def _add_recurrent(self, operation: int, state_size: int, **fields: Any) -> None:
+        self._add(operation, state=4 * self.state_size, **fields)
+        self.state_size += state_size + -state_size % 16  # whole cache lines
+        self._num_caching = len(self._fields)
 
     def _add(self, operation: int, **fields: Any) -> None:
         assert not self._parts, "the program has run"
-        assert all(each.is_contiguous() for each in fields.values() if isinstance(each, Tensor))
         self._fields.append({"operation": operation, **fields})
 
     def run(
@@ -124,44 +248,86 @@ class Program:
         turns: Floats | None = None,
         *,
         cache_only: bool = False,
+        states: Sequence[Tensor] = (),
     ) -> None:
         """Do all steps for the first rows of the buffers, in as many threads as torch uses.
 
         Args:
             num_tokens: T.
             seen: slots that each token attends to, its own last.
-            turns: [T, 2, D / 2], cosines and sines of the tokens.
-            cache_only: stop when the last keys and values are stored.
+            turns: [T, 2, columns], cosines and sines of the tokens; a head takes D / 2 columns.
+            cache_only: stop when the last keys, values and states are stored.
+            states: for each token the ``state_size`` floats of its sequence, which change in place.
         """
+        assert len(states) == num_tokens or not self.state_size
         num_threads = torch.get_num_threads()
         if not self._parts:
-            rows = [[each.get(name, 0) for name in pass_steps.STEP.names or ()] for each in self._fields]
-            records = [tuple(v.data_ptr() if isinstance(v, Tensor) else v for v in row) for row in rows]
-            self._steps = np.array(records, pass_steps.STEP)
-        if (num_tokens, num_threads) not in self._parts:
-            self._parts[num_tokens, num_threads] = self._divided(num_tokens, num_threads)
-        bounds, lengths = np.zeros(num_tokens + 1, np.int64), [len(each) for each in seen] or [0]
-        bounds[1:] = np.cumsum(lengths)
-        tokens = (
-            bounds,
-            np.concatenate(seen) if seen else bounds,
-            np.empty((0, 2, 0), np.float32) if turns is None else turns,
-        )
-        size = max(
-            pass_steps.PANEL + (num_tokens + 1) * TILE_ROWS,
-            self._group * (max(lengths) + TILE_KEYS),
-        )
+            self._steps = self._build_records()
+        tokens = self._describe_tokens(seen, turns, states)
+        given = (tokens.get(name, 0) for name in TOKEN_FIELDS)  # the dict keeps the arrays alive
+        self._tokens[:] = [each if isinstance(each, int) else each.ctypes.data for each in given]
+        sizes = num_tokens, num_threads, tokens.get("max_segments", 1)
+        if sizes not in self._parts:
+            self._parts[sizes] = self._divided(*sizes)
+        size = pass_steps.PANEL + (num_tokens + 1) * TILE_ROWS
         scratch = torch.empty(num_threads, 1, size + -size % 16, dtype=torch.float32).numpy()  # it is aligned
-        parts, counters = self._parts[num_tokens, num_threads], np.zeros(2, np.int64)
-        if cache_only:
-            parts = parts[parts[:, 0] <= np.flatnonzero(self._steps["operation"] == _KEEP)[-1]]
+        end = self._num_caching if cache_only else len(self._steps)
+        start = 0
+        for pause, function in self._calls:
+            if pause <= end:
+                self._share(self._parts[sizes], (start, pause), num_tokens, scratch)
+                function(num_tokens)
+                start = pause
+        self._share(self._parts[sizes], (start, end), num_tokens, scratch)
+
+    def _build_records(self) -> Any:
+        steps = np.zeros(len(self._fields), STEP)
+        steps["tokens"] = self._tokens.ctypes.data
+        columns = {name: steps[name] for name in STEP.names or ()}
+        for number, fields in enumerate(self._fields):
+            for name, value in fields.items():
+                if isinstance(value, int | float):
+                    columns[name][number] = value
+                elif value is not None:
+                    assert value.is_contiguous() or (value.dim() == 3 and value.stride(2) == 1)
+                    columns[name][number] = value.data_ptr()
+        return steps
+
+    def _describe_tokens(
+        self, seen: Sequence[Places], turns: Floats | None, states: Sequence[Tensor]
+    ) -> dict[str, Any]:
+        """Return the ``TOKEN_FIELDS`` of a pass, as numbers and arrays."""
+        fields: dict[str, Any] = {"states": np.array([each.data_ptr() for each in states], np.int64)}
+        if not self._partial_bytes:
+            return fields
+        assert turns is not None
+        lengths = [0, *map(len, seen)]
+        # a power of two, so that a growing sequence seldom needs a new division into parts
+        max_segments = 1 << ((max(lengths) - 1) // attention_code.SEGMENT_KEYS).bit_length()
+        num_bytes = len(seen) * max_segments * self._partial_bytes
+        if self._partials.numel() < num_bytes:
+            self._partials = torch.empty(num_bytes, dtype=torch.uint8)
+        return fields | {
+            "bounds": np.cumsum(lengths, dtype=np.int64),
+            "slots": np.concatenate([*seen, np.full(attention_code.SPARE_SLOTS, seen[-1][-1], np.int64)]),
+            "longest": max(lengths),
+            "max_segments": max_segments,
+            "partials": self._partials.data_ptr(),
+            "turns": np.ascontiguousarray(turns, np.float32),
+            "turn_bytes": 4 * turns.shape[2],
+        }
+
+    def _share(self, parts: Places, steps: tuple[int, int], num_tokens: int, scratch: Floats) -> None:
+        """Do the parts of a range of steps, in a thread for each row of the scratch memory."""
+        first, end = parts[:, 0].searchsorted(steps)
+        arguments = self._steps, parts[:end], np.array([first, first], np.int64), num_tokens
         try:
             for own in scratch[1:]:
-                _threads(num_threads - 1).submit(_work, self._steps, parts, counters, *tokens, own)
+                _threads(len(scratch) - 1).submit(_work, *arguments, own)
         finally:  # even after Ctrl-C no thread may be left at work on the buffers
-            _work(self._steps, parts, counters, *tokens, scratch[0])
+            _work(*arguments, scratch[0])
 
-    def _divided(self, num_tokens: int, num_threads: int) -> Places:
+    def _divided(self, num_tokens: int, num_threads: int, max_segments: int) -> Places:
         """Parts [P, 4]: step, first unit, end, and the number of parts that must be done before."""
         parts: list[tuple[int, int, int, int]] = []
         needs, shared = 0, None
@@ -171,19 +337,23 @@ class Program:
                 units = -(-step["size"] // (TILE_ROWS if step["operation"] == _PRODUCT else PANEL_ROWS))
                 count = num_tokens * step["size"] * step["width"] // (_PART_PRODUCTS * num_threads)
             elif step["operation"] == _ATTEND:
-                units, count = num_tokens * step["size"], _MAX_PARTS
+                units, count = num_tokens * step["size"] * max_segments, _MAX_PARTS
+            elif step["operation"] == _MERGE:
+                units = num_tokens * step["size"]
+            elif step["operation"] == _CONVOLVE:
+                units = -(-step["width"] // recurrent_code.UNIT_CHANNELS)
+            elif step["operation"] == _SCAN:
+                units = step["size"]
             if not is_product or step["inputs"] is not shared:  # products of one input need not wait
                 needs = len(parts)
             shared = step["inputs"] if is_product else None
             count = min(units, num_threads * min(max(count, 1), _MAX_PARTS))
             parts += [(number, units * n // count, units * (n + 1) // count, needs) for n in range(count)]
-        return np.array(parts, np.int64)
+        return np.array(parts, np.int64).reshape(-1, 4)
 
 
 @compiled_lean
-def _work(
-    steps: Any, parts: Places, counters: Places, bounds: Places, slots: Places, turns: Floats, scratch: Floats
-) -> None:
+def _work(steps: Any, parts: Places, counters: Places, num_tokens: int, scratch: Floats) -> None:
     """Take parts until all are done."""
     num_polls = 0
     while True:
@@ -191,37 +361,16 @@ def _work(
         if done == len(parts):
             return
         if part < len(parts) and parts[part, 3] <= done and replace(counters, _TAKEN, part, part + 1):
-            _do(steps[parts[part, 0]], parts[part, 1], parts[part, 2], bounds, slots, turns, scratch)
+            step = steps[parts[part, 0]]
+            if step.operation == _PRODUCT:
+                pass_steps.multiply(step, parts[part, 1], parts[part, 2], num_tokens, scratch)
+            else:
+                call_kernel(step, step.code, parts[part, 1], parts[part, 2], num_tokens)
             add(counters, _DONE, 1)
             num_polls = 0
         num_polls += 1
         if num_polls > _SPINS:
             sched_yield()
-
-
-@compiled_lean
-def _do(
-    step: Any, first: int, end: int, bounds: Places, slots: Places, turns: Floats, scratch: Floats
-) -> None:
-    num_tokens = len(bounds) - 1
-    if step.operation == _PRODUCT:
-        pass_steps.multiply(step, first, end, num_tokens, scratch)
-    elif step.operation == _INTEGER_PRODUCT:
-        pass_steps.multiply_integers(step, first, end, num_tokens, scratch)
-    elif step.operation == _ROUND:
-        for token in range(first, end):
-            pass_steps.round_inputs(step, token, scratch)
-    elif step.operation == _NORM:
-        pass_steps.normalise(step, first, end, scratch)
-    elif step.operation == _GATE:
-        pass_steps.gate(step, first, end, scratch)
-    elif step.operation == _KEEP:
-        for token in range(first, end):
-            pass_steps.rotate_and_keep(step, token, slots[bounds[token + 1] - 1], turns[token])
-    else:
-        for unit in range(first, end):  # head by head: tokens of a prompt find its keys in the cache
-            head, token = divmod(unit, num_tokens)
-            pass_steps.attend(step, token, head, slots[bounds[token] : bounds[token + 1]], scratch)
 
 
 def _address(function: Any) -> int:

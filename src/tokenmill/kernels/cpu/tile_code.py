@@ -7,7 +7,7 @@ bytes.
 """
 
 import inspect
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from tokenmill.kernels.cpu.atomics import cgutils, intrinsic, ir, types
@@ -18,11 +18,6 @@ __all__ = ["TileCode"]
 LANES = host().lanes
 TILE_ROWS = 6
 """Rows of a tile: with two inputs its sums and operands fill the 16 registers of AVX2."""
-TILE_KEYS = 8
-TILE_HEADS = 3
-"""Heads that share each load of a key or a value."""
-TILE_DIMS = 64
-"""Dims of values that are mixed at once."""
 AHEAD_BYTES = 2048
 """Weights are fetched so far beyond the next tile."""
 _LINE_BYTES = 64
@@ -167,87 +162,9 @@ def unpack_bfloat16(code: TileCode, values: Any, width: Any, outputs: Any) -> No
         code.store(code.at(outputs, loop.index, 4 * LANES), floats)
 
 
-def _slot(code: TileCode, memory: Any, slots: Any, index: Any) -> Any:
-    return code.at(memory[0], code.load(code.at(slots, index, 8), _LONG), memory[1])
-
-
-@instructions
-def score_keys(code: TileCode, keys: Any, slots: Any, last: Any, query: Any, width: Any, scores: Any) -> None:
-    """Add the products of a query and ``TILE_KEYS`` slots of the keys (address, stride) to scores."""
-    rows = [_slot(code, keys, slots, index) for index in code.clamped(TILE_KEYS, last)]
-    for item_bytes in _item_sizes(code, keys):
-        code.add_lanes(dot_lanes(code, rows, [query], width, None, item_bytes), scores)
-
-
-@instructions
-def mix_values(code: TileCode, values: Any, slots: Any, count: Any, shares: Any, mixed: Any) -> None:
-    """Add ``TILE_DIMS`` dims of some slots of the values (address, stride), by their shares, to a result."""
-    for item_bytes in _item_sizes(code, values):
-        _mix(code, (*values[:2], item_bytes), slots, count, [(shares, mixed)], range(TILE_DIMS // LANES))
-
-
-@instructions
-def score_heads(
-    code: TileCode, keys: Any, slots: Any, last: Any, query: Any, width: Any, scores: Any
-) -> None:
-    """As ``score_keys``, for ``TILE_HEADS`` heads; query and scores are (address, stride)."""
-    for item_bytes in _item_sizes(code, keys):
-        for first in range(0, TILE_KEYS, 4):
-            rows = [_slot(code, keys, slots, index) for index in code.clamped(first + 4, last)[first:]]
-            sums = dot_lanes(code, rows, _heads(code, query), width, None, item_bytes)
-            for head, outputs in enumerate(_heads(code, scores)):
-                code.add_lanes(sums[4 * head : 4 * head + 4], code.at(outputs, first, 4))
-
-
-@instructions
-def mix_heads(code: TileCode, values: Any, slots: Any, count: Any, shares: Any, mixed: Any) -> None:
-    """As ``mix_values``, for ``TILE_HEADS`` heads; shares and result are (address, stride)."""
-    heads = list(zip(_heads(code, shares), _heads(code, mixed), strict=True))
-    for item_bytes in _item_sizes(code, values):
-        for first in range(0, TILE_DIMS // LANES, 4):
-            _mix(code, (*values[:2], item_bytes), slots, count, heads, range(first, first + 4))
-
-
-def _item_sizes(code: TileCode, memory: Any) -> Iterator[int]:
-    """Branch on the bytes of a cache's items: the third of its numbers, if it has one."""
-    if len(memory) == 2:
-        yield 4
-        return
-    for item_bytes in (4, 2):
-        with code.builder.if_then(code.builder.icmp_signed("==", memory[2], _LONG(item_bytes))):
-            yield item_bytes
-
-
-def _heads(code: TileCode, rows: Any) -> list[Any]:
-    return [code.at(rows[0], head, rows[1]) for head in range(TILE_HEADS)]
-
-
-def _mix(code: TileCode, values: Any, slots: Any, count: Any, heads: Sequence[Any], vectors: range) -> None:
-    """Add some vectors of the values to each head's result; a head is a pair of shares and result."""
-    sums = {vector: code.sums(len(heads)) for vector in vectors}
-    with cgutils.for_range(code.builder, count) as loop:
-        row = _slot(code, values, slots, loop.index)
-        shares = [code.spread(code.at(each, loop.index, 4)) for each, _ in heads]
-        for vector in vectors:
-            value = code.load_cached(row, vector, values[2])
-            for total, share in zip(sums[vector], shares, strict=True):
-                code.add(total, share, value)
-    for vector in vectors:
-        for total, (_, mixed) in zip(sums[vector], heads, strict=True):
-            place = code.at(mixed, vector, 4 * LANES)
-            code.store(place, code.builder.fadd(code.load(place), code.builder.load(total)))
-
-
-@instructions
-def prefetch(code: TileCode, address: Any, num_bytes: Any) -> None:
-    """Begin to fetch memory into the cache; any address is allowed."""
-    with cgutils.for_range_slice(code.builder, _LONG(0), num_bytes, _LONG(_LINE_BYTES)) as (offset, _):
-        code.prefetch(code.at(address, offset), 1)
-
-
 @intrinsic
 def call_kernel(context: Any, step: Any, address: Any, first: Any, end: Any, num_tokens: Any) -> Any:
-    """Call a function of ``product_code`` with a record that begins with its operands."""
+    """Call a function of ``product_code`` or ``step_code`` with a record that begins with its operands."""
 
     def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         function = builder.inttoptr(arguments[1], ir.FunctionType(ir.VoidType(), [_LONG] * 4).as_pointer())

@@ -1,0 +1,243 @@
+"""Norms, SwiGLU and attention of a forward pass as Numba kernels.
+
+Deprecated: use ``tokenmill.kernels.cpu.pass_program``.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import numpy as np
+
+from tokenmill.kernels.cpu.atomics import cgutils, ir, matrix_at
+from tokenmill.kernels.cpu.numba_ops import Floats, Places, exp_of_negative, rms_norm, swiglu
+from tokenmill.kernels.cpu.paged_attention import copy_row, rotate_row
+from tokenmill.kernels.cpu.tile_code import LANES, TileCode, call_kernel, dot_lanes, instructions
+from tokenmill.native import compiled_lean, compiled_numeric
+
+__all__: list[str] = []
+
+TILE_KEYS = 8
+TILE_HEADS = 3
+"""Heads that share each load of a key or a value."""
+TILE_DIMS = 64
+"""Dims of values that are mixed at once."""
+_MIXED_KEYS = 32
+"""Values that stay in the L1 cache while all heads mix them."""
+_ZERO, _ONE = np.float32(0), np.float32(1)
+_LINE_BYTES = 64
+_LONG = ir.IntType(64)
+
+
+def _slot(code: TileCode, memory: Any, slots: Any, index: Any) -> Any:
+    return code.at(memory[0], code.load(code.at(slots, index, 8), _LONG), memory[1])
+
+
+@instructions
+def score_keys(code: TileCode, keys: Any, slots: Any, last: Any, query: Any, width: Any, scores: Any) -> None:
+    """Add the products of a query and ``TILE_KEYS`` slots of the keys (address, stride) to scores."""
+    rows = [_slot(code, keys, slots, index) for index in code.clamped(TILE_KEYS, last)]
+    for item_bytes in _item_sizes(code, keys):
+        code.add_lanes(dot_lanes(code, rows, [query], width, None, item_bytes), scores)
+
+
+@instructions
+def mix_values(code: TileCode, values: Any, slots: Any, count: Any, shares: Any, mixed: Any) -> None:
+    """Add ``TILE_DIMS`` dims of some slots of the values (address, stride), by their shares, to a result."""
+    for item_bytes in _item_sizes(code, values):
+        _mix(code, (*values[:2], item_bytes), slots, count, [(shares, mixed)], range(TILE_DIMS // LANES))
+
+
+@instructions
+def score_heads(
+    code: TileCode, keys: Any, slots: Any, last: Any, query: Any, width: Any, scores: Any
+) -> None:
+    """As ``score_keys``, for ``TILE_HEADS`` heads; query and scores are (address, stride)."""
+    for item_bytes in _item_sizes(code, keys):
+        for first in range(0, TILE_KEYS, 4):
+            rows = [_slot(code, keys, slots, index) for index in code.clamped(first + 4, last)[first:]]
+            sums = dot_lanes(code, rows, _heads(code, query), width, None, item_bytes)
+            for head, outputs in enumerate(_heads(code, scores)):
+                code.add_lanes(sums[4 * head : 4 * head + 4], code.at(outputs, first, 4))
+
+
+@instructions
+def mix_heads(code: TileCode, values: Any, slots: Any, count: Any, shares: Any, mixed: Any) -> None:
+    """As ``mix_values``, for ``TILE_HEADS`` heads; shares and result are (address, stride)."""
+    heads = list(zip(_heads(code, shares), _heads(code, mixed), strict=True))
+    for item_bytes in _item_sizes(code, values):
+        for first in range(0, TILE_DIMS // LANES, 4):
+            _mix(code, (*values[:2], item_bytes), slots, count, heads, range(first, first + 4))
+
+
+def _item_sizes(code: TileCode, memory: Any) -> Iterator[int]:
+    """Branch on the bytes of a cache's items: the third of its numbers, if it has one."""
+    if len(memory) == 2:
+        yield 4
+        return
+    for item_bytes in (4, 2):
+        with code.builder.if_then(code.builder.icmp_signed("==", memory[2], _LONG(item_bytes))):
+            yield item_bytes
+
+
+def _heads(code: TileCode, rows: Any) -> list[Any]:
+    return [code.at(rows[0], head, rows[1]) for head in range(TILE_HEADS)]
+
+
+def _mix(code: TileCode, values: Any, slots: Any, count: Any, heads: Sequence[Any], vectors: range) -> None:
+    """Add some vectors of the values to each head's result; a head is a pair of shares and result."""
+    sums = {vector: code.sums(len(heads)) for vector in vectors}
+    with cgutils.for_range(code.builder, count) as loop:
+        row = _slot(code, values, slots, loop.index)
+        shares = [code.spread(code.at(each, loop.index, 4)) for each, _ in heads]
+        for vector in vectors:
+            value = code.load_cached(row, vector, values[2])
+            for total, share in zip(sums[vector], shares, strict=True):
+                code.add(total, share, value)
+    for vector in vectors:
+        for total, (_, mixed) in zip(sums[vector], heads, strict=True):
+            place = code.at(mixed, vector, 4 * LANES)
+            code.store(place, code.builder.fadd(code.load(place), code.builder.load(total)))
+
+
+@instructions
+def prefetch(code: TileCode, address: Any, num_bytes: Any) -> None:
+    """Begin to fetch memory into the cache; any address is allowed."""
+    with cgutils.for_range_slice(code.builder, _LONG(0), num_bytes, _LONG(_LINE_BYTES)) as (offset, _):
+        code.prefetch(code.at(address, offset), 1)
+
+
+@compiled_lean
+def round_inputs(step: Any, token: int, like: Floats) -> None:
+    """Write a token's inputs as a kernel of ``product_code`` reads them."""
+    call_kernel(step, step.code, token, token + 1, 1)
+
+
+@compiled_lean
+def multiply_integers(step: Any, first: int, end: int, num_tokens: int, scratch: Floats) -> None:
+    """As ``multiply``, by a kernel of ``product_code`` and the outputs of ``round_inputs``."""
+    call_kernel(step, step.code, first, end, num_tokens)
+
+
+@compiled_lean
+def normalise(step: Any, first: int, end: int, like: Floats) -> None:
+    """RMS norm of tokens [T, size, width]."""
+    offset, count = 4 * first * step.size * step.width, (end - first) * step.size
+    inputs = matrix_at(step.inputs + offset, count, step.width, like)
+    outputs = matrix_at(step.outputs + offset, count, step.width, like)
+    rms_norm(inputs, matrix_at(step.weight, 1, step.width, like)[0], step.eps, outputs)
+
+
+@compiled_lean
+def gate(step: Any, first: int, end: int, like: Floats) -> None:
+    """SiLU(outputs) · inputs in the place of the outputs, [T, width]."""
+    offset = 4 * first * step.width
+    outputs = matrix_at(step.outputs + offset, end - first, step.width, like)
+    swiglu(outputs, matrix_at(step.inputs + offset, end - first, step.width, like))
+
+
+@compiled_lean
+def rotate_and_keep(step: Any, token: int, slot: int, turns: Floats) -> None:
+    """Rotate a token's queries and keys by cosines and sines [2, D / 2]; write keys and values to a slot."""
+    heads, width = step.size, step.width
+    stride = 4 * heads * width
+    query = matrix_at(step.inputs + token * stride * step.group, heads * step.group, width, turns)
+    key = matrix_at(step.new_keys + token * stride, heads, width, turns)
+    value = matrix_at(step.new_values + token * stride, heads, width, turns)
+    rotate_row(query, turns[0], turns[1], _ONE / np.sqrt(np.float32(width)))
+    rotate_row(key, turns[0], turns[1], _ONE)
+    for new, memory in ((key, step.keys), (value, step.values)):
+        if step.item_bytes == 4:
+            copy_row(new, matrix_at(memory + slot * stride, heads, width, turns))
+        else:
+            _keep_bfloat16(new, memory + slot * stride // 2)
+
+
+@compiled_lean
+def _keep_bfloat16(heads: Floats, address: int) -> None:
+    """Round heads [KVH, D] to the nearest bfloat16, an even one on a tie, and write them to an address."""
+    bits = matrix_at(heads.ctypes.data, 1, heads.size, heads.view(np.uint32))
+    slot = matrix_at(address, 1, heads.size, heads.view(np.uint16))
+    for place in range(heads.size):
+        value = np.int64(bits[0, place])
+        slot[0, place] = (value + 0x7FFF + (value >> 16 & 1)) >> 16
+
+
+@compiled_lean
+def attend(step: Any, token: int, key_head: int, slots: Places, scratch: Floats) -> None:
+    """Attention of the G heads of a token that share a head of keys, to some slots."""
+    count, head_bytes = len(slots), 4 * step.width
+    offset, kept_bytes = (
+        (token * step.size + key_head) * step.group * head_bytes,
+        step.item_bytes * step.width,
+    )
+    keys = step.keys + key_head * kept_bytes, step.size * kept_bytes, step.item_bytes
+    values = step.values + key_head * kept_bytes
+    scores = matrix_at(scratch.ctypes.data, step.group, count + TILE_KEYS, scratch)
+    for place in range(scores.size):
+        scratch[0, place] = _ZERO
+    num_tiled = 0 if step.width % TILE_DIMS else step.group - step.group % TILE_HEADS
+    for first in range(0, count, TILE_KEYS):
+        for place in range(first + TILE_KEYS, min(first + 2 * TILE_KEYS, count)):
+            prefetch(keys[0] + slots[place] * keys[1], kept_bytes)
+        tile, last = slots.ctypes.data + 8 * first, count - first - 1
+        for head in range(step.group):
+            query = step.inputs + offset + head * head_bytes, head_bytes
+            outputs = np.int64(scores[head].ctypes.data) + 4 * first, scores.strides[0]
+            if head >= num_tiled:
+                score_keys(keys, tile, last, query[0], step.width, outputs[0])
+            elif head % TILE_HEADS == 0:
+                score_heads(keys, tile, last, query, step.width, outputs)
+    mixed = matrix_at(step.outputs + offset, step.group, step.width, scratch)
+    for head in range(step.group):
+        _softmax(scores[head, :count])
+        for dim in range(step.width):
+            mixed[head, dim] = _ZERO
+    for first in range(0, count, _MIXED_KEYS):
+        part = slots[first : first + _MIXED_KEYS]
+        for head in range(0, num_tiled, TILE_HEADS):
+            shares = np.int64(scores[head].ctypes.data) + 4 * first, scores.strides[0]
+            for dim in range(0, step.width, TILE_DIMS):
+                result = step.outputs + offset + head * head_bytes + 4 * dim, head_bytes
+                mix_heads(
+                    (values + dim * keys[2], keys[1], keys[2]), part.ctypes.data, len(part), shares, result
+                )
+        for head in range(num_tiled, step.group):
+            _mix((values, keys[1], keys[2]), part, scores[head, first:], mixed, head)
+
+
+@compiled_numeric
+def _softmax(scores: Floats) -> None:
+    # the maximum by integers, which are vectorised: among negative floats it has the smallest bits
+    bits = scores.view(np.int32)
+    low = high = bits[0]
+    for place in range(len(bits)):
+        low, high = min(low, bits[place]), max(high, bits[place])
+    top, total = np.int32(high if high >= 0 else low).view(np.float32), _ZERO
+    for place in range(len(scores)):
+        scores[place] = exp_of_negative(scores[place] - top)
+        total += scores[place]
+    scale = _ONE / total
+    for place in range(len(scores)):
+        scores[place] *= scale
+
+
+@compiled_lean
+def _mix(memory: tuple[int, int, int], slots: Places, shares: Floats, mixed: Floats, head: int) -> None:
+    """Add some slots of the values (address, stride, bytes of an item), by their shares, to a head."""
+    values, stride, item_bytes = memory
+    start, whole = np.int64(mixed[head].ctypes.data), mixed.shape[1] // TILE_DIMS * TILE_DIMS
+    for dim in range(0, whole, TILE_DIMS):
+        own = values + dim * item_bytes, stride, item_bytes
+        mix_values(own, slots.ctypes.data, len(slots), shares.ctypes.data, start + 4 * dim)
+    rest = mixed.shape[1] - whole
+    last = matrix_at(start + 4 * whole, 1, rest, mixed)
+    for place in range(len(slots) if rest else 0):
+        address, share = values + slots[place] * stride + whole * item_bytes, shares[place]
+        if item_bytes == 4:
+            row = matrix_at(address, 1, rest, mixed)
+            for dim in range(rest):
+                last[0, dim] += share * row[0, dim]
+        else:
+            halves = matrix_at(address, 1, rest, mixed.view(np.uint16))
+            for dim in range(rest):
+                last[0, dim] += share * np.uint32(np.uint32(halves[0, dim]) << 16).view(np.float32)

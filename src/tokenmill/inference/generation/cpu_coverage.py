@@ -1,0 +1,76 @@
+"""Which models the CPU decoder takes. A model that sets an option which no table here names falls back."""
+
+from dataclasses import fields
+
+import torch
+
+from tokenmill.models.transformer import Transformer
+from tokenmill.models.transformer_config import TransformerConfig
+
+__all__: list[str] = []
+
+TAKEN = frozenset(
+    (
+        *("vocab_size", "hidden_size", "num_layers", "num_heads", "num_kv_heads", "head_dim"),
+        *("intermediate_size", "tied_embeddings", "qkv_bias", "output_bias", "mlp_bias", "gated_mlp"),
+        *("norm_eps", "norms", "norm_adds_one", "norm_kind", "qk_norm", "value_norm", "parallel_residual"),
+        *("activation", "attention_scale", "attention_soft_cap", "attention_sinks", "attention_gate"),
+        *("logit_soft_cap", "logit_divisor", "embedding_factor", "residual_factor", "block_scale"),
+        *("sliding_window", "full_layers", "full_head_dim", "full_num_kv_heads", "full_keys_as_values"),
+        *("per_layer_size", "num_shared_kv_layers", "shared_kv_mlp_factor", "learned_positions"),
+        *("no_rope_layers", "rope_dim", "window_rope_theta", "rope_theta", "rope_scaling", "rope_factor"),
+        *("rope_original_seq_len", "rope_short_factors", "rope_long_factors", "rope_min_turns"),
+        *("rope_max_turns", "rope_magnitude", "rope_truncate", "rope_score_mscale", "query_growth"),
+        *("experts", "num_dense_layers", "mamba", "delta_net", "attention_layers"),
+        *("mup_base_hidden_size", "mup_base_head_dim", "init", "model_type"),
+        *("mamba.num_heads", "mamba.head_dim", "mamba.state_size", "mamba.num_groups", "mamba.conv_size"),
+        *("mamba.min_dt", "mamba.max_dt", "delta_net.num_key_heads", "delta_net.num_heads"),
+        *("delta_net.key_dim", "delta_net.value_dim", "delta_net.conv_size"),
+    )
+)
+"""Options that ``cpu_steps`` computes, or that change no arithmetic. Experts run as their own module."""
+REFUSED = {
+    "latent": "latent attention",
+    "experts_beside_mlp": "experts beside a dense MLP",
+    "mixer": "a custom mixer",
+    "feed_forward": "a custom feed-forward layer",
+    "norm": "a custom norm",
+    "module": "a custom module",
+    "transformers": "a model that transformers runs",
+}
+"""Option -> its name in the warning."""
+
+
+def find_obstacle(model: Transformer) -> str:
+    """Return why a model on a CPU falls back, as words that follow "the CPU decoder"; empty if it does not."""
+    is_whole = model.chunk.has_embedding and model.chunk.has_head
+    if not is_whole or model.layout.tp.size > 1 or model.layout.pp.size > 1:
+        return "does not take a model that is sharded over ranks"
+    dtype = next(model.parameters()).dtype
+    if dtype not in (torch.float32, torch.bfloat16):
+        return f"takes float32 and bfloat16, but not {str(dtype).removeprefix('torch.')}"
+    refused = find_refused_option(model.config)
+    return f"does not take {refused}" if refused else ""
+
+
+def find_refused_option(config: TransformerConfig) -> str:
+    """Describe the first option of a model that the decoder does not compute; empty if there is none."""
+    for name, is_set in list_options(config).items():
+        if is_set and name not in TAKEN:
+            return REFUSED.get(name, f"the model option {name}")
+    if config.experts is None:
+        return ""
+    if config.mixer_fields:  # long passes go to the modules, which keep their states in another form
+        return "experts together with recurrent layers"
+    # which tokens an expert drops depends on their order in a pass
+    return "" if config.experts.capacity_factor is None else "experts with a capacity_factor"
+
+
+def list_options(config: TransformerConfig) -> dict[str, bool]:
+    """Return for each option of a model and of its recurrent layers whether it differs from the default."""
+    return {
+        prefix + field.name: getattr(owner, field.name) != field.default
+        for prefix, owner in (("", config), ("mamba.", config.mamba), ("delta_net.", config.delta_net))
+        if owner is not None
+        for field in fields(owner)
+    }

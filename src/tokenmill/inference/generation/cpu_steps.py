@@ -1,0 +1,312 @@
+"""A model as steps of the CPU decoder; it follows ``models.transformer`` part by part, and needs Numba.
+
+    norm ─▶ q k v ─▶ RoPE, cache ─▶ attend ─▶ output, add ─▶ norm ─▶ gate up ─▶ activation ─▶ down, add
+
+Shapes: T tokens of a pass, H hidden_size, V vocab_size, D head_dim.
+"""
+
+import functools
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from tokenmill.inference.generation.paged_cache import PageMemory
+from tokenmill.inference.quantization.quantised import QuantisedEmbedding, QuantisedLinear
+from tokenmill.kernels.cpu.numba_ops import Floats
+from tokenmill.kernels.cpu.panels import PanelWeight
+from tokenmill.kernels.cpu.pass_program import AttentionOptions, Program
+from tokenmill.kernels.gated_delta import UNIT_EPS
+from tokenmill.models.norms import LayerNorm, RMSNorm
+from tokenmill.models.rope import all_tables, query_factors
+from tokenmill.models.transformer_config import TransformerConfig
+
+__all__: list[str] = []
+
+_TABLE_POSITIONS = 256
+"""Positions whose cosines and sines are computed at once, when a sequence first reaches them."""
+
+
+class Turns:
+    """The cosines and sines of all kinds of blocks, side by side. Blocks without RoPE turn by no angle."""
+
+    def __init__(self, config: TransformerConfig) -> None:
+        self._config = config
+        self._columns: dict[tuple[int, bool, bool, bool], int] = {}
+        self._tables: dict[tuple[int, bool], Floats] = {}
+
+    def reserve(self, layer: int, head_dim: int, *, for_queries: bool) -> int:
+        """Return the first column for the queries or the keys of a block."""
+        config = self._config
+        is_local = bool(config.window(layer) and config.window_rope_theta)
+        kind = head_dim // 2, config.rotates(layer), is_local, for_queries and bool(config.query_growth)
+        return self._columns.setdefault(kind, sum(each[0] for each in self._columns))
+
+    def look_up(self, positions: Sequence[int], lengths: Sequence[int]) -> Floats | None:
+        """Return [T, 2, columns] for tokens in sequences of some lengths; None if no block attends."""
+        if not self._columns:
+            return None
+        rows = []
+        for position, length in zip(positions, lengths, strict=True):
+            row = position % _TABLE_POSITIONS
+            key = position - row, 0 < self._config.switch_len < length
+            if key not in self._tables:
+                self._tables[key] = self._build_table(position - row, length)
+            rows.append(self._tables[key][row])
+        return np.array(rows)
+
+    def _build_table(self, first: int, length: int) -> Floats:
+        positions = torch.arange(first, first + _TABLE_POSITIONS)[None]
+        tables = all_tables(self._config, positions, torch.float32, torch.tensor([[length]]))
+        factors = query_factors(self._config, positions, torch.float32)
+        parts = []
+        for half, rotates, is_local, grows in self._columns:
+            part = np.empty((_TABLE_POSITIONS, 2, half), np.float32)
+            part[:, 0], part[:, 1] = (
+                (each[0, 0, :, :half].numpy() for each in tables[is_local]) if rotates else (1, 0)
+            )
+            parts.append(part * factors.view(-1, 1, 1).numpy() if grows and factors is not None else part)
+        return np.concatenate(parts, axis=2)
+
+
+class ModelSteps:
+    """The programs of a model, for passes of up to ``max_tokens``.
+
+    Attributes:
+        blocks: from what ``embed`` has written to ``normed`` [T, H], the input of the output layer.
+        head: from there to ``logits`` [T, V].
+        turns: what ``blocks`` takes as its cosines and sines.
+    """
+
+    def __init__(self, model: Any, memory: PageMemory, max_tokens: int) -> None:
+        config: TransformerConfig = model.config
+        self._config = config
+        self._memory = memory
+        self._dtype = next(model.parameters()).dtype
+        # blocks take turns, so they share the buffer of a purpose and a width
+        self._buffer = functools.cache(functools.partial(_make_buffer, max_tokens))
+        self._stream = self._buffer("stream", config.hidden_size)
+        self.normed = self._buffer("normed", config.hidden_size)
+        self.logits = self._buffer("logits", config.vocab_size)
+        self.turns = Turns(config)
+        self.blocks = Program()
+        self.head = Program()
+        self._embeddings = [(_table(model.embed), config.embedding_factor, self._stream.numpy())]
+        self._positions = _table(model.embed.positions) if config.learned_positions else None
+        per_layer = self._add_per_layer_inputs(model.embed.per_layer) if config.per_layer_size else ()
+        for layer, block in enumerate(model.layers.values()):
+            self._add_block(block, layer)
+            if per_layer:
+                gate = self._project(block.per_layer.input_gate, self._stream, "gate")
+                self.blocks.apply(config.activation, gate, gate, times=per_layer[layer])
+                self._add_output(block.per_layer.projection, gate, block.per_layer.norm, 1.0)
+            if block.scale is not None:
+                self._scale(self._stream, float(block.scale))
+        self._normalise(model.norm, self._stream, self.normed)
+        self._scale(self.normed, config.output_factor)
+        self.head.multiply(
+            self.normed, _weight(model.embed if model.head is None else model.head), self.logits
+        )
+        if config.logit_soft_cap:
+            self.head.apply("soft_cap", self.logits, self.logits, factor=config.logit_soft_cap)
+
+    def embed(self, ids: list[int], positions: Sequence[int]) -> None:
+        """Write the embeddings of the tokens of a pass."""
+        # copies are NumPy's: torch's would wake its own threads, which then compete with those of the pass
+        for table, factor, buffer in self._embeddings:
+            buffer[: len(ids)] = _look_up(table, ids) * np.float32(factor)
+        if self._positions is not None:  # only draft tokens go beyond the table
+            last = self._config.learned_positions - 1
+            self._stream.numpy()[: len(ids)] += _look_up(
+                self._positions, [min(each, last) for each in positions]
+            )
+
+    def _add_per_layer_inputs(self, module: Any) -> Sequence[Tensor]:
+        """Add the steps of ``PerLayerEmbedding``; returns each block's input."""
+        config = self._config
+        inputs = self._project(module.projection, self._stream, "per layer")
+        embedded = self._buffer("embedded", inputs.shape[1])
+        self._embeddings.append((_table(module.embed), (config.per_layer_size / 2) ** 0.5, embedded.numpy()))
+        self._scale(inputs, config.hidden_size**-0.5)
+        self._normalise(module.norm, inputs, inputs)
+        self.blocks.apply("scale", inputs, inputs, factor=2**-0.5, added=embedded)
+        return torch.split(inputs[:, None], config.per_layer_size, dim=2)
+
+    def _add_block(self, block: Any, layer: int) -> None:
+        config = self._config
+        kind = config.mixer_of(layer)
+        mixer = getattr(block, kind.module_name)
+        inputs = self._normalise(getattr(block, kind.pre_norm_name), self._stream, self.normed)
+        if config.attends(layer):
+            mixed = self._add_attention(mixer, inputs, layer)
+        else:
+            mixed = self._add_mamba(mixer, inputs) if config.mamba else self._add_delta_net(mixer, inputs)
+        add_mixed = functools.partial(
+            self._add_output, mixer.output, mixed, block.attention_end_norm, config.residual_factor
+        )
+        if block.mlp is None:
+            add_mixed()
+            return
+        if not config.parallel_residual:
+            add_mixed()
+        inputs = self._normalise(block.mlp_norm, self._stream, self.normed)
+        down = None if config.has_experts(layer) else block.mlp.down
+        inner = self._add_experts(block.mlp, inputs) if down is None else self._add_mlp(block.mlp, inputs)
+        if config.parallel_residual:
+            add_mixed()
+        self._add_output(down, inner, block.mlp_end_norm, config.residual_factor)
+
+    def _add_attention(self, module: Any, inputs: Tensor, layer: int) -> Tensor:
+        """Add ``Attention`` up to its output matrix, whose inputs are returned; so do the other mixers."""
+        config = self._config
+        width = module.head_dim
+        names = ("query", *config.kv_matrices(layer))
+        heads = [self._project(getattr(module, name), inputs, name) for name in names]
+        mixed = self._buffer("mixed", config.num_heads * width)
+        gates = None
+        if config.attention_gate:
+            queries, gates = heads[0].view(len(inputs), -1, 2, width).unbind(2)
+            heads[0] = self._buffer("query", mixed.shape[1])
+            self.blocks.apply("scale", queries, heads[0])
+        if names[-1] == "key":  # the values are the keys before their norm
+            heads.append(self._buffer("value", heads[1].shape[1]))
+            self.blocks.apply("scale", heads[1], heads[2])
+        for norm, outputs in zip((module.query_norm, module.key_norm), heads, strict=False):
+            self._normalise(norm, outputs, outputs)
+        if config.value_norm and not config.shares_kv(layer):
+            self.blocks.normalise(heads[2], inputs.new_ones(width), config.norm_eps, heads[2])
+        options = AttentionOptions(
+            factor=config.of_layer(layer).score_factor,
+            window=config.window(layer),
+            soft_cap=config.attention_soft_cap,
+            sinks=None if module.sinks is None else _floats(module.sinks),
+            query_turns=self.turns.reserve(layer, width, for_queries=True),
+            key_turns=self.turns.reserve(layer, width, for_queries=False),
+        )
+        like = inputs.new_empty(0, module.num_kv_heads, width)
+        self.blocks.attend(heads, self._memory.of(module.layer, like, like, by_head=True), mixed, options)
+        if gates is not None:
+            self.blocks.apply("sigmoid", gates, mixed, times=mixed)
+        return mixed
+
+    def _add_mamba(self, module: Any, inputs: Tensor) -> Tensor:
+        sizes = self._config.mamba
+        assert sizes is not None
+        gate, *heads = (
+            self._project(getattr(module, name), inputs, name) for name in ("z", "c", "b", "x", "dt")
+        )
+        self._convolve((module.conv_c, module.conv_b, module.conv_x), heads)
+        mixed = self._scan(module, heads, sizes.state_size, module.d)
+        self.blocks.gate(gate, mixed)
+        self.blocks.normalise(
+            gate, _floats(module.norm).view(sizes.num_groups, -1), self._config.norm_eps, mixed
+        )
+        return mixed
+
+    def _add_delta_net(self, module: Any, inputs: Tensor) -> Tensor:
+        assert self._config.delta_net is not None
+        width = self._config.delta_net.key_dim
+        names = ("z", "query", "key", "value", "a", "b")
+        gate, *heads = (self._project(getattr(module, name), inputs, name) for name in names)
+        self._convolve((module.conv_q, module.conv_k, module.conv_v), heads)
+        # an RMS norm gives the length √width; keys need the length one, and queries 1 / √width
+        for rows, factor in ((heads[0], 1 / width), (heads[1], width**-0.5)):
+            self.blocks.normalise(rows, inputs.new_full((width,), factor), UNIT_EPS / width, rows)
+        mixed = self._scan(module, heads, width, torch.zeros_like(module.a_log))
+        self.blocks.gate(gate, self._normalise(module.norm, mixed, mixed))
+        return gate
+
+    def _convolve(self, convolutions: Sequence[Any], heads: Sequence[Tensor]) -> None:
+        for module, rows in zip(convolutions, heads, strict=False):
+            taps = module.weight[:, 0].unbind(1)
+            bias = torch.zeros_like(taps[0]) if module.bias is None else module.bias
+            self.blocks.convolve(rows, _floats(torch.stack([*taps, bias])))
+
+    def _scan(self, module: Any, heads: Sequence[Tensor], key_dim: int, skip: Tensor) -> Tensor:
+        mixed = self._buffer("mixed", heads[2].shape[1])
+        constants = torch.stack([-module.a_log.float().exp(), module.dt_bias, skip], dim=1)
+        self.blocks.scan(heads, _floats(constants), key_dim, mixed)
+        return mixed
+
+    def _add_mlp(self, module: Any, inputs: Tensor) -> Tensor:
+        """Add ``MLP`` up to its last matrix, whose inputs are returned."""
+        inner = self._project(module.gate or module.up, inputs, "gate")
+        up = None if module.gate is None else self._project(module.up, inputs, "up")
+        self.blocks.apply(self._config.activation, inner, inner, times=up)
+        return inner
+
+    def _add_experts(self, module: Any, inputs: Tensor) -> Tensor:
+        """Hand the inputs to the module, since the router decides only then which products there are."""
+        outputs = self._buffer("experts", inputs.shape[1])
+        self.blocks.call(functools.partial(_run_module, module, self._dtype, inputs, outputs))
+        return outputs
+
+    def _add_output(self, linear: Any, inputs: Tensor, norm: Any, factor: float) -> None:
+        """Add factor · norm(linear(inputs)) to the residual stream; either module may be None."""
+        if linear is not None and linear.bias is None and norm is None and factor == 1:
+            self.blocks.multiply(inputs, _weight(linear), self._stream, self._stream)
+            return
+        term = inputs if linear is None else self._project(linear, inputs, "term")
+        self._normalise(norm, term, term)
+        self.blocks.apply("scale", term, self._stream, factor=factor, added=self._stream)
+
+    def _project(self, linear: Any, inputs: Tensor, purpose: str) -> Tensor:
+        """Add a linear layer; returns the buffer of its outputs."""
+        weight = _weight(linear)
+        if isinstance(weight, PanelWeight):
+            outputs = self._buffer(purpose, weight.num_rows)
+        else:
+            outputs = self._buffer(
+                purpose, (weight if isinstance(weight, Tensor) else weight.values).shape[0]
+            )
+        bias = getattr(linear, "bias", None)
+        self.blocks.multiply(inputs, weight, outputs, None if bias is None else _floats(bias))
+        return outputs
+
+    def _normalise(self, norm: Any, inputs: Tensor, outputs: Tensor) -> Tensor:
+        """Add a norm and return its outputs; without one, return the inputs."""
+        if norm is None:
+            return inputs
+        weight = _floats(norm.weight)
+        if isinstance(norm, RMSNorm) and norm.adds_one:
+            weight = weight + 1
+        bias = _floats(norm.bias) if isinstance(norm, LayerNorm) else None
+        self.blocks.normalise(inputs, weight, self._config.norm_eps, outputs, bias)
+        return outputs
+
+    def _scale(self, rows: Tensor, factor: float) -> None:
+        if factor != 1:
+            self.blocks.apply("scale", rows, rows, factor=factor)
+
+
+@torch.inference_mode()
+def _run_module(module: Any, dtype: torch.dtype, inputs: Tensor, outputs: Tensor, num_tokens: int) -> None:
+    outputs[:num_tokens] = module(inputs[None, :num_tokens].to(dtype))[0]
+
+
+def _look_up(table: Tensor | PanelWeight, rows: list[int]) -> Floats:
+    if isinstance(table, PanelWeight):
+        return table.rows(np.array(rows)).values()
+    if table.dtype == torch.float32:
+        return table.numpy()[rows]
+    return (table.view(torch.int16).numpy()[rows].astype(np.int32) << 16).view(np.float32)
+
+
+def _table(embedding: Any) -> Any:
+    return _weight(embedding.quantised or embedding)
+
+
+def _weight(layer: Any) -> Any:
+    if isinstance(layer, QuantisedLinear | QuantisedEmbedding):
+        return layer.stored
+    return layer.weight.detach().contiguous()
+
+
+def _floats(values: Tensor) -> Tensor:
+    return values.detach().float().contiguous()
+
+
+def _make_buffer(num_tokens: int, purpose: str, width: int) -> Tensor:
+    return torch.empty(num_tokens, width, dtype=torch.float32)

@@ -1,0 +1,286 @@
+"""Kernels for attention to a paged KV cache, in segments of keys as in Flash-Decoding.
+
+    rotate_and_keep ─▶ attend: a partial result for each segment ─▶ merge
+
+Threads share the segments evenly even for one token, and the tokens of a prompt find a segment in the
+processor's cache. Segments count from the first key that a token sees and are merged in order, so its result
+depends neither on the other tokens nor on the threads. See ``step_code`` for the form of a kernel.
+
+Shapes: T tokens, KVH (``size``) heads of keys, G (``group``) heads that share one, D (``width``) head_dim,
+S segments of the longest context. Token t sees ``slots[bounds[t] : bounds[t + 1]]``, or the last ``window``
+of them. In the cache slots are ``stride`` bytes apart, and heads ``head_stride``.
+"""
+
+import functools
+import math
+import operator
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from tokenmill.kernels.cpu.machine_code import LANES
+from tokenmill.kernels.cpu.step_code import StepCode, Value
+
+__all__: list[str] = []
+
+SEGMENT_KEYS = 256
+_BLOCK_KEYS = 32
+"""Values that stay in the L1 cache while all heads mix them."""
+_AHEAD_KEYS = 32
+"""Keys and values are fetched so far ahead: the hardware stops at the end of each page."""
+SPARE_SLOTS = _AHEAD_KEYS + LANES
+"""Valid slots that must follow those of the last token, since tiles and fetches run over the end."""
+_SCORE_BYTES = 4 * (SEGMENT_KEYS + 2 * LANES)
+
+
+def partial_bytes(width: int) -> int:
+    """Return the size of a partial result: mixed values [D], the top score, the sum of shares, padding."""
+    return 4 * (width + LANES)
+
+
+def rotate_and_keep(step: StepCode, first: Value, end: Value, *, width: int, item_bytes: int) -> None:
+    """Rotate and scale the queries of tokens in their place; store their rotated keys and their values.
+
+    ``turns`` has a row of cosines and one of sines for each token, of ``turn_bytes`` each. Queries take theirs
+    from the offset ``query_turns`` on, and keys from ``key_turns``. There may be no ``new_keys``.
+    """
+    half = width // 2
+
+    def rotate(source: Value, target: Value, turns: Value, factor: Value | float, target_bytes: int) -> None:
+        def one_vector(dim: Value, count: int) -> None:
+            low, high = ((source + (dim + start) * 4).floats(count) * factor for start in (0, half))
+            cos = (turns + dim * 4).floats(count)
+            sin = (turns + step["turn_bytes"] + dim * 4).floats(count)
+            (target + dim * target_bytes).store(low * cos - high * sin, target_bytes)
+            (target + (dim + half) * target_bytes).store(high * cos + low * sin, target_bytes)
+
+        step.tiles(half, LANES, one_vector)
+
+    def one_token(token: Value) -> None:
+        turns = step["turns"] + token * step["turn_bytes"] * 2
+        slot = step["slots"].integer(step["bounds"].integer(token + 1) - 1)
+        query_bytes = step["size"] * step["group"] * (4 * width)
+        queries = step["inputs"] + token * query_bytes
+
+        def keep(head: Value) -> None:
+            new = (token * step["size"] + head) * (4 * width)
+            kept = slot * step["stride"] + head * step["head_stride"]
+            rotate(step["new_keys"] + new, step["keys"] + kept, turns + step["key_turns"], 1.0, item_bytes)
+
+            def copy(dim: Value, count: int) -> None:
+                values = (step["new_values"] + new + dim * 4).floats(count)
+                (step["values"] + kept + dim * item_bytes).store(values, item_bytes)
+
+            step.tiles(width, LANES, copy)
+
+        step.loop(
+            (queries, queries + query_bytes, 4 * width),
+            lambda query: rotate(query, query, turns + step["query_turns"], step["factor"], 4),
+        )
+        with step.if_positive(step["new_keys"]):
+            step.loop((0, step["size"], 1), keep)
+
+    step.loop((first, end, 1), one_token)
+
+
+def attend(
+    step: StepCode, first: Value, end: Value, *, width: int, group: int, item_bytes: int, is_capped: bool
+) -> None:
+    """Write the partial results [T, KVH, S, G] of some units [KVH, S, T]; ``factor`` is the soft cap.
+
+    ``first`` and ``end`` count as if S were ``max_segments``, so that one division serves many passes.
+    """
+    num_segments = _count_segments(step["longest"].at_most(step["window"]))
+    scores = step.stack(group * _SCORE_BYTES)
+
+    def one_unit(unit: Value) -> None:
+        token = unit % step.num_tokens
+        number = unit // step.num_tokens % num_segments
+        head = unit // step.num_tokens // num_segments
+        num_left = _count_keys(step, token) - number * SEGMENT_KEYS
+        row = token * step["size"] + head
+        with step.if_positive(num_left):
+            slots = step["slots"] + (step["bounds"].integer(token + 1) - num_left) * 8
+            partials = step["partials"] + (row * num_segments + number) * (group * partial_bytes(width))
+            segment = _Segment(
+                step, width, group, item_bytes, slots, num_left.at_most(SEGMENT_KEYS), scores, partials
+            )
+            segment.score(
+                step["inputs"] + row * (4 * group * width), step["keys"] + head * step["head_stride"]
+            )
+            step.loop((0, group, 1), functools.partial(segment.exponentiate, is_capped=is_capped))
+            segment.mix(step["values"] + head * step["head_stride"])
+
+    step.loop((*(each * num_segments // step["max_segments"] for each in (first, end)), 1), one_unit)
+
+
+@dataclass(frozen=True)
+class _Segment:
+    """The attention of G heads of a token to ``count`` slots, in tiles whose sums stay in registers."""
+
+    step: StepCode
+    width: int
+    group: int
+    item_bytes: int
+    slots: Value
+    count: Value
+    scores: Value
+    partials: Value
+
+    @property
+    def _lanes(self) -> int:
+        return self.step.code.processor.lanes
+
+    @property
+    def _tile_heads(self) -> int:
+        """Heads that share each load. With four sums each, three fill the 16 registers of AVX2."""
+        num_tiles = math.ceil(self.group / (6 if self._lanes == 16 else 3))
+        return math.ceil(self.group / num_tiles)
+
+    def _row(self, memory: Value, key: Value) -> Value:
+        return memory + self.slots.integer(key) * self.step["stride"]
+
+    def score(self, queries: Value, keys: Value) -> None:
+        """Write the products of queries and keys to the scores."""
+        step = self.step
+        num_keys = 8 if self.group == 1 else 4  # fewer than eight sums would wait for each other
+
+        def some_keys(key: Value) -> None:
+            for number in range(num_keys):
+                self._row(keys, key + (number + _AHEAD_KEYS)).prefetch(self.width * self.item_bytes)
+            rows = [self._row(keys, key + number) for number in range(num_keys)]
+
+            def some_heads(head: Value, num_heads: int) -> None:
+                sums = self._dot(queries + head * (4 * self.width), num_heads, rows)
+                scores = self.scores + head * _SCORE_BYTES + key * 4
+                for start in range(0, len(sums), 4):
+                    four = Value(
+                        step.code, step.code.lane_sums([each.held for each in sums[start : start + 4]])
+                    )
+                    (scores + (start // num_keys * _SCORE_BYTES + start % num_keys * 4)).store(four)
+
+            step.tiles(self.group, self._tile_heads, some_heads)
+
+        step.loop((0, self.count, num_keys), some_keys)
+
+    def _dot(self, queries: Value, num_heads: int, rows: Sequence[Value]) -> Sequence[Value]:
+        """Return the sums [heads, rows] of products, lane by lane."""
+        lanes = self._lanes
+
+        def one_vector(dim: Value, count: int, *before: Value) -> list[Value]:
+            sums = list(before)
+            own = [
+                (queries + dim * 4 + 4 * head * self.width).floats(count).lanes(0, lanes)
+                for head in range(num_heads)
+            ]
+            for number, row in enumerate(rows):
+                key = (row + dim * self.item_bytes).floats(count, self.item_bytes).lanes(0, lanes)
+                sums[number :: len(rows)] = map(key.times_plus, own, sums[number :: len(rows)])
+            return sums
+
+        zeros = [self.step.constant(0.0, lanes)] * (num_heads * len(rows))
+        return self.step.tiles(self.width, lanes, one_vector, zeros)
+
+    def exponentiate(self, head: Value, *, is_capped: bool) -> None:
+        """Turn a head's scores into shares, of which the largest is one, and begin its partial result."""
+        step = self.step
+        scores = self.scores + head * _SCORE_BYTES
+        end = scores + self.count * 4
+        vectors = (scores, end, 4 * LANES)
+        lowest = step.constant(-math.inf, LANES)
+        if is_capped:
+            step.loop(vectors, lambda at: at.store(at.floats(LANES).soft_capped(step["factor"])))
+        end.store(lowest)
+        [tops] = step.loop(vectors, lambda at, top: [top.at_least(at.floats(LANES))], [lowest])
+        top = tops.reduce(Value.at_least)
+
+        def one_vector(at: Value, total: Value) -> list[Value]:
+            shares = (at.floats(LANES) - top).exp()
+            at.store(shares)
+            return [total + shares]
+
+        [totals] = step.loop(vectors, one_vector, [step.constant(0.0, LANES)])
+        partial = self.partials + head * partial_bytes(self.width)
+        step.tiles(self.width, LANES, lambda dim, count: (partial + dim * 4).store(step.constant(0.0, count)))
+        (partial + 4 * self.width).store(top)
+        (partial + 4 * (self.width + 1)).store(totals.reduce(operator.add))
+
+    def mix(self, values: Value) -> None:
+        """Add the values, by their shares, to the partial results."""
+        step = self.step
+
+        def one_block(key: Value) -> None:
+            def some_heads(head: Value, num_heads: int) -> None:
+                tile = functools.partial(self._mix_tile, values, key, head, num_heads)
+                step.tiles(self.width, self._lanes * (8 if num_heads == 1 else 4), tile)
+
+            step.tiles(self.group, self._tile_heads, some_heads)
+
+        step.loop((0, self.count, _BLOCK_KEYS), one_block)
+
+    def _mix_tile(
+        self, values: Value, first: Value, head: Value, num_heads: int, dim: Value, num_dims: int
+    ) -> None:
+        vectors = [(start, min(self._lanes, num_dims - start)) for start in range(0, num_dims, self._lanes)]
+        values += dim * self.item_bytes
+        scores = self.scores + head * _SCORE_BYTES
+        stride = partial_bytes(self.width)
+        corner = self.partials + head * stride + dim * 4
+        places = [(own * stride + 4 * start, count) for start, count in vectors for own in range(num_heads)]
+
+        def one_key(key: Value, *before: Value) -> list[Value]:
+            self._row(values, key + _AHEAD_KEYS).prefetch(num_dims * self.item_bytes)
+            row = self._row(values, key)
+            shares = [(scores + key * 4 + own * _SCORE_BYTES).floats() for own in range(num_heads)]
+            sums: list[Value] = []
+            for start, count in vectors:
+                value = (row + start * self.item_bytes).floats(count, self.item_bytes)
+                sums += map(value.times_plus, shares, before[len(sums) :])
+            return sums
+
+        keys = (first, (first + _BLOCK_KEYS).at_most(self.count), 1)
+        sums = self.step.loop(keys, one_key, [(corner + offset).floats(count) for offset, count in places])
+        for (offset, _), total in zip(places, sums, strict=True):
+            (corner + offset).store(total)
+
+
+def merge(step: StepCode, first: Value, end: Value, *, width: int, has_sinks: bool) -> None:
+    """Write the outputs of some units [T, KVH] from their partial results; ``weight`` has the sinks."""
+    stride = step["group"] * partial_bytes(width)
+    row_bytes = _count_segments(step["longest"].at_most(step["window"])) * stride
+
+    def one_head(row: Value, head: Value) -> None:
+        start = step["partials"] + row * row_bytes + head * partial_bytes(width)
+        partials = (start, start + _count_segments(_count_keys(step, row // step["size"])) * stride, stride)
+        outputs = step["outputs"] + (row * step["group"] + head) * (4 * width)
+        sink = step.constant(-math.inf)
+        if has_sinks:
+            sink = (step["weight"] + (row % step["size"] * step["group"] + head) * 4).floats()
+        [top] = step.loop(partials, lambda at, top: [top.at_least((at + 4 * width).floats())], [sink])
+
+        def weigh(at: Value, total: Value) -> list[Value]:
+            weight = ((at + 4 * width).floats() - top).exp()
+            (at + 4 * width).store(weight)
+            return [weight.times_plus((at + 4 * (width + 1)).floats(), total)]
+
+        [total] = step.loop(partials, weigh, [(sink - top).exp() if has_sinks else step.constant(0.0)])
+        scale = step.constant(1.0) / total
+
+        def one_vector(dim: Value, count: int) -> None:
+            [mixed] = step.loop(
+                partials,
+                lambda at, sums: [(at + dim * 4).floats(count).times_plus((at + 4 * width).floats(), sums)],
+                [step.constant(0.0, count)],
+            )
+            (outputs + dim * 4).store(mixed * scale)
+
+        step.tiles(width, 2 * LANES, one_vector)
+
+    step.loop((first, end, 1), lambda row: step.loop((0, step["group"], 1), functools.partial(one_head, row)))
+
+
+def _count_keys(step: StepCode, token: Value) -> Value:
+    return (step["bounds"].integer(token + 1) - step["bounds"].integer(token)).at_most(step["window"])
+
+
+def _count_segments(num_keys: Value) -> Value:
+    return (num_keys + (SEGMENT_KEYS - 1)) // SEGMENT_KEYS

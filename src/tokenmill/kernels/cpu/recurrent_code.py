@@ -1,0 +1,98 @@
+"""Kernels for recurrent layers, which take the tokens of a pass one after the other.
+
+Mamba-2 (arXiv:2405.21060) and Gated DeltaNet (arXiv:2412.06464) update a state S [K, V] of each head alike:
+
+    Δ = softplus(time step + bias)      S ← exp(rate Δ) S      S ← S + k uᵀ      output = qᵀ S
+
+Mamba-2 writes u = Δ v and adds skip · v to the output; the delta rule writes u = sigmoid(b) (v - kᵀ S).
+``states`` has the address of each token's sequence's memory, in which a step's own begins at ``state``.
+See ``step_code`` for the form of a kernel.
+"""
+
+import functools
+
+from tokenmill.kernels.cpu.step_code import StepCode, Value
+
+__all__: list[str] = []
+
+UNIT_CHANNELS = 64
+
+
+def convolve(step: StepCode, first: Value, end: Value, *, size: int) -> None:
+    """Causal convolution and SiLU of some units of channels, in their place.
+
+    ``weight`` [size + 1, width] ends with the bias, and the state [size - 1, width] has the last inputs.
+    """
+    row_bytes = step["width"] * 4
+    start = first * UNIT_CHANNELS
+
+    def one_token(token: Value) -> None:
+        state = step["states"].integer(token) + step["state"]
+        rows = [*(state + row_bytes * tap for tap in range(size - 1)), step["inputs"] + token * row_bytes]
+
+        def one_vector(offset: Value, count: int) -> None:
+            offset += start * 4
+            inputs = [(row + offset).floats(count) for row in rows]
+            *weights, total = (
+                (step["weight"] + row_bytes * tap + offset).floats(count) for tap in range(size + 1)
+            )
+            for each, weight in zip(inputs, weights, strict=True):
+                total = each.times_plus(weight, total)
+            for row, following in zip(rows, [*inputs[1:], total * total.sigmoid()], strict=True):
+                (row + offset).store(following)
+
+        step.across((end * UNIT_CHANNELS).at_most(step["width"]) - start, one_vector)
+
+    step.loop((0, step.num_tokens, 1), one_token)
+
+
+def scan(step: StepCode, first: Value, end: Value, *, key_dim: int, value_dim: int, is_delta: bool) -> None:
+    """Advance some of the ``size`` heads, of which ``group`` share their queries (``inputs``) and keys.
+
+    ``weight`` [size, 3] has each head's rate, bias and skip. ``time_steps`` and b (``added``) are [T, size].
+    """
+
+    def one_token(head: Value, token: Value) -> None:
+        row = token * step["size"] + head
+        rate, bias, skip = ((step["weight"] + (head * 3 + column) * 4).floats() for column in range(3))
+        time_step = _softplus((step["time_steps"] + row * 4).floats() + bias)
+        decay = (rate * time_step).exp()
+        strength = (step["added"] + row * 4).floats().sigmoid() if is_delta else time_step
+        queries, keys = (step[name] + row // step["group"] * (4 * key_dim) for name in ("inputs", "new_keys"))
+        state = step["states"].integer(token) + step["state"] + head * (4 * key_dim * value_dim)
+
+        def some_columns(column: Value, count: int) -> None:
+            tile = state + column * (4 * key_dim)  # the state is stored tile by tile, each [K, count]
+            offset = (row * value_dim + column) * 4
+            value = (step["new_values"] + offset).floats(count)
+            dims = (0, 4 * key_dim, 4)
+
+            def recall(dim: Value, total: Value) -> list[Value]:
+                return [(tile + dim * count).floats(count).times_plus((keys + dim).floats(), total)]
+
+            written = value
+            if is_delta:
+                written -= step.loop(dims, recall, [step.constant(0.0, count)])[0] * decay
+            written *= strength
+
+            def update(dim: Value, total: Value) -> list[Value]:
+                place = tile + dim * count
+                (place + 4 * key_dim * count).prefetch(4 * count)
+                new = written.times_plus((keys + dim).floats(), place.floats(count) * decay)
+                place.store(new)
+                return [new.times_plus((queries + dim).floats(), total)]
+
+            (step["outputs"] + offset).store(step.loop(dims, update, [value * skip])[0])
+
+        step.tiles(value_dim, 4 * step.code.processor.lanes, some_columns)
+
+    step.loop(
+        (first, end, 1), lambda head: step.loop((0, step.num_tokens, 1), functools.partial(one_token, head))
+    )
+
+
+def _softplus(x: Value) -> Value:
+    """Return max(x, 0) + log(1 + p) with p = exp(-|x|); the logarithm is the series of 2 artanh(p / (2 + p))."""
+    power = (x.call("fabs") * -1.0).exp()
+    ratio = power / (power + 2.0)
+    return (ratio * ratio).polynomial([2 / n for n in range(1, 16, 2)]).times_plus(ratio, x.at_least(0.0))

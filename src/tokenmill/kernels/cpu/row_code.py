@@ -1,0 +1,103 @@
+"""Kernels for the steps that treat each row by itself: norms, activations, scaled sums.
+
+A unit is a token, which has ``size`` rows of ``width`` floats. See ``step_code`` for the form of a kernel.
+"""
+
+import math
+import operator
+from collections.abc import Callable, Mapping
+
+from tokenmill.kernels.cpu.machine_code import LANES
+from tokenmill.kernels.cpu.step_code import StepCode, Value
+
+__all__: list[str] = []
+
+_ERFC_SLOPE = 0.3275911
+_ERFC_SERIES = (0.0, 0.254829592, -0.284496736, 1.421413741, -1.453152027, 1.061405429)
+"""Abramowitz and Stegun, Handbook of Mathematical Functions, formula 7.1.26; its error is below 1.5e-7."""
+
+
+def _gelu(step: StepCode, x: Value) -> Value:
+    ratio = step.constant(1.0) / x.call("fabs").times_plus(_ERFC_SLOPE / math.sqrt(2), 1.0)
+    tail = ratio.polynomial(_ERFC_SERIES) * (x * x * -0.5).exp() * 0.5
+    return x * x.if_below(0.0, tail, step.constant(1.0) - tail)
+
+
+def _gelu_tanh(step: StepCode, x: Value) -> Value:
+    """The approximation of arXiv:1606.08415, section 2, with (1 + tanh(y)) / 2 = sigmoid(2 y)."""
+    return x * ((x * x).times_plus(0.044715, 1.0) * x * math.sqrt(8 / math.pi)).sigmoid()
+
+
+FUNCTIONS: Mapping[str, Callable[[StepCode, Value], Value]] = {
+    "silu": lambda _, x: x * x.sigmoid(),
+    "gelu": _gelu,
+    "gelu_tanh": _gelu_tanh,
+    "sigmoid": lambda _, x: x.sigmoid(),
+    "scale": lambda step, x: x * step["factor"],
+    "soft_cap": lambda step, x: x.soft_capped(step["factor"]),
+}
+
+
+def apply(step: StepCode, first: Value, end: Value, *, function: str, multiplies: bool, adds: bool) -> None:
+    """Outputs = function(inputs) · weight + added, float by float; each operand has its own row stride."""
+
+    def one_row(row: Value) -> None:
+        inputs = step["inputs"] + row * step["stride"]
+        factors = step["weight"] + row * step["row_bytes"]
+        added = step["added"] + row * step["added_stride"]
+        outputs = step["outputs"] + row * step["width"] * 4
+
+        def one_vector(offset: Value, count: int) -> None:
+            result = FUNCTIONS[function](step, (inputs + offset).floats(count))
+            if multiplies:
+                result *= (factors + offset).floats(count)
+            if adds:
+                result += (added + offset).floats(count)
+            (outputs + offset).store(result)
+
+        step.across(step["width"], one_vector)
+
+    step.loop((first * step["size"], end * step["size"], 1), one_row)
+
+
+def normalise(step: StepCode, first: Value, end: Value, *, is_layer_norm: bool) -> None:
+    """RMSNorm, or LayerNorm with the bias ``added``; the weights of the rows are ``row_bytes`` apart."""
+
+    def one_row(token: Value, row: Value) -> None:
+        start = (token * step["size"] + row) * step["width"] * 4
+        inputs = step["inputs"] + start
+        outputs = step["outputs"] + start
+        weight = step["weight"] + row * step["row_bytes"]
+        mean = _mean(step, inputs, lambda x: x) if is_layer_norm else None
+
+        def centred(x: Value) -> Value:
+            return x if mean is None else x - mean
+
+        variance = _mean(step, inputs, lambda x: centred(x) * centred(x))
+        scale = step.constant(1.0) / (variance + step["eps"]).call("sqrt")
+
+        def one_vector(offset: Value, count: int) -> None:
+            result = centred((inputs + offset).floats(count)) * scale * (weight + offset).floats(count)
+            if is_layer_norm:
+                result += (step["added"] + offset).floats(count)
+            (outputs + offset).store(result)
+
+        step.across(step["width"], one_vector)
+
+    step.loop((first, end, 1), lambda token: step.loop((0, step["size"], 1), lambda row: one_row(token, row)))
+
+
+def _mean(step: StepCode, row: Value, term: Callable[[Value], Value]) -> Value:
+    """Return the mean of a function over a row."""
+    rest = row + step["width"] // LANES * (4 * LANES)
+    [sums] = step.loop(
+        (row, rest, 4 * LANES),
+        lambda at, total: [total + term(at.floats(LANES))],
+        [step.constant(0.0, LANES)],
+    )
+    [total] = step.loop(
+        (rest, row + step["width"] * 4, 4),
+        lambda at, total: [total + term(at.floats())],
+        [sums.reduce(operator.add)],
+    )
+    return total / step["width"].as_float()

@@ -1,0 +1,267 @@
+"""The record of a step of a forward pass, and arithmetic in which its kernel is written.
+
+A kernel is a function ``emit(step, first, end, **constants)`` that writes the instructions for the units
+``first … end`` of a step. LLVM compiles it in a small share of the time that Numba needs for the same loops,
+and only if a model has that step. Sums are never reordered, so a result depends on its operands alone.
+"""
+
+import ctypes
+import functools
+import math
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+
+from tokenmill.kernels.cpu import machine_code
+from tokenmill.kernels.cpu.machine_code import FLOAT, INT, LANES, LONG, WORD, Code, Processor, vector
+from tokenmill.kernels.cpu.product_code import OPERANDS
+
+__all__: list[str] = []
+
+_INTEGERS = (
+    *OPERANDS,
+    *("operation", "code", "kind", "row_bytes", "tokens"),
+    *("new_keys", "new_values", "keys", "values", "group", "item_bytes"),
+    *("head_stride", "window", "query_turns", "key_turns", "state", "time_steps"),
+)
+STEP = np.dtype(
+    [*((name, np.int64) for name in _INTEGERS), ("eps", np.float64), ("factor", np.float64)], True
+)
+"""Addresses, sizes and strides in bytes; each kernel says what they mean to it."""
+TOKEN_FIELDS = ("bounds", "slots", "longest", "max_segments", "partials", "turns", "turn_bytes", "states")
+"""The integers that change from pass to pass. They lie at the address ``tokens`` of every step."""
+_MIN_EXPONENT = -60.0
+"""Lower exponents are raised to it: products with their powers would be subnormal, which is slow."""
+_ROUNDER = 1.5 * 2**23
+"""A float that is added to it is rounded to an integer, which the lowest bits of the sum then hold."""
+_LOG_2_HIGH = 355 / 512
+"""The first bits of log(2), whose products with small integers are exact."""
+_LINE_BYTES = 64
+
+
+class Value:
+    """An integer or a vector of floats in a kernel. A vector of one float, or a number, fills all lanes."""
+
+    def __init__(self, code: Code, held: Any) -> None:
+        self.code = code
+        self.held = held
+
+    def _matched(self, *others: "Value | float") -> list[Any]:
+        """Return this value and others in one type."""
+        held = [each.held if isinstance(each, Value) else self.held.type(each) for each in (self, *others)]
+        if self.held.type == LONG:
+            return held
+        count = max(each.type.count for each in held)
+        return [
+            each if each.type.count == count else self.code.shuffle(each, each, [0] * count) for each in held
+        ]
+
+    def _apply(self, name: str, other: "Value | float") -> "Value":
+        operation = getattr(self.code.builder, name if self.held.type == LONG else f"f{name}")
+        return Value(self.code, operation(*self._matched(other)))
+
+    def __add__(self, other: "Value | float") -> "Value":
+        return self._apply("add", other)
+
+    def __sub__(self, other: "Value | float") -> "Value":
+        return self._apply("sub", other)
+
+    def __mul__(self, other: "Value | float") -> "Value":
+        return self._apply("mul", other)
+
+    def __truediv__(self, other: "Value | float") -> "Value":
+        return self._apply("div", other)
+
+    def __floordiv__(self, other: "Value | int") -> "Value":
+        return self._apply("udiv", other)
+
+    def __mod__(self, other: "Value | int") -> "Value":
+        return self._apply("urem", other)
+
+    def times_plus(self, factor: "Value | float", added: "Value | float") -> "Value":
+        """Multiply and add in one instruction."""
+        return Value(self.code, self.code.fused(*self._matched(factor, added)))
+
+    def if_below(self, limit: "Value | float", then: "Value | float", otherwise: "Value | float") -> "Value":
+        """Choose between two values, lane by lane; a NaN is below nothing."""
+        builder = self.code.builder
+        own, bound, *choices = self._matched(limit, then, otherwise)
+        compare = builder.icmp_signed if own.type == LONG else builder.fcmp_ordered
+        return Value(self.code, builder.select(compare("<", own, bound), *choices))
+
+    def at_least(self, other: "Value | float") -> "Value":
+        """Return the larger of two values."""
+        return self.if_below(other, other, self)
+
+    def at_most(self, other: "Value | int") -> "Value":
+        """Return the smaller of two integers."""
+        return self.if_below(other, self, other)
+
+    def call(self, name: str, *others: "Value") -> "Value":
+        """Apply an intrinsic of LLVM, such as sqrt."""
+        kind = self.held.type
+        return Value(
+            self.code, self.code.call(f"llvm.{name}.v{kind.count}f32", kind, *self._matched(*others))
+        )
+
+    def as_float(self) -> "Value":
+        """Convert an integer."""
+        return Value(self.code, self.code.repeated(self.code.builder.sitofp(self.held, FLOAT), 1))
+
+    def lanes(self, first: int, end: int) -> "Value":
+        """Return some lanes; those beyond the last are zeros."""
+        kind = self.held.type
+        if (first, end) == (0, kind.count):
+            return self
+        chosen = [min(lane, kind.count) for lane in range(first, end)]
+        return Value(self.code, self.code.shuffle(self.held, kind(None), chosen))
+
+    def reduce(self, combine: Callable[["Value", "Value"], "Value"]) -> "Value":
+        """Combine all lanes, whose number is a power of two."""
+        half = self.held.type.count // 2
+        return combine(self.lanes(0, half), self.lanes(half, 2 * half)).reduce(combine) if half else self
+
+    def polynomial(self, coefficients: Sequence[float]) -> "Value":
+        """Evaluate a polynomial, whose constant term comes first."""
+        total = self.times_plus(coefficients[-1], coefficients[-2])
+        for coefficient in reversed(coefficients[:-2]):
+            total = total.times_plus(self, coefficient)
+        return total
+
+    def exp(self, *, minus_one: bool = False) -> "Value":
+        """Return the exponential of floats that are not above zero, as 2ⁿ eʳ with |r| ≤ log(2) / 2."""
+        builder = self.code.builder
+        integers = vector(INT, self.held.type.count)
+        exponent = self.at_least(_MIN_EXPONENT)
+        rounded = exponent.times_plus(1 / math.log(2), _ROUNDER + 127)  # with the bias of a float's exponent
+        whole = rounded - (_ROUNDER + 127)
+        rest = whole.times_plus(_LOG_2_HIGH - math.log(2), whole.times_plus(-_LOG_2_HIGH, exponent))
+        bits = builder.shl(builder.bitcast(rounded.held, integers), integers(23))
+        power = Value(self.code, builder.bitcast(bits, self.held.type))
+        series = rest.polynomial([1 / math.factorial(n) for n in range(1, 8)]) * rest
+        return series.times_plus(power, power - 1.0 if minus_one else power)
+
+    def sigmoid(self) -> "Value":
+        """Return 1 / (1 + e⁻ˣ)."""
+        power = (self.call("fabs") * -1.0).exp()
+        return self.if_below(0.0, power, 1.0) / (power + 1.0)
+
+    def soft_capped(self, cap: "Value") -> "Value":
+        """Return c tanh(x / c)."""
+        less = (self.call("fabs") / (cap * -0.5)).exp(minus_one=True)
+        return (less / (less + 2.0) * cap).call("copysign", self)
+
+    def _pointer(self, kind: Any) -> Any:
+        return self.code.builder.inttoptr(self.held, kind.as_pointer())
+
+    def integer(self, index: "Value | int" = 0) -> "Value":
+        """Load one of the integers at this address."""
+        return Value(self.code, self.code.load((self + index * 8)._pointer(LONG), LONG))
+
+    def floats(self, count: int = 1, item_bytes: int = 4) -> "Value":
+        """Load floats from this address, where they are float32 or bfloat16."""
+        builder = self.code.builder
+        kind = vector(FLOAT if item_bytes == 4 else WORD, count)
+        loaded = self.code.load(self._pointer(kind), kind)
+        if item_bytes == 2:
+            integers = vector(INT, count)
+            bits = builder.shl(builder.zext(loaded, integers), integers(16))
+            loaded = builder.bitcast(bits, vector(FLOAT, count))
+        return Value(self.code, loaded)
+
+    def store(self, floats: "Value", item_bytes: int = 4) -> None:
+        """Write floats to this address, as they are or as the nearest bfloat16, an even one on a tie."""
+        builder = self.code.builder
+        stored = floats.held
+        if item_bytes == 2:
+            integers = vector(INT, stored.type.count)
+            bits = builder.bitcast(stored, integers)
+            is_odd = builder.and_(builder.lshr(bits, integers(16)), integers(1))
+            bits = builder.add(builder.add(bits, integers(0x7FFF)), is_odd)
+            stored = builder.trunc(builder.lshr(bits, integers(16)), vector(WORD, integers.count))
+        self.code.store(self._pointer(stored.type), stored)
+
+    def prefetch(self, num_bytes: int) -> None:
+        """Begin to fetch the memory at this address, which need not be valid."""
+        self.code.prefetch(self.held, -(-num_bytes // _LINE_BYTES))
+
+
+class StepCode:
+    """The operands and the loops of a kernel; ``step[name]`` is a field of ``STEP`` or ``TOKEN_FIELDS``."""
+
+    def __init__(self, code: Code, address: Any, num_tokens: Any) -> None:
+        self.code = code
+        self.num_tokens = Value(code, num_tokens)
+        self._address = Value(code, address)
+        self._loaded: dict[str, Value] = {}
+
+    def __getitem__(self, name: str) -> Value:
+        if name not in self._loaded:
+            record = self["tokens"] if name in TOKEN_FIELDS else self._address
+            names = TOKEN_FIELDS if name in TOKEN_FIELDS else STEP.names or ()
+            builder = self.code.builder
+            with builder.goto_entry_block():
+                value = record.integer(names.index(name))
+                if name not in (*TOKEN_FIELDS, *_INTEGERS):
+                    number = builder.fptrunc(builder.bitcast(value.held, machine_code.DOUBLE), FLOAT)
+                    value = Value(self.code, self.code.repeated(number, 1))
+            self._loaded[name] = value
+        return self._loaded[name]
+
+    def constant(self, number: float, count: int = 1) -> Value:
+        """Return a vector of equal floats."""
+        return Value(self.code, vector(FLOAT, count)(number))
+
+    def stack(self, num_bytes: int) -> Value:
+        """Return the address of memory that belongs to this call."""
+        return Value(self.code, self.code.builder.ptrtoint(self.code.stack(num_bytes), LONG))
+
+    def if_positive(self, integer: Value) -> Any:
+        """Return a context whose instructions run only if an integer, or an address, is above zero."""
+        return self.code.builder.if_then(self.code.builder.icmp_signed(">", integer.held, LONG(0)))
+
+    def loop(
+        self, bounds: Sequence[Value | int], body: Callable[..., Any], carried: Sequence[Value] = ()
+    ) -> list[Value]:
+        """``for index in range(start, end, step): carried = body(index, *carried)``; returns the last."""
+
+        def plain(*values: Any) -> list[Any]:
+            return [each.held for each in body(*(Value(self.code, each) for each in values)) or ()]
+
+        limits = [each.held if isinstance(each, Value) else each for each in bounds]
+        return [Value(self.code, each) for each in self.code.loop(limits, plain, [c.held for c in carried])]
+
+    def tiles(
+        self, total: int, size: int, body: Callable[..., Any], carried: Sequence[Value] = ()
+    ) -> Sequence[Value]:
+        """As ``loop``, with ``body(first, count, *carried)`` for tiles of a size and for the rest."""
+        looped = total - total % size if total > size else 0
+        if looped:
+            carried = self.loop((0, looped, size), lambda first, *rest: body(first, size, *rest), carried)
+        if looped < total:
+            carried = body(Value(self.code, LONG(looped)), total - looped, *carried)
+        return carried
+
+    def across(self, width: Value, body: Callable[[Value, int], None]) -> None:
+        """Call ``body(offset in bytes, count)`` for the whole vectors of a row, then for single floats."""
+        whole = width // LANES * (4 * LANES)
+        self.loop((0, whole, 4 * LANES), lambda offset: body(offset, LANES))
+        self.loop((whole, width * 4, 4), lambda offset: body(offset, 1))
+
+
+def step_kernel(emit: Callable[..., None], **constants: Any) -> int:
+    """Return the address of a kernel, a C function of (address of a ``STEP``, first, end, T)."""
+    return _compile(emit, tuple(constants.items()), machine_code.host())
+
+
+@functools.cache
+def _compile(emit: Callable[..., None], constants: tuple[tuple[str, Any], ...], processor: Processor) -> int:
+    source = functools.partial(_emit_step, emit=emit, constants=constants)
+    return ctypes.cast(machine_code.compile_function(source, processor), ctypes.c_void_p).value or 0
+
+
+def _emit_step(
+    code: Code, address: Any, first: Any, end: Any, num_tokens: Any, *, emit: Any, constants: Any
+) -> None:
+    emit(StepCode(code, address, num_tokens), Value(code, first), Value(code, end), **dict(constants))
