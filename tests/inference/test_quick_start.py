@@ -6,6 +6,8 @@ from dataclasses import replace
 
 import pytest
 import torch
+from lib.published_configs import list_published, read_published, write_published
+from safetensors.torch import load_file, save_file
 
 from tokenmill.api.model_options import ModelLoadOptions
 from tokenmill.api.options import Output
@@ -17,6 +19,8 @@ from tokenmill.kernels.cpu import machine_code, product_code
 from tokenmill.kernels.cpu.panels import BlockFormat
 from tokenmill.models.gguf.writer import write_gguf
 from tokenmill.models.huggingface.convert import hf_files
+from tokenmill.models.huggingface.family_table import FAMILIES
+from tokenmill.models.huggingface.variants import decoder_config
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.native.model_cache import cache_folder
@@ -26,6 +30,11 @@ from tokenmill.tokens.tokenizer import Tokenizer, TrainOptions, train
 pytestmark = pytest.mark.not_quick
 SIZES = {"hidden_size": 64, "num_heads": 4, "num_kv_heads": 2, "head_dim": 16, "intermediate_size": 96}
 UNTIED = {"tied_embeddings": False, "qkv_bias": True}
+NATIVE = [
+    name
+    for name in list_published()
+    if decoder_config(read_published(name, 300), where=name)["model_type"] in FAMILIES
+]
 QUICK = StartOptions(is_quick=True, keeps_bfloat16=True)
 
 
@@ -92,12 +101,33 @@ def test_a_second_start_packs_nothing(tmp_path, monkeypatch, name, engine, optio
 
 
 @pytest.mark.parametrize("options", [{}, UNTIED | {"intermediate_size": 40}], ids=str)
-def test_weights_that_stay_in_bfloat16_give_the_logits_of_float32(tmp_path, options):
+def test_weights_that_stay_in_bfloat16_give_the_logits_of_float32(tmp_path, monkeypatch, options):
+    has = machine_code.Processor.has
+    monkeypatch.setattr(machine_code.Processor, "has", lambda *pair: pair[1] == "avx512bf16" or has(*pair))
+    monkeypatch.setattr("tokenmill.kernels.cpu.pass_program.product_kernel", None)  # it would round inputs
     place = write_model(tmp_path / "folder", **options)
     config = EngineConfig(device="cpu", packed_gguf=True)
     kept = load_model(place, config, start=QUICK)
     assert kept.engine.model.head_weight.dtype == torch.bfloat16
     assert torch.equal(logits_of(kept), logits_of(load_model(place, config)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", NATIVE)
+def test_every_family_keeps_its_logits(tmp_path, name):
+    folder = tmp_path / "model"
+    folder.mkdir()
+    write_published(name, folder, 300)
+    (folder / "tokenizer.json").write_bytes(tokenizer().data)
+    file = folder / "model.safetensors"
+    save_file({key: value.bfloat16().clone() for key, value in load_file(file).items()}, file)
+    optional = StartOptions(is_quantization_optional=True)
+    for weights in ("", "int8"):
+        config = EngineConfig(device="cpu", packed_gguf=True, weights=weights)
+        wanted = logits_of(load_model(str(folder), config, start=optional))
+        for _ in range(2):
+            loaded = load_model(str(folder), config, start=replace(QUICK, is_quantization_optional=True))
+        assert torch.equal(logits_of(loaded), wanted)
 
 
 def test_machine_code_is_kept_for_each_function_and_processor(monkeypatch):

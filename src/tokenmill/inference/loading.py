@@ -21,6 +21,7 @@ from tokenmill.checkpoint_index import TUNING_KEY
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import DTYPES, Engine, resolve_engine
+from tokenmill.inference.generation.cpu_coverage import find_refused_option
 from tokenmill.inference.memory_check import check_memory
 from tokenmill.inference.quick_start import ModelEntries, StartOptions
 from tokenmill.inference.stored_weights import (
@@ -285,7 +286,7 @@ def _stays_packed(model: TransformerConfig, config: EngineConfig, world: World) 
 
 def _decodes_bfloat16(model: TransformerConfig, config: EngineConfig, world: World) -> bool:
     """Return whether the CPU decoder takes a model; torch would have to widen the weights at every step."""
-    return _stays_packed(model, config, world)
+    return _stays_packed(model, config, world) and not find_refused_option(model)
 
 
 def lone_world(config: EngineConfig) -> World:

@@ -91,8 +91,10 @@ class ModelSteps:
         self.normed = self._buffer("normed", config.hidden_size)
         self.logits = self._buffer("logits", config.vocab_size)
         self.turns = Turns(config)
-        self.blocks = Program()
-        self.head = Program()
+        # A float32 model may keep matrices in bfloat16, and its inputs must then stay exact.
+        may_round = next(model.parameters()).dtype == torch.bfloat16
+        self.blocks = Program(may_round_to_bfloat16=may_round)
+        self.head = Program(may_round_to_bfloat16=may_round)
         self._embeddings = [(_table(model.embed), config.embedding_factor, self._stream.numpy())]
         self._positions = _table(model.embed.positions) if config.learned_positions else None
         per_layer = self._add_per_layer_inputs(model.embed.per_layer) if config.per_layer_size else ()

@@ -63,7 +63,8 @@ class AttentionOptions:
 class Program:
     """Steps over buffers [max tokens, …] at fixed addresses; contiguous float32, but for weight matrices."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, may_round_to_bfloat16: bool = True) -> None:
+        self._may_round_to_bfloat16 = may_round_to_bfloat16
         self.state_size = 0
         """Floats that the recurrent steps keep for each sequence; they begin as zeros."""
         self._steps = np.zeros(0, STEP)
@@ -95,6 +96,7 @@ class Program:
             self._add_rounded(inputs, product_kernel(weight.format), weight=stored, **fields)
         elif (
             weight.dtype == torch.bfloat16
+            and self._may_round_to_bfloat16
             and machine_code.host().has("avx512bf16")
             and not weight.shape[1] % BLOCK_COLUMNS
         ):
