@@ -105,9 +105,11 @@ def test_a_quota_is_left_free_and_tried_again_only_later(notes):
     assert written().read()
 
 
-def test_a_home_that_cannot_be_written_is_no_error(tmp_path, notes):
+def test_a_home_that_cannot_be_written_is_no_error(tmp_path, monkeypatch, notes):
     (tmp_path / "cache").touch()
-    assert written().read() is None
+    monkeypatch.setattr(model_cache, "node_folder", lambda: tmp_path / "node")
+    assert written().read()  # code has no source files, and stays on the node
+    assert written(0, tmp_path / "cache").read() is None
     assert "not cached" in notes[0]
 
 

@@ -79,10 +79,10 @@ def kernel_folders(digest: str, package: Path) -> KernelFolders:
     packages = () if user_variable("NUMBA_CACHE_DIR") else (package, *_installations())
     others = [folder / "__pycache__" for folder in packages]
     searched = dict.fromkeys([*own, *others, on_node])
-    return KernelFolders(searched=tuple(searched), writable=(*filter(_can_write, own), on_node))
+    return KernelFolders(searched=tuple(searched), writable=(*filter(can_write, own), on_node))
 
 
-def _can_write(folder: Path) -> bool:
+def can_write(folder: Path) -> bool:
     """Whether a folder can be written, or made."""
     existing = next(path for path in (folder, *folder.parents) if os.path.exists(path))
     return os.path.isdir(existing) and os.access(existing, os.W_OK | os.X_OK)

@@ -14,7 +14,6 @@ import hashlib
 import json
 import mmap
 import os
-import shutil
 import struct
 import sys
 import time
@@ -29,7 +28,7 @@ import numpy.typing as npt
 from tokenmill import system
 from tokenmill.environment import variable
 from tokenmill.native.activity import report_activity
-from tokenmill.native.folders import PACKAGE, user_cache
+from tokenmill.native.folders import PACKAGE, can_write, node_folder, user_cache
 from tokenmill.quantities import parse_size
 
 __all__: list[str] = []
@@ -73,7 +72,10 @@ class CacheEntry:
         self._limit = read_limit()
         self._sources = sorted(sources)
         name = _hash((variant, self._sources, os.getuid(), sys.byteorder))
-        self._path = cache_folder() / f"{kind}-{name}.bin"
+        self._folder = cache_folder()
+        if not self._sources and not can_write(self._folder):
+            self._folder = node_folder() / "models"  # only code, since this folder may be in memory
+        self._path = self._folder / f"{kind}-{name}.bin"
         self._states = _stat_sources(self._sources)
         self._stamp = _hash((_VERSION, name, self._states, [_digest_code(folder) for folder in code]))
 
@@ -108,9 +110,9 @@ class CacheEntry:
         try:
             self._publish(values, arrays, num_bytes)
         except FileExistsError:
-            report_activity(f"not cached in {cache_folder()}: another start is writing, or has just failed")
+            report_activity(f"not cached in {self._folder}: another start is writing, or has just failed")
         except OSError as error:
-            report_activity(f"not cached in {cache_folder()}: {error.strerror}")
+            report_activity(f"not cached in {self._folder}: {error.strerror}")
 
     def _publish(self, values: Any, arrays: Mapping[str, Bytes], num_bytes: int) -> None:
         partial = self._path.with_suffix(".partial")
@@ -118,7 +120,7 @@ class CacheEntry:
         try:
             with file:
                 self._path.unlink(missing_ok=True)
-                _shrink(self._limit - num_bytes)
+                _shrink(self._folder, self._limit - num_bytes)
                 _reserve(file, num_bytes)
                 _write_content(file, {"stamp": self._stamp, "values": values}, arrays)
             partial.replace(self._path)
@@ -127,7 +129,7 @@ class CacheEntry:
             if isinstance(error, OSError):
                 partial.touch()  # an empty claim keeps the next starts from running into the quota too
             raise
-        _shrink(self._limit)  # other processes may have written at the same time
+        _shrink(self._folder, self._limit)  # other processes may have written at the same time
 
 
 def _stat_sources(paths: Sequence[Path]) -> list[tuple[int, ...]] | None:
@@ -196,7 +198,7 @@ def _load(file: BinaryIO) -> Bytes:
 def _claim(partial: Path) -> BinaryIO:
     """Create the file of an unfinished entry; raises FileExistsError in all but one of many processes."""
     partial.parent.mkdir(parents=True, exist_ok=True)
-    for path, status in _list_files("*.partial"):
+    for path, status in _list_files(partial.parent, "*.partial"):
         if time.time() - status.st_mtime > _CLAIM_SECONDS:
             path.unlink(missing_ok=True)
     # Only the user may read it, since the model may be private.
@@ -205,7 +207,8 @@ def _claim(partial: Path) -> BinaryIO:
 
 def _reserve(file: BinaryIO, num_bytes: int) -> None:
     """Raise OSError unless as much space stays free as an entry takes."""
-    if shutil.disk_usage(cache_folder()).free < 2 * num_bytes:
+    space = os.fstatvfs(file.fileno())
+    if space.f_bavail * space.f_frsize < 2 * num_bytes:
         raise OSError(errno.ENOSPC, "too little space is free")
     system.allocate(file.fileno(), 2 * num_bytes)  # a user's quota shows only when space is asked for
     file.truncate(num_bytes)
@@ -222,18 +225,18 @@ def _write_content(file: BinaryIO, index: Mapping[str, Any], arrays: Mapping[str
     file.truncate()
 
 
-def _list_files(pattern: str) -> list[tuple[Path, os.stat_result]]:
+def _list_files(folder: Path, pattern: str) -> list[tuple[Path, os.stat_result]]:
     files = []
-    for path in cache_folder().glob(pattern):
+    for path in folder.glob(pattern):
         with contextlib.suppress(OSError):  # another process has just removed it
             files.append((path, path.stat()))
     return files
 
 
-def _shrink(max_bytes: int) -> None:
+def _shrink(folder: Path, max_bytes: int) -> None:
     """Remove the entries that were not used for longest, until all files fit into a size."""
-    excess = sum(status.st_size for _, status in _list_files("*")) - max_bytes
-    for path, status in sorted(_list_files("*.bin"), key=lambda file: file[1].st_mtime):
+    excess = sum(status.st_size for _, status in _list_files(folder, "*")) - max_bytes
+    for path, status in sorted(_list_files(folder, "*.bin"), key=lambda file: file[1].st_mtime):
         if excess > 0:
             path.unlink(missing_ok=True)
             excess -= status.st_size
