@@ -44,7 +44,9 @@ def score_keys(code: TileCode, keys: Any, slots: Any, last: Any, query: Any, wid
 def mix_values(code: TileCode, values: Any, slots: Any, count: Any, shares: Any, mixed: Any) -> None:
     """Add ``TILE_DIMS`` dims of some slots of the values (address, stride), by their shares, to a result."""
     for item_bytes in _item_sizes(code, values):
-        _mix(code, (*values[:2], item_bytes), slots, count, [(shares, mixed)], range(TILE_DIMS // LANES))
+        _mix_vectors(
+            code, (*values[:2], item_bytes), slots, count, [(shares, mixed)], range(TILE_DIMS // LANES)
+        )
 
 
 @instructions
@@ -66,7 +68,7 @@ def mix_heads(code: TileCode, values: Any, slots: Any, count: Any, shares: Any, 
     heads = list(zip(_heads(code, shares), _heads(code, mixed), strict=True))
     for item_bytes in _item_sizes(code, values):
         for first in range(0, TILE_DIMS // LANES, 4):
-            _mix(code, (*values[:2], item_bytes), slots, count, heads, range(first, first + 4))
+            _mix_vectors(code, (*values[:2], item_bytes), slots, count, heads, range(first, first + 4))
 
 
 def _item_sizes(code: TileCode, memory: Any) -> Iterator[int]:
@@ -83,7 +85,9 @@ def _heads(code: TileCode, rows: Any) -> list[Any]:
     return [code.at(rows[0], head, rows[1]) for head in range(TILE_HEADS)]
 
 
-def _mix(code: TileCode, values: Any, slots: Any, count: Any, heads: Sequence[Any], vectors: range) -> None:
+def _mix_vectors(
+    code: TileCode, values: Any, slots: Any, count: Any, heads: Sequence[Any], vectors: range
+) -> None:
     """Add some vectors of the values to each head's result; a head is a pair of shares and result."""
     sums = {vector: code.sums(len(heads)) for vector in vectors}
     with cgutils.for_range(code.builder, count) as loop:
