@@ -1,11 +1,13 @@
 """Rows of tools/bench/inference: a Q4_0 token at 8,000 positions, over llama.cpp with the same cache dtype.
 
-Neither side prefills: both attend to a cache of zeros and to the measured tokens, and their logits are
-compared. llama.cpp runs with and without flash attention, and the faster counts. Its side is a small program,
-which is built here with the compiler and the headers of its own build.
+Neither side prefills: both attend to a cache of zeros. llama.cpp runs with and without flash attention, and
+the faster counts. Its side is a small program, which is built here with the compiler and the headers of its
+own build. Logits are compared without the zeros, after which even llama.cpp's two settings disagree.
 """
 
 import argparse
+import functools
+import itertools
 import re
 import statistics
 import subprocess
@@ -27,7 +29,7 @@ from tokenmill.models.gguf.writer import write_gguf
 from tokenmill.tokens.gguf_vocabulary import vocabulary
 
 DEPTH = 8000
-NUM_TOKENS = 16
+NUM_TOKENS = 12
 MIN_CORRELATION = 0.99
 """Of two programs' logits, which round the inputs of quantized layers in their own ways."""
 
@@ -51,51 +53,48 @@ def rows(bench: Bench, options: argparse.Namespace) -> list[Row]:
 
 def _row(file: Path, peer: Path, dtype: str, options: argparse.Namespace) -> Row:
     config = EngineConfig(device="cpu", packed_gguf=True, cache_dtype="auto" if dtype == "float32" else dtype)
-    model = PagedModel(load_model(str(file), config).engine, (DEPTH + NUM_TOKENS) // PAGE_SIZE)
+    model = PagedModel(load_model(str(file), config).engine, (DEPTH + NUM_TOKENS) // PAGE_SIZE + 1)
     sizes = model.engine.model.config
     zeros = torch.zeros(1, sizes.num_kv_heads, DEPTH, sizes.head_dim)
     for layer in range(sizes.num_layers):
         model.settled_memory().write(layer, torch.arange(DEPTH), zeros, zeros)
+    run_peer = functools.partial(_run_peer, peer, file, options.threads, dtype)
     ours, theirs = [], []
     for _ in range(options.rounds):
-        ours.append(decode(model, DEPTH, options.threads))
-        theirs += [_run_peer(peer, file, options.threads, dtype, flash) for flash in ("on", "off")]
+        ours += decode([model], DEPTH, options.threads)
+        theirs += [run_peer(flash, DEPTH) for flash in ("on", "off")]
+    own, other = (min(each.seconds for each in side) for side in (ours, theirs))
+    logits = decode([model], 0, options.threads)[0].logits
+    work = f"a token at {DEPTH:,} positions, cache in {dtype}"
     return compare(
-        f"a token at {DEPTH:,} positions, cache in {dtype}", ours, theirs, theirs[-1].logits, 1.0, 0.67
+        work, Decoded(own, logits), Decoded(other, run_peer("off", 0).logits), at_most=1.0, aim=0.67
     )
 
 
-def compare(
-    work: str,
-    ours: Sequence[Decoded],
-    theirs: Sequence[Decoded],
-    wanted: np.ndarray,
-    at_most: float,
-    aim: float,
-) -> Row:
-    """Print and return the row of each side's best round; it fails unless our logits are the wanted ones."""
-    own, peer = (1000 * min(each.seconds for each in side) for side in (ours, theirs))
-    correlation = float(np.corrcoef(ours[-1].logits, wanted)[0, 1])
-    row = new_row(work, own, "ms", 2, peer=round(peer, 2), ratio=own / peer, at_most=at_most, aim=aim)
-    row |= {"ratio": round(own / peer, 2), "logit_correlation": round(correlation, 5)}
-    row["ok"] &= correlation >= MIN_CORRELATION
+def compare(work: str, ours: Decoded, theirs: Decoded, *, at_most: float, aim: float) -> Row:
+    """Print and return a row, which fails if the logits disagree."""
+    ratio = ours.seconds / theirs.seconds
+    correlation = float(np.corrcoef(ours.logits, theirs.logits)[0, 1])
+    row = new_row(work, 1000 * ours.seconds, "ms", 2, ratio=ratio, at_most=at_most, aim=aim)
+    row |= {"peer": round(1000 * theirs.seconds, 2), "ratio": round(ratio, 2)}
+    row |= {"ok": row["ok"] and correlation >= MIN_CORRELATION, "logit_correlation": round(correlation, 5)}
     print(f"{format_row(row)}; logits correlate by {correlation:.4f}", flush=True)
     return row
 
 
 @torch.inference_mode()
-def decode(model: PagedModel, depth: int, num_threads: int) -> Decoded:
-    """Time the tokens 100, 101, … after ``depth`` cached positions."""
+def decode(models: Sequence[PagedModel], depth: int, num_threads: int) -> list[Decoded]:
+    """Time the tokens 100, 101, … after ``depth`` cached positions; the models take turns at each."""
     pages = list(range(-(-(depth + NUM_TOKENS) // PAGE_SIZE)))
-    times = []
+    times: dict[PagedModel, list[tuple[float, float]]] = {model: [] for model in models}
+    logits = {}
     with threads(num_threads):
-        for number in range(NUM_TOKENS):
+        for number, model in itertools.product(range(NUM_TOKENS), models):
+            token = SequenceInput(pages=pages, start=depth + number, ids=[100 + number], num_scored=1)
             with Stopwatch() as watch:
-                output = model.forward(
-                    [SequenceInput(pages=pages, start=depth + number, ids=[100 + number], num_scored=1)]
-                )
-            times.append((watch.wall_seconds, watch.cpu_seconds))
-    return Decoded(_median(times, num_threads), output.logits[0].numpy())
+                logits[model] = model.forward([token]).logits
+            times[model].append((watch.wall_seconds, watch.cpu_seconds))
+    return [Decoded(_median(times[model], num_threads), logits[model][0].numpy()) for model in models]
 
 
 def _median(times: Sequence[Sequence[float]], num_threads: int) -> float:
@@ -127,8 +126,8 @@ def _build_peer(binaries: Path, folder: Path) -> Path:
     return program
 
 
-def _run_peer(program: Path, file: Path, num_threads: int, dtype: str, flash: str) -> Decoded:
-    command = list(map(str, (program, file, num_threads, dtype, flash, DEPTH, NUM_TOKENS)))
+def _run_peer(program: Path, file: Path, num_threads: int, dtype: str, flash: str, depth: int) -> Decoded:
+    command = list(map(str, (program, file, num_threads, dtype, flash, depth, NUM_TOKENS)))
     done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
     if done.returncode:
         raise RuntimeError(f"{program} failed ({done.returncode}): {done.stderr[-1000:]}")

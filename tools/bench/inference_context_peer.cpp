@@ -32,7 +32,7 @@ int main(int, char **arguments) {
   options.cb_eval = [](ggml_tensor *, bool is_asking, void *) { return is_asking && is_skipping; };
   llama_context *context = llama_init_from_model(model, options);
   std::vector<llama_token> prompt(depth);
-  if (!context || llama_decode(context, llama_batch_get_one(prompt.data(), depth))) return 1;
+  if (!context || (depth && llama_decode(context, llama_batch_get_one(prompt.data(), depth)))) return 1;
 
   is_skipping = false;
   for (llama_token token = 100; token < 100 + count; token++) {

@@ -58,20 +58,21 @@ def rows(bench: Bench, options: argparse.Namespace) -> list[Row]:
 def _row(name: str, config: TransformerConfig, options: argparse.Namespace) -> Row:
     model = _build(config)
     llama = _build(_llama_like(config))
-    ours, theirs = [], []
-    for _ in range(options.rounds):
-        ours.append(_measure(model, options.threads))
-        theirs.append(_measure(llama, options.threads))
+    rounds = [_measure([model, llama], options.threads) for _ in range(options.rounds)]
+    ours, theirs = sorted(rounds, key=lambda pair: pair[0].seconds / pair[1].seconds)[len(rounds) // 2]
     plain = model.engine.model
-    wanted = plain.logits(plain(torch.arange(100 - DEPTH, 100 + NUM_TOKENS)[None])[0, -1])
-    return compare(f"a token of {name}, over Llama", ours, theirs, wanted.numpy(), 1.3, 1.1)
+    wanted = plain.logits(plain(torch.arange(100 - DEPTH, 100 + NUM_TOKENS)[None])[0, -1]).numpy()
+    return compare(
+        f"a token of {name}, over Llama", ours, Decoded(theirs.seconds, wanted), at_most=1.3, aim=1.1
+    )
 
 
-def _measure(model: PagedModel, num_threads: int) -> Decoded:
+def _measure(models: list[PagedModel], num_threads: int) -> list[Decoded]:
     pages = range(DEPTH // PAGE_SIZE)
-    model.forget(pages)
-    model.forward([SequenceInput(pages=pages, start=0, ids=range(100 - DEPTH, 100), num_scored=0)])
-    return decode(model, DEPTH, num_threads)
+    for model in models:
+        model.forget(pages)
+        model.forward([SequenceInput(pages=pages, start=0, ids=range(100 - DEPTH, 100), num_scored=0)])
+    return decode(models, DEPTH, num_threads)
 
 
 def _enlarge(small: TransformerConfig) -> TransformerConfig:
@@ -116,7 +117,7 @@ def _build(config: TransformerConfig) -> PagedModel:
     for parameter in model.parameters():
         parameter.uniform_(-0.5, 0.5)
     engine = Engine(model, EngineConfig(device="cpu", seq_len=DEPTH + NUM_TOKENS))
-    return PagedModel(engine, (DEPTH + NUM_TOKENS) // PAGE_SIZE)
+    return PagedModel(engine, (DEPTH + NUM_TOKENS) // PAGE_SIZE + 1)
 
 
 @functools.cache

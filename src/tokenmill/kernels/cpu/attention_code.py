@@ -23,8 +23,8 @@ from tokenmill.kernels.cpu.step_code import StepCode, Value
 __all__: list[str] = []
 
 SEGMENT_KEYS = 256
-_BLOCK_KEYS = 32
-"""Values that stay in the L1 cache while all heads mix them."""
+_BLOCK_KEYS = 16
+"""Values that stay in the L1 cache while all heads mix them: a page, whose slots are adjacent."""
 _AHEAD_KEYS = 32
 """Keys and values are fetched so far ahead: the hardware stops at the end of each page."""
 SPARE_SLOTS = _AHEAD_KEYS + LANES
@@ -145,12 +145,11 @@ class _Segment:
         num_keys = 8 if self.group == 1 else 4  # fewer than eight sums would wait for each other
 
         def some_keys(key: Value) -> None:
-            for number in range(num_keys):
-                self._row(keys, key + (number + _AHEAD_KEYS)).prefetch(self.width * self.item_bytes)
+            ahead = self._row(keys, key + _AHEAD_KEYS)
             rows = [self._row(keys, key + number) for number in range(num_keys)]
 
             def some_heads(head: Value, num_heads: int) -> None:
-                sums = self._dot(queries + head * (4 * self.width), num_heads, rows)
+                sums = self._dot(queries + head * (4 * self.width), num_heads, rows, ahead)
                 scores = self.scores + head * _SCORE_BYTES + key * 4
                 for start in range(0, len(sums), 4):
                     four = Value(
@@ -162,11 +161,13 @@ class _Segment:
 
         step.loop((0, self.count, num_keys), some_keys)
 
-    def _dot(self, queries: Value, num_heads: int, rows: Sequence[Value]) -> Sequence[Value]:
-        """Return the sums [heads, rows] of products, lane by lane."""
+    def _dot(self, queries: Value, num_heads: int, rows: Sequence[Value], ahead: Value) -> Sequence[Value]:
+        """Return the sums [heads, rows] of products, lane by lane; fetch as many rows ``ahead``."""
+        dim_bytes = self.item_bytes * len(rows)
         lanes = self._lanes
 
         def one_vector(dim: Value, count: int, *before: Value) -> list[Value]:
+            (ahead + dim * dim_bytes).prefetch(count * dim_bytes)  # a burst of fetches would stall
             sums = list(before)
             own = [
                 (queries + dim * 4 + 4 * head * self.width).floats(count).lanes(0, lanes)
@@ -221,6 +222,13 @@ class _Segment:
         self, values: Value, first: Value, head: Value, num_heads: int, dim: Value, num_dims: int
     ) -> None:
         vectors = [(start, min(self._lanes, num_dims - start)) for start in range(0, num_dims, self._lanes)]
+        # the tiles of a block fetch a later one in the order of its addresses, which memory delivers faster
+        tile_bytes = num_dims * self.item_bytes
+        ahead = (
+            self._row(values, first + _AHEAD_KEYS)
+            + dim * (_BLOCK_KEYS * self.item_bytes)
+            - first * tile_bytes
+        )
         values += dim * self.item_bytes
         scores = self.scores + head * _SCORE_BYTES
         stride = partial_bytes(self.width)
@@ -228,7 +236,7 @@ class _Segment:
         places = [(own * stride + 4 * start, count) for start, count in vectors for own in range(num_heads)]
 
         def one_key(key: Value, *before: Value) -> list[Value]:
-            self._row(values, key + _AHEAD_KEYS).prefetch(num_dims * self.item_bytes)
+            (ahead + key * tile_bytes).prefetch(tile_bytes)
             row = self._row(values, key)
             shares = [(scores + key * 4 + own * _SCORE_BYTES).floats() for own in range(num_heads)]
             sums: list[Value] = []

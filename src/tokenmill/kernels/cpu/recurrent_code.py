@@ -67,7 +67,14 @@ def scan(step: StepCode, first: Value, end: Value, *, key_dim: int, value_dim: i
             value = (step["new_values"] + offset).floats(count)
             dims = (0, 4 * key_dim, 4)
 
+            def fetch_next_tile(dim: Value, *, is_last_loop: bool) -> None:
+                """The delta rule has two loops; each fetches a half, so that memory is never idle."""
+                share = count // 2 if is_delta else count
+                start = 2 * count - share if is_last_loop else count
+                (tile + dim * share + 4 * key_dim * start).prefetch(4 * share)
+
             def recall(dim: Value, total: Value) -> list[Value]:
+                fetch_next_tile(dim, is_last_loop=False)
                 return [(tile + dim * count).floats(count).times_plus((keys + dim).floats(), total)]
 
             written = value
@@ -77,7 +84,7 @@ def scan(step: StepCode, first: Value, end: Value, *, key_dim: int, value_dim: i
 
             def update(dim: Value, total: Value) -> list[Value]:
                 place = tile + dim * count
-                (place + 4 * key_dim * count).prefetch(4 * count)
+                fetch_next_tile(dim, is_last_loop=True)
                 new = written.times_plus((keys + dim).floats(), place.floats(count) * decay)
                 place.store(new)
                 return [new.times_plus((queries + dim).floats(), total)]
