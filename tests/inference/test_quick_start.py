@@ -18,7 +18,7 @@ from tokenmill.inference.quick_start import StartOptions
 from tokenmill.kernels.cpu import machine_code, product_code
 from tokenmill.kernels.cpu.panels import BlockFormat
 from tokenmill.models.gguf.writer import write_gguf
-from tokenmill.models.huggingface.convert import hf_files
+from tokenmill.models.huggingface.convert import HfModel, hf_files
 from tokenmill.models.huggingface.family_table import FAMILIES
 from tokenmill.models.huggingface.variants import decoder_config
 from tokenmill.models.presets import preset
@@ -121,13 +121,19 @@ def test_every_family_keeps_its_logits(tmp_path, name):
     (folder / "tokenizer.json").write_bytes(tokenizer().data)
     file = folder / "model.safetensors"
     save_file({key: value.bfloat16().clone() for key, value in load_file(file).items()}, file)
-    optional = StartOptions(is_quantization_optional=True)
-    for weights in ("", "int8"):
+    is_quantisable = HfModel(str(folder)).config.is_quantisable
+    for weights in ("", "int8") if is_quantisable else ("",):
         config = EngineConfig(device="cpu", packed_gguf=True, weights=weights)
-        wanted = logits_of(load_model(str(folder), config, start=optional))
+        wanted = logits_of(load_model(str(folder), config))
         for _ in range(2):
-            loaded = load_model(str(folder), config, start=replace(QUICK, is_quantization_optional=True))
+            loaded = load_model(str(folder), config, start=QUICK)
         assert torch.equal(logits_of(loaded), wanted)
+
+
+def test_a_draft_is_cached_too(tmp_path):
+    options = ModelLoadOptions(device="cpu", weights="int8", draft=write_model(tmp_path / "draft"))
+    options.load_draft(options.load(write_model(tmp_path / "target")))
+    assert len(list(cache_folder().glob("weights*"))) == 2
 
 
 def test_machine_code_is_kept_for_each_function_and_processor(monkeypatch):

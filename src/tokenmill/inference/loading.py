@@ -129,8 +129,6 @@ def load_model(
         entries = _find_entries([url] if config.weights else [], config, start)
         checkpoint = open_folder(url)
         tuning = checkpoint.state.extra.get(TUNING_KEY, {})
-        if start.is_quantization_optional and not TransformerConfig(**checkpoint.state.model).is_quantisable:
-            config = replace(config, weights="")
         engine = checkpoint_engine(checkpoint, config, world, where=place, entries=entries)
         if known is not None and known.sha256 == checkpoint.state.extra.get("tokenizer_sha256"):
             explicit = explicit or known
@@ -158,9 +156,7 @@ def load_model(
 
 
 def _find_entries(urls: Sequence[str], config: EngineConfig, start: StartOptions) -> ModelEntries:
-    return ModelEntries(
-        urls if start.is_quick else (), (config.dtype, config.weights, start.is_quantization_optional)
-    )
+    return ModelEntries(urls if start.is_quick else (), (config.dtype, config.weights))
 
 
 def _read_generation_config(url: str, names: set[str], tokenizer: Tokenizer) -> dict[str, Any]:
@@ -227,10 +223,6 @@ def _external_engine(
     world = world or lone_world(config)
     if model.config.transformers is not None and world.everyone.rank == 0:
         logging.getLogger("tokenmill.inference").warning("%s", model.config.transformers.describe())
-    if start.is_quantization_optional and not model.config.is_quantisable:
-        config = replace(config, weights="")
-    elif start.is_quantization_optional and isinstance(model, GgufModel) and model.has_blocks():
-        config = replace(config, dtype="float32", weights="", packed_gguf=True)
     if isinstance(model, GgufModel) and _stays_packed(model.config, config, world):
         check_memory(model.config, config, where=place, packed_bytes=model.packed_bytes())
         pack = functools.partial(packed_gguf_model, model, world)

@@ -22,14 +22,12 @@ _WEIGHTS_CODE = ("models", "kernels", "inference")
 
 @dataclass(frozen=True, kw_only=True)
 class StartOptions:
-    """Options of loading for a person who waits. Jobs set none, so they write no weights into a home."""
+    """Shortcuts of loading that change no result. Jobs take none, so they write no weights into a home."""
 
     is_quick: bool = False
     """Cache packed weights and the tokenizer of a GGUF file, and load the fast encoder only for much text."""
     keeps_bfloat16: bool = False
     """Leave matrices of bfloat16 as they are in a float32 model; they are then not among its parameters."""
-    is_quantization_optional: bool = False
-    """Drop the engine's ``weights`` for a model that cannot be quantized, or that is packed already."""
 
 
 class ModelEntries:

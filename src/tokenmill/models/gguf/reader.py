@@ -99,10 +99,6 @@ class GgufModel:
                 yield parameter, block_panels(stored.numpy(), tensor.kind, tensor.shape[1])
             self._release()
 
-    def has_blocks(self) -> bool:
-        """Return whether any tensor can stay packed."""
-        return any(map(self._may_stay_packed, self._packed))
-
     def packed_bytes(self) -> int:
         """Bytes of the weights if those of ``blocks`` stay packed, and the others are float32."""
         return sum(
