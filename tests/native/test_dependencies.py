@@ -97,9 +97,10 @@ def test_globals_beyond_one_byte_of_argument_are_found():
 def test_nothing_is_stored_after_a_frozen_value_has_changed():
     outer, helpers = build(HELPERS)
     dependencies.freeze_kernel(helpers.inner.py_func)
-    helpers.TABLE[0] = 5
-    with pytest.raises(dependencies.UnknownDependencyError, match="inner has changed"):
-        dependencies.freeze_kernel(outer)
+    for value in (5, 0):
+        helpers.TABLE[0] = value
+        with pytest.raises(dependencies.UnknownDependencyError, match="inner has changed"):
+            dependencies.freeze_kernel(outer)
 
 
 @pytest.mark.parametrize("value", [sys.stdin, types.ModuleType("settings")], ids=["object", "module"])

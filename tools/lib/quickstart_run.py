@@ -14,9 +14,9 @@ from lib import quickstart_child
 from lib.quickstart_input import Prepared, prepare
 from lib.quickstart_progress import RunProgress
 
-from tokenmill import storage
+from tokenmill import config, storage
 from tokenmill.errors import TokenmillError
-from tokenmill.native.ahead import compile_ahead, sections
+from tokenmill.native.ahead import compile_ahead
 from tokenmill.operations.results import print_results
 from tokenmill.sample_data.archives import load_sources, small
 
@@ -37,7 +37,8 @@ def main(options: argparse.Namespace, root: Path, started: float) -> int:
     """Run everything in the checkout ``root``; ``started`` is a Unix time. Returns the exit code."""
     try:
         if options.executor != "slurm":
-            compile_ahead(list(sections()))  # while pages are downloaded
+            jobs = config.load_yaml(str(root / RECIPE)).mapping["jobs"].values()
+            compile_ahead([(job["entry"], job.get("config", {})) for job in jobs])  # while pages download
         sources = load_sources(root / SOURCES)
         prepared = prepare(sources if options.full else small(sources), options.cache, options.input)
         print(f"input  {' '.join(prepared.crawl)}  ({time.time() - started:.0f} s)", flush=True)

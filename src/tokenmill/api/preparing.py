@@ -6,6 +6,7 @@ from tokenmill import recipes
 from tokenmill.api.placement import site_of
 from tokenmill.api.tracking import with_tracking
 from tokenmill.api.tuning.row_checks import check_rows
+from tokenmill.executors.kernel_needs import list_kernel_needs
 from tokenmill.executors.launch import Executor
 from tokenmill.inputs.downloads import download_models
 from tokenmill.native.ahead import compile_ahead
@@ -37,6 +38,6 @@ def prepare_run(recipe: Recipe, run_dir: str, executor: Executor, *, is_recorded
         recipes.check_packages(recipe, finished=finished)
     check_rows(recipe, run_dir)
     download_models(recipe, run_dir)
-    pending = [(job.entry, job.config) for job in recipe.jobs if job.name not in finished]
+    pending = list_kernel_needs(job for job in recipe.in_order() if job.name not in finished)
     compile_ahead(pending, is_here=is_here)
     return recipe

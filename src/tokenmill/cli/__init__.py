@@ -70,6 +70,7 @@ _GROUPS = {
     "Set up and maintain": {
         "site": "show the settings of a SLURM cluster, or detect them",
         "doctor": "test the nodes, kernels and network of a new cluster",
+        "compile": "compile the CPU kernels ahead, for a machine or an image",
         "completion": "print the script for Tab completion in bash, zsh or fish",
         "schema": "print the JSON schema of recipes or sites, for editors",
         "fetch": "download data into a folder, for nodes without internet",

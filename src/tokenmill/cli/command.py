@@ -24,6 +24,7 @@ from tokenmill.environment import variables
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.control.trust import TRUST_OPTION, trust_scope
 from tokenmill.listing.cache import cached_listings
+from tokenmill.native.compiling import on_unannounced_compile
 from tokenmill.run_folder.secrets import Redactor, secret_values
 from tokenmill.run_folder.secrets.declared import build_redactor, run_redactor
 from tokenmill.run_folder.secrets.streams import clean_text, filtered_streams, hide_in_streams
@@ -221,6 +222,7 @@ def command(
             _exit_on_error(output),
             cached_listings(),
             trust_scope(is_trusted=is_trusted),
+            on_unannounced_compile(lambda: _announce_compiling(output)),
         ):
             _hide_secrets(arguments)
             try:
@@ -233,6 +235,11 @@ def command(
     wrapper.__dict__["__signature__"] = inspect.Signature(flat)  # typer reads options from it
     group.command(cls=command_class)(wrapper)
     return function
+
+
+def _announce_compiling(output: Output) -> None:
+    if sys.stderr.isatty() and not output.quiet:
+        print_warning("compiling kernels for this machine; later starts are faster")
 
 
 def _hide_secrets(arguments: dict[str, Any]) -> None:

@@ -12,6 +12,7 @@ from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.placement import PlacementOptions, make_executor, site_of
 from tokenmill.cli.command import Output
 from tokenmill.errors import ConfigError
+from tokenmill.executors.kernel_needs import list_kernel_needs
 from tokenmill.html import units
 from tokenmill.native.ahead import compile_ahead
 from tokenmill.operations.planning.pilot import measure, pilot_recipe
@@ -52,7 +53,7 @@ def run_pilot(
     if is_here:
         recipes.check_packages(pilot)
     # compiling would count as the time of the first shards
-    compile_ahead([(job.entry, job.config) for job in pilot.jobs], is_here=is_here, wait=True)
+    compile_ahead(list_kernel_needs(pilot.in_order()), is_here=is_here, wait=True)
     work = DriverArguments(recipe=with_secrets(pilot, executor), executor=executor, detach=False)
     with contextlib.redirect_stdout(sys.stderr):
         drive_run(work, url, placement, NotifyOptions(), Output(quiet=output.quiet or output.json))

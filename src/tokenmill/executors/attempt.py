@@ -27,6 +27,8 @@ from tokenmill.executors.gangs.ending import MAX_CLEANUP_SECONDS, errors_recorde
 from tokenmill.executors.gangs.gpu_health import check_gpu_health, roll_call_seconds
 from tokenmill.executors.gangs.hang import watch_for_hang
 from tokenmill.executors.gangs.roll_call import call_roll, check_size, stop_check
+from tokenmill.executors.kernel_needs import report_compiling
+from tokenmill.native.compiling import around_compiling
 from tokenmill.run_folder.attempt_log import open_attempt_log
 from tokenmill.run_folder.evidence.failures import error_class
 from tokenmill.run_folder.evidence.last_failure import note_failure
@@ -141,7 +143,12 @@ def run_watched(
         task.world = place.world or _file_world(task)
         task.document_watch = watch
         errors = _ErrorRecorder(folder, record, task)
-        with _watch(folder, task, record, place, heart, errors), errors.deadline, errors_recorded_by(errors):
+        with (
+            _watch(folder, task, record, place, heart, errors),
+            errors.deadline,
+            errors_recorded_by(errors),
+            around_compiling(functools.partial(report_compiling, task)),
+        ):
             outcome, error = _call(folder, task, record, heart, errors)
         log.info("outcome: %s", outcome)
     if outcome == "done" and not place.rank:

@@ -1,10 +1,11 @@
 """Precompiles the kernels of a recipe in parallel while its first tasks start.
 
-    names in a recipe ──> sections of signatures.txt ──> kernels that are not on disk ──> a child for each
+    jobs and blocks ──> sections of signatures.txt ──> kernels that are not on disk ──> a child for each core
 
-``signatures.txt`` has a section for every entry or kind of block, with the kernels that it calls in order::
+``signatures.txt`` has a section for every entry and kind of block of the shipped recipes, and for those of
+their options that choose other kernels. It lists the kernels that Python calls, in order::
 
-    [gopher_quality]
+    [gopher_quality variant=dclm]
     tokenmill.data.filters.gopher_quality.count_marks(readonly(uint8[::1]), uint8[::1])
 
 ``tools/kernel_signatures`` writes it. A missing or needless line costs time and never changes a result.
@@ -12,45 +13,55 @@
 
 import atexit
 import contextlib
-import fcntl
 import functools
-import importlib
+import importlib.util
+import itertools
 import os
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 from tokenmill import system
 from tokenmill.child_python import python_command
-from tokenmill.native import optional
-from tokenmill.native.cache import is_stored, own_folders
-from tokenmill.native.compiling import ForkingCache, start_child
+from tokenmill.environment import variable
+from tokenmill.errors import MissingExtraError
+from tokenmill.native import claims
+from tokenmill.native.cache import is_stored, list_files
+from tokenmill.native.compiling import ForkingCache, start_child, wait_for_child
+from tokenmill.native.signature_lines import kernel_and_types
 
 __all__ = ["compile_ahead", "needs_compiling"]
 
 SIGNATURES = Path(__file__).with_name("signatures.txt")
+GENERATING = "generating-on-cpu"
+SCORING = "scoring-on-one-core"
+NOT_CALLED = "not-called"
+"""The section with the mere names of the kernels that no shipped recipe was seen to call."""
+_CHOOSING_OPTIONS = ("extractor", "only_html", "variant", "keep_structure", "keep_prose", "unit", "sparse")
+"""Options by which a job or a block calls other kernels, the weightiest first."""
 _MAX_CHILDREN = 8
 """A child takes about 250 MB."""
+_PROGRESS_SECONDS = 10
 
 
 def compile_ahead(recipe: object, *, is_here: bool = True, wait: bool = False) -> None:
     """Start compiling a recipe's uncached kernels in the background, with a notice on stderr.
 
     Args:
-        recipe: entries and configs of its jobs, in mappings and sequences.
+        recipe: its jobs in order, each a pair of entry and config; or names of sections.
         is_here: whether tasks run on this machine; if not, they compile what they need themselves.
         wait: return only when all are compiled.
     """
     if not needs_compiling(recipe):
         return
     if not is_here:
-        print("kernels are compiled by the first tasks, which takes some minutes once", file=sys.stderr)
+        print("the first tasks compile kernels, once; `tokenmill compile` does it ahead", file=sys.stderr)
         return
-    command = python_command("-m", __name__, *sorted(set(_texts(recipe)) & sections().keys()))
+    command = python_command("-m", __name__, *dict.fromkeys(name_sections(recipe)))
     # a new session, so that Ctrl-C reaches only this process, which then terminates the child
     process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, start_new_session=True)
     atexit.register(process.terminate)
@@ -62,16 +73,36 @@ def compile_ahead(recipe: object, *, is_here: bool = True, wait: bool = False) -
 
 def needs_compiling(recipe: object) -> bool:
     """Return whether some kernels of a recipe, given as for ``compile_ahead``, are not on disk."""
-    kernels = [signature.partition("(")[0] for signature in signatures(set(_texts(recipe)))]
-    return bool(kernels) and not is_stored(kernels)  # an exact check would need to import Numba
+    lines = signatures(name_sections(recipe))
+    if not lines or variable("NUMBA_DISABLE_JIT") == "1" or not importlib.util.find_spec("numba"):
+        return False
+    if not {line.partition("(")[0] for line in lines} <= {
+        path.name.partition("-")[0] for path in list_files()
+    }:
+        return True
+    # An exact check would import Numba for the types and the CPU, and torch for the kernels of models.
+    return not is_stored(line.partition("(")[0] for line in lines if not _is_of_models(line))
 
 
-def _texts(value: object) -> Iterator[str]:
-    if isinstance(value, str):
-        yield value
-    elif isinstance(value, Mapping | Sequence):
-        for part in value.values() if isinstance(value, Mapping) else value:
-            yield from _texts(part)
+def name_sections(recipe: object) -> Iterator[str]:
+    """Yield the sections that a recipe asks for, in order; the list may lack those of a user's options."""
+    match recipe:
+        case (str(entry), Mapping() as config):
+            yield _name_section(entry, config)
+            blocks = config.get("blocks")
+            for block in blocks if isinstance(blocks, list | tuple) else ():
+                if isinstance(block, Mapping):
+                    yield _name_section(str(block.get("kind")), {**config, **block})
+        case str() if recipe in sections() or _find_variants(recipe):
+            yield recipe
+        case [*parts]:
+            yield from itertools.chain.from_iterable(map(name_sections, parts))
+        case Mapping():
+            yield from name_sections(list(recipe.values()))
+
+
+def _name_section(head: str, options: Mapping[str, Any]) -> str:
+    return " ".join([head, *(f"{name}={options[name]}" for name in _CHOOSING_OPTIONS if options.get(name))])
 
 
 def _relay(process: subprocess.Popen[str]) -> None:
@@ -83,95 +114,113 @@ def _relay(process: subprocess.Popen[str]) -> None:
 
 @functools.cache
 def sections() -> dict[str, list[str]]:
-    """Name of an entry or kind of block -> its kernels with types."""
+    """Name of a section -> its kernels with types."""
     by_section: dict[str, list[str]] = {}
     for line in SIGNATURES.read_text().splitlines():
         if line.startswith("["):
             kernels = by_section[line[1:-1]] = []
         elif line:
             kernels.append(line)
+    by_section.pop(NOT_CALLED, None)
     return by_section
 
 
-def signatures(names: set[str]) -> list[str]:
-    """Kernels of some sections, each once."""
-    return list(dict.fromkeys(line for name, lines in sections().items() if name in names for line in lines))
+def signatures(names: Iterable[str]) -> list[str]:
+    """Kernels of some sections in their order, each once."""
+    return list(dict.fromkeys(line for name in names for line in _find_kernels(name)))
+
+
+def _find_variants(head: str) -> list[str]:
+    return [name for name in sections() if name.partition(" ")[0] == head]
+
+
+def _find_kernels(name: str) -> list[str]:
+    """Return a section; for options that no recipe has, the kernels that the nearest sections share."""
+    near = _find_variants(name.partition(" ")[0])
+    for option in _CHOOSING_OPTIONS:
+        near = [each for each in near if _read_option(each, option) == _read_option(name, option)] or near
+    lists = [sections()[each] for each in near] or [[]]
+    return [line for line in lists[0] if all(line in other for other in lists)]
+
+
+def _read_option(name: str, option: str) -> str:
+    return name.partition(f" {option}=")[2].partition(" ")[0]
+
+
+def _is_of_models(line: str) -> bool:
+    return line in sections()[GENERATING] or line in sections()[SCORING]
 
 
 def main(names: Sequence[str]) -> None:
-    """Compile the missing kernels of some sections, unless another process is already doing so."""
-    with contextlib.ExitStack() as stack:
-        with contextlib.suppress(OSError):
-            file = stack.enter_context((own_folders().writable[0] / "ahead.lock").open("w"))
-            try:
-                fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                return
-        wanted = [kernel_and_types(line) for line in signatures(set(names))]
-        if not all(isinstance(getattr(kernel, "_cache", None), ForkingCache) for kernel, _ in wanted):
-            return  # nothing would be stored
-        missing = [(kernel, types) for kernel, types in wanted if kernel._cache.find(types) is None]
-        _compile([functools.partial(kernel.compile, types) for kernel, types in missing])
+    """Compile the missing kernels of some sections, but for those that another process has taken on."""
+    with contextlib.suppress(BrokenPipeError):  # the run has ended
+        compile_kernels(signatures(names), functools.partial(print, flush=True))
 
 
-def _compile(calls: Sequence[Callable[[], object]]) -> None:
-    """Run each callable in a child process, one for each core at a time; without fork, run it here."""
-    at_once = min(system.count_cores(), _MAX_CHILDREN)
-    if calls:
-        print(
-            f"compiling kernels, once for this machine: {len(calls)} to compile; later runs start faster",
-            flush=True,
-        )
-    started = 0
-    for done, call in enumerate(calls):
-        while system.CAN_FORK and started < min(done + at_once, len(calls)):
-            start_child(calls[started])
-            started += 1
-        if system.CAN_FORK:
-            os.wait()
-        else:
+def compile_kernels(lines: Sequence[str], report: Callable[[str], object]) -> int:
+    """Compile and store the kernels of some lines in order, and return how many were missing."""
+    count = 0
+    # The modules of models take seconds to import, for which the kernels of data should not wait.
+    for is_of_models, group in itertools.groupby(sorted(lines, key=_is_of_models), _is_of_models):
+        found = import_kernels(group).values()
+        taken = [(kernel, types) for kernel, types in found if kernel._cache.claim(types, kernel.targetctx)]
+        if not taken:
+            continue
+        title = f"compiling kernels for {'models' if is_of_models else 'data'}"
+        report(f"{title}, once for this machine: {len(taken)} to compile; later runs start faster")
+        reported = time.monotonic()
+        count += len(taken)
+        first, _ = taken[0]
+        first._cache.start_compiler(first.targetctx)
+        calls = [functools.partial(kernel.compile, types) for kernel, types in taken]
+        for done, index in enumerate(_call_all(calls), 1):
+            kernel, types = taken[index]
+            claims.release(kernel._cache.locate(types, kernel.targetctx))
+            if done < len(taken) and time.monotonic() - reported > _PROGRESS_SECONDS:
+                report(f"{title}: {len(taken) - done} of {len(taken)} left")
+                reported = time.monotonic()
+    return count
+
+
+def import_kernels(lines: Iterable[str]) -> dict[str, tuple[Any, tuple[Any, ...]]]:
+    """Return the kernel and the types of each line, if its packages are installed and it can be stored."""
+    found = {}
+    for line in lines:
+        with contextlib.suppress(ModuleNotFoundError, MissingExtraError):
+            kernel, types = kernel_and_types(line)
+            if isinstance(getattr(kernel, "_cache", None), ForkingCache):
+                found[line] = kernel, types
+    return found
+
+
+def _call_all(calls: Sequence[Callable[[], object]]) -> Iterator[int]:
+    """Begin the calls in order, in a child for each core, and yield the index of each that has returned.
+
+    A child makes many calls, since kernels share callees and helpers of Numba, which it compiles once.
+    """
+    if not system.CAN_FORK:
+        for index, call in enumerate(calls):
             call()
+            yield index
+        return
+    waiting, to_waiting = os.pipe()
+    os.write(to_waiting, b"".join(index.to_bytes(2) for index in range(len(calls))))
+    os.close(to_waiting)
+    done, to_done = os.pipe()
 
+    def work() -> None:
+        os.close(done)  # so that the next write fails once the parent has ended
+        while index := os.read(waiting, 2):
+            calls[int.from_bytes(index)]()
+            os.write(to_done, index)
 
-def kernel_and_types(signature: str) -> tuple[Any, tuple[Any, ...]]:
-    """A kernel and the types of its arguments."""
-    path, _, types = signature.partition("(")
-    module, _, name = path.rpartition(".")
-    imported = importlib.import_module(module)
-    return getattr(imported, name), eval(f"({types[:-1]},)", _names(imported))  # noqa: S307 - a file of this package
-
-
-def _names(module: ModuleType) -> dict[str, Any]:
-    """Names that signatures of a module's kernels may use: Numba's types, and the module's named tuples."""
-    types = optional("numba", "compiling kernels").types
-    tuples = {
-        name: functools.partial(_tuple, types, value)
-        for name, value in vars(module).items()
-        if isinstance(value, type) and issubclass(value, tuple)
-    }
-    return {**vars(types), "bool": types.boolean, "readonly": _readonly, **tuples}
-
-
-def _tuple(types: ModuleType, kind: type, *parts: Any) -> Any:
-    return types.BaseTuple.from_types(parts, kind)
-
-
-def _readonly(array: Any) -> Any:
-    return array.copy(readonly=True)
-
-
-def signature_of(kernel: Any, types: Sequence[Any]) -> str:
-    """Format a kernel and its argument types as a line of ``signatures.txt``."""
-    return f"{kernel.__module__}.{kernel.__qualname__}({', '.join(map(_format_type, types))})"
-
-
-def _format_type(kind: Any) -> str:
-    if hasattr(kind, "instance_class"):
-        return f"{kind.instance_class.__name__}({', '.join(map(_format_type, kind.types))})"
-    if not hasattr(kind, "mutable") or not hasattr(kind, "layout"):
-        return str(kind)
-    text = f"{kind.dtype}[{':, ' * (kind.ndim - 1)}{'::1' if kind.layout == 'C' else ':'}]"
-    return text if kind.mutable else f"readonly({text})"
+    children = [start_child(work) for _ in range(min(system.count_cores(), _MAX_CHILDREN, len(calls)))]
+    os.close(waiting)
+    os.close(to_done)
+    with open(done, "rb", buffering=0) as file:
+        yield from map(int.from_bytes, iter(lambda: file.read(2), b""))
+    for child in children:
+        wait_for_child(child)
 
 
 if __name__ == "__main__":

@@ -23,7 +23,8 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from tokenmill.native import dependencies, pending, stale
+from tokenmill.native import claims, dependencies, pending, stale
+from tokenmill.native.compiling import wait_for_other
 from tokenmill.native.dependencies import Description, UnknownDependencyError, hash_text
 from tokenmill.native.folders import PACKAGE, KernelFolders, kernel_folders
 
@@ -80,15 +81,31 @@ class KernelFiles:
         payloads = (_read(folder / name) for folder in self._folders.searched if name)
         return next(filter(None, payloads), b"")
 
+    def locate(self, sig: Any, target_context: Any) -> Path:
+        """Return the file into which the kernel for a signature is written."""
+        return self._folders.writable[0] / (self._name(sig, target_context.codegen()) or "none")
+
+    def claim(self, sig: Any, target_context: Any) -> bool:
+        """Take on compiling for a signature; False if that is done, or another process has taken it on."""
+        return not self.read(sig, target_context) and claims.claim(self.locate(sig, target_context))
+
+    def start_compiler(self, target_context: Any) -> None:
+        """Import Numba's compiler, which each child that compiles would else do again."""
+        target_context.refresh()
+        # Symbols differ only by this counter, which every process starts at 1. Two kernels of one name,
+        # as a factory or a notebook makes them, would be linked as one.
+        self._numba.core.bytecode.FunctionIdentity._unique_ids = itertools.count(
+            int.from_bytes(os.urandom(6))
+        )
+
     def load_overload(self, sig: Any, target_context: Any) -> Any:
         """The kernel compiled for a signature; None if no folder has a sound file of it."""
         payload = self.read(sig, target_context)
+        if not payload and claims.is_claimed(path := self.locate(sig, target_context)):
+            wait_for_other(functools.partial(claims.wait_for_claim, path))
+            payload = self.read(sig, target_context)
         if not payload:
-            target_context.refresh()  # here, or each child that compiles would do it
-            # Symbols differ only by this counter, which every process starts at 1. Two kernels of one name,
-            # as a factory or a notebook makes them, would be linked as one.
-            start = int.from_bytes(os.urandom(6))
-            self._numba.core.bytecode.FunctionIdentity._unique_ids = itertools.count(start)
+            self.start_compiler(target_context)
             return None
         symbols, parts = pickle.loads(payload)  # noqa: S301 - from the installation or the user's folders
         _provide(symbols, target_context)
@@ -97,9 +114,8 @@ class KernelFiles:
     def save_overload(self, sig: Any, data: Any) -> None:
         """Write a compiled kernel into the first folder that has room."""
         name = self._name(sig, data.codegen)
-        if (
-            not name or data.library.has_dynamic_globals or data.lifted
-        ):  # those hold addresses of this process
+        has_addresses = data.library.has_dynamic_globals or data.lifted  # of this process
+        if has_addresses or not name:
             return
         payload = self._numba.core.serialize.dumps((_list_symbols(data.library), data._reduce()))
         for folder in self._folders.writable:

@@ -43,6 +43,19 @@ def on_first_compile(listener: Callable[[], None]) -> Iterator[None]:
         _listeners.remove(once)
 
 
+def on_unannounced_compile(listener: Callable[[], None]) -> contextlib.AbstractContextManager[None]:
+    """As ``on_first_compile``, unless an inner block has a listener of its own then."""
+    return on_first_compile(lambda: listener() if len(_listeners) == 1 else None)
+
+
+def wait_for_other(wait: Callable[[], None]) -> None:
+    """Wait for a kernel that another process compiles, with the same notices as for an own child."""
+    for listener in _listeners:
+        listener()
+    with _waiting():
+        wait()
+
+
 @contextlib.contextmanager
 def around_compiling(context: Callable[[], contextlib.AbstractContextManager[None]]) -> Iterator[None]:
     """Enter a context whenever the block waits for a kernel to be compiled."""

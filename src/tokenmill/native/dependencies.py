@@ -39,6 +39,8 @@ class Description(NamedTuple):
 
     digest: str
     used: tuple[Any, ...]
+    problem: str = ""
+    """Why the digest does not cover all of it."""
 
 
 _frozen: dict[Any, Description] = {}
@@ -72,6 +74,8 @@ def digest_kernel(function: Callable[..., Any], known: dict[Any, Description]) -
                 numbers[used] = len(order)
                 order.append(used)
         parts.append((known[each].digest, [numbers[used] for used in known[each].used]))
+    if problems := [known[each].problem for each in order if known[each].problem]:
+        raise UnknownDependencyError(problems[0])
     return hash_text(repr(parts))
 
 
@@ -83,15 +87,18 @@ def freeze_kernel(function: Callable[..., Any]) -> str:
             the new value with the old one, which is frozen in the kernels that are loaded.
     """
     known: dict[Any, Description] = {}
-    digest = digest_kernel(function, known)
-    changed = [each for each, found in known.items() if _frozen.setdefault(each, found) != found]
+    try:
+        digest = digest_kernel(function, known)
+    finally:  # a kernel that is not stored freezes its callees all the same
+        changed = [each for each, found in known.items() if _frozen.setdefault(each, found) != found]
+        _frozen.update(dict.fromkeys(changed, Description("", ())))  # for good, even if the value comes back
     if changed:
         raise UnknownDependencyError(f"a global of {changed[0].__qualname__} has changed since its first use")
     return digest
 
 
 def describe_type(kind: Any) -> object:
-    """Describe a type of Numba, whose own text lacks the fields of a named tuple and the values of an enum."""
+    """Describe a type of Numba, whose text lacks the fields of a named tuple and the values of an enum."""
     if not _is_library(type(kind).__module__):
         raise UnknownDependencyError(f"the type {kind} comes from an extension of Numba")
     python_class = getattr(kind, "instance_class", None)
@@ -107,11 +114,12 @@ class _Reader:
         self._used: list[Any] = []
         self._names: tuple[str, ...] = ()
         self._open: list[int] = []
+        self._problem = ""
 
     def describe(self, value: Any) -> Description:
         parts = self._list_members(value) if isinstance(value, type) else self._list_inputs(value)
         text = repr((value.__module__, value.__qualname__, self.read(parts)))
-        return Description(hash_text(text), tuple(self._used))
+        return Description(hash_text(text), tuple(self._used), self._problem)
 
     def _list_members(self, kind: type) -> object:
         members = {
@@ -140,9 +148,13 @@ class _Reader:
         if id(value) in self._open:  # it contains itself
             return self._open.index(id(value))
         self._open.append(id(value))
-        found = self._read_object(value)
-        self._open.pop()
-        return found
+        try:
+            return self._read_object(value)
+        except UnknownDependencyError as error:
+            self._problem = str(error)
+            return None
+        finally:
+            self._open.pop()
 
     def _read_object(self, value: Any) -> object:
         if isinstance(value, type | types.FunctionType):
@@ -196,8 +208,6 @@ def _take_apart(value: Any) -> object:
         parts = (value.func, value.args, value.keywords)
     elif kind in (property, functools.cached_property):
         parts = (kind, value.fget if kind is property else value.func)
-    elif kind is types.MethodType:
-        parts = (value.__func__, value.__self__)
     elif hasattr(value, "__wrapped__") and not hasattr(value, "ufunc"):  # an intrinsic, or a cached function
         parts = (kind, value.__wrapped__)
     elif kind is types.BuiltinFunctionType or (package == "numpy" and callable(value)):
@@ -241,9 +251,11 @@ def _list_extensions(function: Any, names: tuple[str, ...]) -> list[Any]:
 def _read_registries(templates: Any, lowerings: Any, count: int) -> list[tuple[Any, Any]]:
     """Return what others than Numba have implemented, and how; ``count`` grows with each registration."""
     found = [(key, implementation) for implementation, key, _ in lowerings.functions]
-    for template in (*templates.functions, *templates.attributes):
-        if hasattr(template, "_overload_func"):
-            found.append((getattr(template, "_attr", template.key), template._overload_func))
+    found += [
+        (getattr(template, "_attr", template.key), template._overload_func)
+        for template in (*templates.functions, *templates.attributes)
+        if hasattr(template, "_overload_func")
+    ]
     plain = [(key, each) for key, each in found if isinstance(each, types.FunctionType)]
     # An intrinsic registers its code while it is compiled, and is read where it is called.
     return [(key, each) for key, each in plain if key is not each and not _is_library(each.__module__)]

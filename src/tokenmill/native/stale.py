@@ -37,7 +37,7 @@ def remove_replaced(new: Path) -> None:
 
 
 def remove_unused(folder: Path) -> None:
-    """Remove old files, at most once a day; also beside the folder, where releases had one for each source."""
+    """Remove old files, at most once a day; also beside the folder, where earlier releases kept theirs."""
     stamp = folder / "kernels.checked"
     with contextlib.suppress(OSError):
         if stamp.exists() and time.time() - stamp.stat().st_mtime < _DAY_SECONDS:

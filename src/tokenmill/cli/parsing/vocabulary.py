@@ -38,6 +38,7 @@ EXAMPLES = {
     "doctor": "doctor --site mine --nodes 2",
     "completion": "completion bash",
     "schema": "schema recipe",
+    "compile": "compile web generate",
     "fetch": "fetch hf://datasets/trl-lib/Capybara capybara",
     "nodes": "nodes runs/sft --exclude gpu03",
     "checkpoint": "checkpoint runs/own-model --wait",

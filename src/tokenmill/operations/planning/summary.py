@@ -10,6 +10,7 @@ from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.control.preview import JobPreview
 from tokenmill.executors.demands import JobGroup
 from tokenmill.executors.frozen.snapshot import estimate_snapshot_bytes
+from tokenmill.executors.kernel_needs import list_kernel_needs
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.machine_gpus import GpuPool
 from tokenmill.executors.planning.estimate import JobEstimate, problem_text
@@ -116,7 +117,7 @@ def summarize_plan(
         num_waits=_count_waits(needs, groups) if executor.queues else 0,
         groups=groups,
         file_load=file_load,
-        needs_compiling=needs_compiling([(each.job.entry, each.job.config) for each in needs.values()]),
+        needs_compiling=needs_compiling(list_kernel_needs(each.job for each in needs.values())),
         runs_on=_describe_place(executor, machine) + _describe_request(needs, estimates, machine),
         disk_bytes=disk_bytes,
         free_bytes=free_bytes,

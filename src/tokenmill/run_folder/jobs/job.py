@@ -594,14 +594,17 @@ class Task:
             with contextlib.suppress(StorageError):  # a line of progress is not worth the work since a save
                 storage.write_atomic(storage.join(self.job_url, "now.json"), storage.dump_json(value))
 
+    @property
+    def is_reporting(self) -> bool:
+        """Whether this shard reports its progress; all write to one file, so of many only some do."""
+        return self.shard.index % -(-self.num_shards // _MAX_REPORTING_SHARDS) == 0
+
     def progress_meter(self, done: float = 0) -> ProgressMeter:
         """Return a meter for work that begins now, of which earlier attempts have ``done`` some."""
-        # All shards write to one file, so of many only some report.
-        is_reporting = self.shard.index % -(-self.num_shards // _MAX_REPORTING_SHARDS) == 0
         prefix = f"shard {self.shard.index}: " if self.num_shards > 1 else ""
 
         def report(text: str, left_seconds: float | None, share: float | None) -> None:
-            if is_reporting:
+            if self.is_reporting:
                 self.tell(prefix + text, left_seconds=left_seconds, share=share)
             else:
                 self.signs += 1

@@ -1,0 +1,76 @@
+"""``tokenmill compile``: stores the CPU kernels of recipes before their first run."""
+
+import functools
+from typing import Annotated, Any
+
+import typer
+
+from tokenmill import recipes
+from tokenmill.api.options import print_warning
+from tokenmill.cli.command import Output, app, command
+from tokenmill.errors import ConfigError, StorageError
+from tokenmill.executors.kernel_needs import list_kernel_needs
+from tokenmill.native import ahead, optional
+from tokenmill.native.cache import own_folders
+from tokenmill.native.compiling import on_first_compile
+
+__all__: list[str] = []
+
+_MODEL_COMMANDS = ("generate", "chat", "serve")
+
+
+@functools.partial(command, group=app, name="compile")
+def compile_recipes(
+    names: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[RECIPE]...",
+            help="Recipes, or the commands generate, chat and serve. Default: all of them.",
+        ),
+    ] = None,
+    *,
+    output: Output,
+) -> None:
+    """Compile the CPU kernels now, so that the first run on a machine or in an image does not wait.
+
+    The kernels are for this kind of processor. Another kind compiles its own at their first use, so run the
+    command once on each kind of node.
+    """
+    needs = [_list_needs(name) for name in names] if names else list(ahead.sections())
+    lines = ahead.signatures(ahead.name_sections(needs))
+    numba = optional("numba", "compiling kernels")
+    if numba.config.DISABLE_JIT:
+        raise ConfigError("compiling is turned off", where="NUMBA_DISABLE_JIT", fix="unset NUMBA_DISABLE_JIT")
+    with on_first_compile(lambda: None):  # in place of the notice of other commands
+        count = ahead.compile_kernels(lines, (lambda text: None) if output.quiet else print_warning)
+    found = ahead.import_kernels(lines)
+    for kernel, types in found.values():
+        _check_stored(kernel, types)
+    if len(found) < len(lines):
+        print_warning(f"{len(lines) - len(found)} kernels are left out, since their packages are missing")
+    processor = numba.config.CPU_NAME or optional("llvmlite.binding", "compiling kernels").get_host_cpu_name()
+    folder = str(own_folders().writable[0])
+    text = f"{len(found)} kernels are ready for the processor {processor}"
+    if count:
+        text += f"; {count} are new in {folder}"
+    result = {"num_kernels": len(found), "num_compiled": count, "processor": processor, "folder": folder}
+    output.show(result, lambda: print(text))
+
+
+def _list_needs(name: str) -> list[object]:
+    needs: list[object] = [ahead.GENERATING] if name in _MODEL_COMMANDS else []
+    if name != "generate":  # the other two are also recipes
+        needs += list_kernel_needs(recipes.load_recipe(name, need_inputs=False).in_order())
+    return needs
+
+
+def _check_stored(kernel: Any, types: tuple[Any, ...]) -> None:
+    if kernel._cache.read(types, kernel.targetctx):
+        return
+    kernel.compile(types)  # this waits for another process that compiles it, or raises the error of a child
+    if not kernel._cache.read(types, kernel.targetctx):
+        raise StorageError(
+            f"the kernel {kernel.__name__} could not be stored",
+            where=kernel._cache.cache_path,
+            fix="free some space there, or name another folder: export NUMBA_CACHE_DIR=FOLDER",
+        )

@@ -1,0 +1,59 @@
+"""Marks the kernels that a process compiles ahead, so that tasks wait and start no compiler of their own.
+
+A claim is a lock on one byte, at an offset hashed from the name of the kernel's file. It ends with its
+process. Where files cannot be locked, nobody waits.
+"""
+
+import contextlib
+import fcntl
+import functools
+import hashlib
+from io import TextIOWrapper
+from pathlib import Path
+
+__all__: list[str] = []
+
+_own: set[Path] = set()
+"""The claims of this process and of its parent, for which it must not wait."""
+
+
+def claim(path: Path) -> bool:
+    """Take on the writing of a file; False if another process has done so."""
+    is_free = _lock(path, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    if is_free:
+        _own.add(path)
+    return is_free
+
+
+def release(path: Path) -> None:
+    """End a claim."""
+    _own.discard(path)
+    _lock(path, fcntl.LOCK_UN)
+
+
+def is_claimed(path: Path) -> bool:
+    """Return whether to wait for a file; a process with claims never does, or two could deadlock."""
+    return not _own and not (_lock(path, fcntl.LOCK_SH | fcntl.LOCK_NB) and _lock(path, fcntl.LOCK_UN))
+
+
+def wait_for_claim(path: Path) -> None:
+    """Return when no other process has a claim on a file."""
+    _lock(path, fcntl.LOCK_SH)
+    _lock(path, fcntl.LOCK_UN)
+
+
+def _lock(path: Path, operation: int) -> bool:
+    offset = int.from_bytes(hashlib.sha256(path.name.encode()).digest()[:7])
+    with contextlib.suppress(OSError):
+        file = _open_locks(path.parent)
+        try:
+            fcntl.lockf(file, operation, 1, offset)
+        except (BlockingIOError, PermissionError):  # POSIX allows either
+            return False
+    return True
+
+
+@functools.cache  # never closed: that would release all locks of the process
+def _open_locks(folder: Path) -> TextIOWrapper:
+    folder.mkdir(parents=True, exist_ok=True)
+    return (folder / "ahead.lock").open("a+")

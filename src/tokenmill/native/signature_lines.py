@@ -1,0 +1,63 @@
+"""Writes and reads a kernel with the types of its arguments, as a line of ``signatures.txt``."""
+
+import pkgutil
+import sys
+from collections.abc import Sequence
+from typing import Any
+
+from tokenmill.native import optional
+
+__all__: list[str] = []
+
+
+def kernel_and_types(signature: str) -> tuple[Any, tuple[Any, ...]]:
+    """A kernel and the types of its arguments."""
+    numba = optional("numba", "compiling kernels")
+    make_tuple = numba.types.BaseTuple.from_types
+    names = {
+        **vars(numba.types),
+        "bool": numba.boolean,
+        "omitted": lambda **named: numba.types.Omitted(named["default"]),
+        "readonly": lambda array: array.copy(readonly=True),
+        "record": lambda name: numba.from_dtype(pkgutil.resolve_name(name)),
+        "named": lambda name, *parts: make_tuple(parts, pkgutil.resolve_name(name)),
+        "tuple": lambda *parts: make_tuple(parts),
+    }
+    path, _, types = signature.partition("(")
+    module, _, name = path.rpartition(".")
+    kinds = eval(f"[{types[:-1]}]", names)  # noqa: S307 - a file of this package
+    return pkgutil.resolve_name(f"{module}:{name}"), tuple(kinds)
+
+
+def signature_of(kernel: Any, types: Sequence[Any]) -> str:
+    """Format a kernel and its argument types as a line of ``signatures.txt``."""
+    return f"{kernel.__module__}.{kernel.__qualname__}({', '.join(map(_format_type, types))})"
+
+
+def _format_type(kind: Any) -> str:
+    types = sys.modules["numba"].types
+    if isinstance(kind, types.BaseTuple):
+        parts = ", ".join(map(_format_type, kind.types))
+        named = getattr(kind, "instance_class", None)
+        return f"named('{named.__module__}:{named.__name__}', {parts})" if named else f"tuple({parts})"
+    if isinstance(kind, types.Record):
+        return f"record('{_name_record(kind)}')"
+    if not isinstance(kind, types.Array):
+        return str(kind)
+    axes = [":"] * kind.ndim
+    if kind.layout != "A":
+        axes[-1 if kind.layout == "C" else 0] = "::1"
+    text = f"{_format_type(kind.dtype)}[{', '.join(axes)}]"
+    return text if kind.mutable else f"readonly({text})"
+
+
+def _name_record(kind: Any) -> str:
+    """Return the constant that has a record's dtype, so that the line stays right when a field is added."""
+    dtype = kind.dtype
+    return min(
+        f"{module}:{name}"
+        for module in list(sys.modules)
+        if module.startswith("tokenmill.")
+        for name, value in vars(sys.modules[module]).items()
+        if type(value) is type(dtype) and value == dtype
+    )
