@@ -90,6 +90,7 @@ def test_a_fallback_computes_the_same_and_warns_once(name, take_away, caplog):
 def test_the_installed_libraries_need_no_fallback(monkeypatch):
     monkeypatch.setattr(internals, "_verdicts", {})
     names = [f"numba.core.{name}" for name in native._CACHE_INTERNALS]
+    names.extend(native.shortcuts.REPLACEMENTS)
     for path in PACKAGE.rglob("*.py"):
         source = path.read_text()
         if "_internal(" not in source:

@@ -6,6 +6,7 @@
 
 ``pending`` defers importing Numba until the first kernel call, ``compiling`` compiles in child processes,
 ``cache`` stores compiled code, ``folders`` chooses where, and ``ahead`` precompiles the kernels of a recipe.
+``shortcuts`` makes Numba compile faster.
 
 >>> optional("math", "an example").sqrt(16)
 4.0
@@ -21,6 +22,7 @@ from tokenmill.internals import has_internal, warn_of_fallback
 from tokenmill.native.cache import KernelFiles
 from tokenmill.native.compiling import ForkingCache
 from tokenmill.native.pending import kernel_of
+from tokenmill.native.shortcuts import take_shortcuts
 
 __all__ = ["Function", "compiled", "compiled_inline", "compiled_lean", "compiled_numeric", "optional"]
 
@@ -65,7 +67,7 @@ def compiled_lean(function: Function) -> Function:
     The function must return only scalars, allocate no arrays (Numba rejects that) and call only lean
     functions. The caller keeps the arrays alive.
     """
-    return _compiled(function, _nrt=False)
+    return _compiled(function, _nrt=False, forceinline=False)  # or it would inherit that from a caller
 
 
 def compiled_inline(function: Function) -> Function:
@@ -102,6 +104,7 @@ def _dispatcher(function: Function, options: Mapping[str, Any]) -> Any:
     elif all(has_internal(f"numba.core.{name}") for name in _CACHE_INTERNALS):
         kernel._cache = KernelFiles(numba, function)
         kernel._cache = ForkingCache(kernel)
+    take_shortcuts(kernel, lambda: numba.njit(nogil=True, no_cpython_wrapper=True, **options)(function))
     if has_internal("numba.core.dispatcher.Dispatcher.get_call_template"):
         kernel.get_call_template = functools.partial(_call_template, numba, kernel.get_call_template)
     return kernel

@@ -24,6 +24,8 @@ from tokenmill import system
 __all__ = ["ForkingCache", "on_first_compile"]
 
 _LOCK = "compiling.lock"
+_OBJECTS_PER_COLLECTION = 500_000
+"""Most objects of the compiler live until its kernel is done, so frequent collections would find nothing."""
 _is_child = threading.Event()
 """Set in a process that was started to compile."""
 _is_waiting = threading.Event()
@@ -153,6 +155,7 @@ def start_child(work: Callable[[], object]) -> int:
         status = 1
         try:
             gc.freeze()
+            gc.set_threshold(_OBJECTS_PER_COLLECTION)
             _is_child.set()
             work()
             status = 0

@@ -1,0 +1,104 @@
+"""Optimises a kernel and all that it calls as one unit, once.
+
+Numba gives each function a library, links the callees into it, optimises the whole and emits machine code. A
+function five calls deep is thus optimised and emitted six times. Here a callee's library stays unfinished,
+and only the kernel that Python calls is finished. Numba finishes a library on demand, so it can still use
+the others.
+
+Functions with the argument ``original`` replace that method of Numba; see ``shortcuts``.
+"""
+
+import functools
+import importlib
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+__all__: list[str] = []
+
+Method = Callable[..., Any]
+
+_standalone: weakref.WeakSet[Any] = weakref.WeakSet()
+"""Libraries that are finished on their own, mostly since Numba looks up their symbols."""
+
+
+@functools.cache
+def numba_core(name: str) -> Any:
+    """Return a module of ``numba.core``, which is imported only when a kernel is compiled."""
+    return importlib.import_module(f"numba.core.{name}")
+
+
+def note_addresses(original: Method, context: Any, *arguments: Any, **named: Any) -> Any:
+    """Note that the function at hand is called by Python, uses its objects, or calls by address."""
+    _standalone.add(context.active_code_library)
+    return original(context, *arguments, **named)
+
+
+def add_callee(_original: Method, library: Any, callee: Any) -> None:
+    """Record a call between libraries, and leave the callee unfinished."""
+    library._linking_libraries.append(callee)
+    if callee in _standalone:  # it may call back
+        _standalone.add(library)
+
+
+def get_executable(original: Method, context: Any, library: Any, descriptor: Any, environment: Any) -> Any:
+    """Return a function's entry point; for a mere callee, one without code, which Numba uses as a key."""
+    if library in _standalone:
+        return original(context, library, descriptor, environment)
+    make = importlib.import_module("numba._dynfunc").make_function
+    return make(descriptor.lookup_module(), descriptor.qualname, "", 0, environment, (library,))
+
+
+def create_c_wrapper(original: Method, lowering: Any) -> None:
+    """Leave out the entry points for C of Numba's own helpers, such as ``min``."""
+    if lowering.flags.no_compile or not lowering.fndesc.modname.startswith("numba."):
+        original(lowering)
+
+
+def simplify(original: Method, library: Any, module: Any) -> None:
+    """Run only the passes after which Numba can pair and remove the reference counts of new code."""
+    flags = numba_core("targetconfig").ConfigStack.top_or_none()
+    if flags is None or flags.fastmath:  # other passes could order sums otherwise, and so change results
+        _standalone.add(library)
+        original(library, module)
+        return
+    llvm = importlib.import_module("llvmlite.binding")
+    module.data_layout = library.codegen._data_layout
+    passes = llvm.create_new_module_pass_manager()
+    passes.add_sroa_pass()
+    passes.add_simplify_cfg_pass()
+    passes.add_instruction_combine_pass()
+    passes.add_simplify_cfg_pass()
+    passes.add_refprune_pass()
+    passes.run(module, library.codegen._pass_builder())
+
+
+def finalize(original: Method, library: Any) -> None:
+    """Link each unfinished callee once and make it private, then let Numba optimise and emit the whole."""
+    callees: dict[Any, None] = {}
+    _collect(library, callees)
+    private = set()
+    for callee in reversed(callees):  # callers come first, since the linker takes only what is called
+        if not callee._finalized:
+            module = callee._final_module.clone()
+            for function in module.functions:
+                if not function.is_declaration and function.linkage.name == "external":
+                    function.linkage = "linkonce_odr"
+                    private.add(function.name)
+            library._final_module.link_in(module)
+            library._reload_init.update(callee._reload_init)
+    for function in library._final_module.functions:
+        # LLVM drops the unused arguments of a private function: most of the seven words of each array.
+        if function.name in private and function.linkage.name == "linkonce_odr":
+            function.linkage = "internal"
+    library._linking_libraries = [callee for callee in callees if callee._finalized]
+    original(library)
+
+
+def _collect(library: Any, found: dict[Any, None]) -> None:
+    """Add the libraries that one needs, each after those that it calls."""
+    for callee in library._linking_libraries:
+        if callee not in found:
+            if not callee._finalized:
+                _collect(callee, found)
+            found[callee] = None

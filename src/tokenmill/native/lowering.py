@@ -1,0 +1,109 @@
+"""Spares Numba work in Python, while it infers types and writes LLVM's code.
+
+Functions with the argument ``original`` replace that function of Numba; see ``shortcuts``.
+"""
+
+import collections
+from typing import Any
+
+from tokenmill.native.linking import Method, numba_core
+from tokenmill.native.operations import find_signature
+
+__all__: list[str] = []
+
+_known: dict[Any, Any] = {}
+
+
+def forget() -> None:
+    """Forget the remembered answers, since other code may add overloads before the next kernel."""
+    _known.clear()
+
+
+def remember(original: Method, *arguments: Any) -> Any:
+    """Ask a function only once about its last argument; any other is a context."""
+    key = (original, arguments[-1])
+    if key not in _known:
+        _known[key] = original(*arguments)
+    return _known[key]
+
+
+def get_call_type(original: Method, function: Any, context: Any, types: Any, named: Any) -> Any:
+    """Resolve a call once; Numba tries dozens of templates for each ``+``, in each round of inference."""
+    flags = numba_core("targetconfig").ConfigStack.top_or_none()
+    if flags is None or named:
+        return original(function, context, types, named)
+    if signature := find_signature(context, function.typing_key, types):
+        return signature
+    inherited = (flags.nrt, flags.error_model, repr(flags.fastmath))
+    key = (id(function), context, tuple(types), inherited)
+    if key not in _known:
+        signature = original(function, context, types, named)
+        _known[key] = function, signature, function._impl_keys[signature.args]
+    _, signature, implementation = _known[key]
+    function._impl_keys[signature.args] = implementation
+    return signature
+
+
+def find_lifetimes(original: Method, processor: Any, emit_dels: bool = False, **named: Any) -> None:
+    """Analyse when variables die only where references are released; Numba does it after many passes."""
+    flags = numba_core("targetconfig").ConfigStack.top_or_none()
+    function = processor.func_ir
+    has_objects = flags is None or flags.enable_pyobject or flags.force_pyobject
+    if has_objects or function.is_generator or (emit_dels and flags.nrt):
+        original(processor, emit_dels, **named)
+        return
+    function.blocks = numba_core("transforms").canonicalize_cfg(function.blocks)
+    function.variable_lifetime = numba_core("postproc").VariableLifetime(function.blocks)  # on demand
+    function.generator_info = None
+
+
+def find_plain_values(original: Method, lowering: Any) -> None:
+    """Keep off the stack also what only the first block assigns, such as a tuple of arrays as an argument."""
+    original(lowering)
+    function = lowering.func_ir
+    if function.is_generator or function.func_id.code.co_exceptiontable:  # a block may then end early
+        return
+    assign = numba_core("ir").Assign
+    targets = {
+        label: [each.target.name for each in block.find_insts(assign)]
+        for label, block in function.blocks.items()
+    }
+    counts = collections.Counter(name for names in targets.values() for name in names)
+    on_stack = numba_core("analysis").must_use_alloca(function.blocks)
+    for name in targets[lowering.firstblk]:
+        if counts[name] == 1 and name not in on_stack and not _is_counted(lowering, name):
+            lowering._singly_assigned_vars.add(name)
+
+
+def delete_variable(original: Method, lowering: Any, name: str) -> None:
+    """Clear a dead variable only if it holds a counted reference."""
+    if _is_counted(lowering, name):
+        original(lowering, name)
+
+
+def _is_counted(lowering: Any, name: str) -> bool:
+    context = lowering.context
+    if not context.enable_nrt:
+        return False
+    types = numba_core("types")
+    return not isinstance(lowering.typeof(name), types.Number | types.Boolean | types.Function)
+
+
+def skip_check(_original: Method, _function: Any) -> None:
+    """Leave out a check of Numba's own passes, which runs after each of them."""
+
+
+def send_event(original: Method, kind: str, *details: Any, **named: Any) -> None:
+    """Do not time each call of LLVM: every function that waits for a callee has a listener."""
+    if kind != "numba:llvm_lock":
+        original(kind, *details, **named)
+
+
+def choose_colours(_original: Method) -> Any:
+    """Leave messages plain; for colours, Numba sets up the terminal at each error that it then catches."""
+    return _NoColours()
+
+
+class _NoColours:
+    def __getattr__(self, _style: str) -> Method:
+        return str

@@ -1,0 +1,101 @@
+"""Writes LLVM's code for the commonest operations of kernels directly, with the results of Numba's.
+
+Numba compiles a function of its own for ``min``, ``max``, ``int``, ``ord`` and ``in``, for each type and in
+each process. And for each index it copies the array's structure to the stack, which LLVM must undo.
+"""
+
+import functools
+import importlib
+import operator
+from typing import Any
+
+from tokenmill.native.linking import Method, numba_core
+
+__all__: list[str] = []
+
+_INDEXING = (operator.getitem, operator.setitem)
+
+
+def find_signature(context: Any, operation: Any, given: Any) -> Any:
+    """Return the signature of a call of a builtin that is written here; otherwise None."""
+    types = numba_core("types")
+    signature = numba_core("typing").signature
+    match given:
+        case [types.StringLiteral(literal_value=text)] if operation is ord and len(text) == 1:
+            return signature(types.int64, *given)
+        case [types.Integer()] if operation is int:
+            plain = types.unliteral(given[0])
+            return signature(plain, plain)
+        case [types.Integer(), types.Integer()] if operation in (min, max):
+            common = context.unify_types(*map(types.unliteral, given))
+            if isinstance(common, types.Integer):  # int64 and uint64 make a float
+                return signature(common, common, common)
+    return None
+
+
+def get_function(original: Method, context: Any, function: Any, signature: Any, **named: Any) -> Any:
+    """Return what writes the code of an operation; it replaces Numba's method (see ``shortcuts``)."""
+    write = _find_writer(context, getattr(function, "typing_key", function), signature)
+    if write is None:
+        return original(context, function, signature, **named)
+    return lambda builder, values, _location=None: write(context, builder, signature, values)
+
+
+def _find_writer(context: Any, operation: Any, signature: Any) -> Method | None:
+    types = numba_core("types")
+    if find_signature(context.typing_context, operation, signature.args) == signature:
+        return functools.partial(_write_builtin, operation)
+    match signature.args:
+        case [types.UniTuple(dtype=item), types.Integer() as value] if operation is operator.contains:
+            if isinstance(context.typing_context.unify_types(item, value), types.Integer):
+                return _write_contains
+        case [array] if type(array) is types.Array and operation == "__array__":
+            raise NotImplementedError  # as Numba does, but only after it has reloaded all its registries
+        case [array, index, *_] if type(array) is types.Array and operation in _INDEXING:
+            kinds = _split_index(index)
+            is_item = len(kinds) == array.ndim > 0 and set(kinds) <= {types.intp, types.uintp}
+            if is_item and not context.enable_boundscheck:
+                return _write_item
+    return None
+
+
+def _write_builtin(operation: Any, context: Any, builder: Any, signature: Any, values: Any) -> Any:
+    if operation is ord:
+        return context.get_constant(signature.return_type, ord(signature.args[0].literal_value))
+    if operation is int:
+        return values[0]
+    compare = builder.icmp_signed if signature.return_type.signed else builder.icmp_unsigned
+    return builder.select(compare("<" if operation is min else ">", *values), *values)
+
+
+def _write_contains(context: Any, builder: Any, signature: Any, values: Any) -> Any:
+    code = numba_core("cgutils")
+    kinds = (signature.args[0].dtype, signature.args[1])
+    found = code.false_bit
+    for item in code.unpack_tuple(builder, values[0]):
+        found = builder.or_(found, context.generic_compare(builder, operator.eq, kinds, (item, values[1])))
+    return found
+
+
+def _split_index(index: Any) -> tuple[Any, ...]:
+    return tuple(index) if isinstance(index, numba_core("types").BaseTuple) else (index,)
+
+
+def _write_item(context: Any, builder: Any, signature: Any, values: Any) -> Any:
+    """Read one item of an array, or write it if a third value is given."""
+    code = numba_core("cgutils")
+    arrays = importlib.import_module("numba.np.arrayobj")
+    array, index = signature.args[:2]
+    kinds = _split_index(index)
+    field = functools.partial(context.data_model_manager[array].get, builder, values[0])
+    shape = code.unpack_tuple(builder, field("shape"))
+    strides = () if array.layout in "CF" else code.unpack_tuple(builder, field("strides"))
+    given = [values[1]] if index in kinds else code.unpack_tuple(builder, values[1])
+    axes = zip(kinds, given, shape, strict=True)
+    indices = [arrays.fix_integer_index(context, builder, *axis) for axis in axes]
+    pointer = code.get_item_pointer2(context, builder, field("data"), shape, strides, array.layout, indices)
+    if len(values) == 2:
+        return arrays.load_item(context, builder, array, pointer)
+    item = context.cast(builder, values[2], signature.args[2], array.dtype)
+    arrays.store_item(context, builder, array, item, pointer)
+    return context.get_dummy_value()

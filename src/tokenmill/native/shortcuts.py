@@ -1,0 +1,111 @@
+"""Makes Numba compile our kernels several times as fast, by replacing some of its functions meanwhile.
+
+The replacements are in ``linking``, ``lowering`` and ``operations``. They are in place only while one of our
+kernels holds Numba's compiler lock, so other code is compiled as always. So is ours, if Numba has changed.
+"""
+
+import contextlib
+import functools
+import inspect
+import pkgutil
+import threading
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from tokenmill.internals import has_internal, warn_of_fallback
+from tokenmill.native import linking, lowering, operations
+from tokenmill.native.linking import Method
+
+__all__: list[str] = []
+
+_IN_CORE: dict[str, Method] = {
+    "base.BaseContext.call_unresolved": linking.note_addresses,
+    "codegen.CPUCodeLibrary._optimize_functions": linking.simplify,
+    "codegen.CPUCodeLibrary.add_linking_library": linking.add_callee,
+    "codegen.CPUCodeLibrary.finalize": linking.finalize,
+    "cpu.CPUContext.create_cpython_wrapper": linking.note_addresses,
+    "cpu.CPUContext.get_env_manager": linking.note_addresses,
+    "cpu.CPUContext.get_executable": linking.get_executable,
+    "lowering.BaseLower.create_cfunc_wrapper": linking.create_c_wrapper,
+    "base.BaseContext.get_abi_sizeof": lowering.remember,
+    "base._has_loc": lowering.remember,
+    "compiler_machinery.enforce_no_dels": lowering.skip_check,
+    "errors.termcolor": lowering.choose_colours,
+    "event.end_event": lowering.send_event,
+    "event.start_event": lowering.send_event,
+    "lowering.Lower._find_singly_assigned_variable": lowering.find_plain_values,
+    "lowering.Lower.delvar": lowering.delete_variable,
+    "postproc.PostProcessor.run": lowering.find_lifetimes,
+    "types.functions.BaseFunction.get_call_type": lowering.get_call_type,
+    "base.BaseContext.get_function": operations.get_function,
+}
+REPLACEMENTS = {f"numba.core.{name}": new for name, new in _IN_CORE.items()}
+_CALL_METHODS = ("get_call_template", "get_overload")
+"""The methods of a dispatcher by which Numba types and links a call of it."""
+_is_active = threading.Event()
+
+
+def take_shortcuts(kernel: Any, make_callee: Callable[[], Any]) -> None:
+    """Make a dispatcher compile with the replacements.
+
+    Other kernels then call the dispatcher of ``make_callee``, which has no wrapper for Python and no file.
+    """
+    compiler: Any = getattr(kernel, "_compiler", None)
+    has_all = all(hasattr(kernel, name) for name in ("_compiling_counter", *_CALL_METHODS))
+    if not has_all or not hasattr(compiler, "compile"):
+        warn_of_fallback("numba.core.dispatcher.Dispatcher._compiler")
+        return
+
+    @functools.cache
+    def callee() -> Any:
+        made = make_callee()
+        made._compiling_counter = kernel._compiling_counter  # by which Numba recognises recursion
+        return made
+
+    def ask(name: str, original: Method, *arguments: Any) -> Any:
+        method = getattr(callee(), name) if _is_active.is_set() else original
+        return method(*arguments)
+
+    compiler.compile = functools.partial(_compile, compiler.compile)
+    if not inspect.isgeneratorfunction(kernel.py_func):  # a caller may hand a generator on to Python
+        for name in _CALL_METHODS:
+            setattr(kernel, name, functools.partial(ask, name, getattr(kernel, name)))
+
+
+def _compile(original: Method, *signature: Any) -> Any:
+    if _is_active.is_set() or not all(map(has_internal, REPLACEMENTS)):
+        return original(*signature)
+    linking.numba_core("registry").cpu_target.target_context.refresh()  # it builds the runtime, for all code
+    # The replacements also use attributes and arguments, of which only an attempt shows that they exist.
+    changed = (
+        AttributeError,
+        ImportError,
+        LookupError,
+        TypeError,
+        linking.numba_core("errors").LoweringError,
+    )
+    with contextlib.suppress(*changed), _replaced():
+        return original(*signature)
+    result = original(*signature)  # raises again if the fault is the kernel's
+    warn_of_fallback("numba.core.compiler")
+    return result
+
+
+@contextlib.contextmanager
+def _replaced() -> Iterator[None]:
+    with contextlib.ExitStack() as undo:
+        _is_active.set()
+        undo.callback(_is_active.clear)
+        undo.callback(lowering.forget)
+        for path, new in REPLACEMENTS.items():
+            parent, _, name = path.rpartition(".")
+            owner = pkgutil.resolve_name(parent)
+            original = getattr(owner, name)
+            undo.callback(setattr, owner, name, original)
+            setattr(owner, name, _bind(new, original))
+        yield
+
+
+def _bind(new: Method, original: Method) -> Method:
+    """Return a function, since a ``partial`` in a class would not get ``self``."""
+    return lambda *arguments, **named: new(original, *arguments, **named)

@@ -1,0 +1,143 @@
+"""Kernels that are compiled with the shortcuts do what plain Numba makes of them."""
+
+import pkgutil
+import sys
+
+import numba
+import numpy as np
+import pytest
+
+from tokenmill import internals
+from tokenmill.native import linking, shortcuts
+
+pytestmark = pytest.mark.not_quick
+
+
+def quick(function, **options):
+    kernel = numba.njit(**options)(function)
+    shortcuts.take_shortcuts(kernel, lambda: numba.njit(no_cpython_wrapper=True, **options)(function))
+    return kernel
+
+
+@pytest.fixture(autouse=True)
+def verdicts(monkeypatch):
+    """Fail a test that passes only by the fallback."""
+    found = {}
+    monkeypatch.setattr(internals, "_verdicts", found)
+    yield found
+    assert all(found.values())
+
+
+def builtins(a, b):
+    return min(a, b), max(a, b), min(a, 3), int(a), int(b), ord("é"), a in (b, b), a in (-1, 200)
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        (np.int8(-1), np.uint8(255)),
+        (np.uint8(200), np.uint64(2**63 + 1)),
+        (np.int64(2**62 + 1), np.uint64(2**62)),
+        (True, -1.5),
+    ],
+)
+def test_builtins_have_the_values_and_types_of_numba(values):
+    ours, plain = quick(builtins), numba.njit(builtins)
+    assert ours(*values) == plain(*values)
+    assert ours.nopython_signatures == plain.nopython_signatures
+
+
+def indexing(table, row):
+    table[row, -1] = 2.5
+    table[np.uint8(0), np.int8(-2)] += table[1][np.uint64(1)]
+    return table[-1, row]
+
+
+@pytest.mark.parametrize("view", [np.asarray, np.transpose, lambda table: table[::-1, ::2]])
+def test_items_are_those_of_numpy(view):
+    ours, plain = (view(np.arange(24, dtype=np.int32).reshape(4, 6)) for _ in range(2))
+    assert quick(indexing, _nrt=False)(ours, -2) == indexing(plain, -2)
+    assert ours.tolist() == plain.tolist()
+
+
+def test_bounds_are_checked_on_request():
+    with pytest.raises(IndexError):
+        quick(lambda values: values[3], boundscheck=True)(np.zeros(3))
+
+
+def test_only_the_outer_kernel_becomes_machine_code(monkeypatch):
+    inner = quick(lambda size: np.zeros(size, np.int16))
+    outer = quick(lambda size: len(inner(size)))
+    outer.targetctx.refresh()
+    emitted = []
+    library = numba.core.codegen.JITCodeLibrary
+    emit = library._finalize_specific
+    monkeypatch.setattr(library, "_finalize_specific", lambda self: (emitted.append(self), emit(self)))
+    assert outer(3) == 3
+    assert len(emitted) == 1
+    assert numba.njit(lambda size: inner(size)[0] + np.zeros(size, np.int16)[0])(2) == 0
+    assert inner(2).tolist() == [0, 0]
+
+
+def test_references_are_released():
+    inner = quick(lambda pair, first: pair[0][1:] if first else pair[1][:1])
+    outer = quick(lambda values: len(inner((values, values), len(values) > 2)))
+    values = np.zeros(4)
+    outer.compile((numba.typeof(values),))
+    before = sys.getrefcount(values)
+    assert outer(values) == 3
+    assert sys.getrefcount(values) == before
+
+
+def test_callees_recur_yield_print_and_raise(capsys):
+    @quick
+    def factorial(number):
+        if number < 0:
+            raise ValueError("negative", number)
+        return 1 if number < 2 else number * factorial(number - 1)
+
+    @quick
+    def both(values):
+        yield factorial(values[0])
+        yield factorial(values[1])
+
+    show = quick(lambda values: print(values))  # noqa: PLW0108 - Numba compiles no builtin
+
+    @quick
+    def outer(values):
+        show(values)
+        return both(values)
+
+    assert list(outer(np.array([3, 4]))) == [6, 24]
+    assert capsys.readouterr().out == "[3 4]\n"
+    assert factorial(5) == 120
+    with pytest.raises(ValueError, match="'negative', -3"):
+        list(outer(np.array([-3, 4])))
+
+
+def test_reordered_sums_are_rounded_as_by_numba():
+    def squares(values):
+        total = np.float32(0)
+        for index in range(len(values)):
+            total += values[index] * values[index]
+        return total
+
+    values = np.random.default_rng(0).random(1001, np.float32)
+    inner = quick(squares, fastmath=True)
+    assert quick(lambda given: -inner(given))(values) == -numba.njit(fastmath=True)(squares)(values)
+
+
+def test_numba_is_restored_after_an_error():
+    before = list(map(pkgutil.resolve_name, shortcuts.REPLACEMENTS))
+    with pytest.raises(numba.TypingError, match="no_such_thing"):
+        quick(lambda value: value.no_such_thing)(1)
+    assert list(map(pkgutil.resolve_name, shortcuts.REPLACEMENTS)) == before
+
+
+@pytest.mark.parametrize("name", ["no_such_thing", "codegen.CPUCodeLibrary.finalize"])
+def test_a_changed_numba_compiles_plainly_with_a_warning(name, monkeypatch, verdicts, caplog):
+    monkeypatch.setitem(shortcuts.REPLACEMENTS, f"numba.core.{name}", linking.add_callee)  # other arguments
+    inner = quick(lambda value: min(value, 2.5))
+    assert quick(lambda value: inner(value) * 2)(7) == 5
+    assert caplog.text.count("is missing or has changed") == 1
+    verdicts.clear()
