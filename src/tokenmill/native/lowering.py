@@ -99,11 +99,6 @@ def send_event(original: Method, kind: str, *details: Any, **named: Any) -> None
         original(kind, *details, **named)
 
 
-def choose_colours(_original: Method) -> Any:
-    """Leave messages plain; for colours, Numba sets up the terminal at each error that it then catches."""
-    return _NoColours()
-
-
-class _NoColours:
-    def __getattr__(self, _style: str) -> Method:
-        return str
+def leave_plain(_original: Method, message: object) -> str:
+    """Leave a message plain; for colours, Numba sets up the terminal at each error that it then catches."""
+    return str(message)

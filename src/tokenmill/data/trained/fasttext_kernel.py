@@ -273,7 +273,9 @@ def scaled_row(rows: FastTextMatrix, row: int, dim: int) -> Longs:
     row_sum = np.zeros(dim, np.float32)
     if row >= 0:
         _add_rows(rows, np.full(1, row, np.int64), 1, row_sum)
-    scaled: Longs = np.rint(row_sum * SCALE).astype(np.int64)
+    scaled = np.empty(dim, np.int64)
+    for column in range(dim):
+        scaled[column] = np.int64(np.rint(row_sum[column] * SCALE))
     return scaled
 
 

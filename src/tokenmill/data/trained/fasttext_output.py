@@ -35,22 +35,41 @@ def _dot(rows: Floats, row: int, mean: Doubles) -> float:
 
 
 @compiled
+def _softmax(rows: Floats, mean: Doubles) -> tuple[Doubles, int]:
+    """Return the scores and the first best label, by loops: array expressions take seconds to compile."""
+    if len(rows) == 0:
+        raise ValueError("the fastText model has no labels")
+    scores = np.empty(len(rows), np.float64)
+    highest = -np.inf
+    for label in range(len(scores)):
+        scores[label] = _dot(rows, label, mean)
+        highest = max(highest, scores[label])
+    total = 0.0
+    for label in range(len(scores)):
+        scores[label] = np.exp(scores[label] - highest)
+        total += scores[label]
+    best = 0
+    for label in range(len(scores)):
+        scores[label] = scores[label] / total + _EPSILON
+        if scores[label] > scores[best]:
+            best = label
+    return scores, best
+
+
+@compiled
 def label_scores(output: FastTextOutput, mean: Doubles) -> Doubles:
     """Probability of each label, with fastText's epsilon added, for a text's vector ``mean`` [dim]."""
     if len(output.left) == 0:
-        values = np.empty(len(output.rows), np.float64)
-        for label in range(len(values)):
-            values[label] = _dot(output.rows, label, mean)
-        values = np.exp(values - values.max())
-        scores: Doubles = values / values.sum() + _EPSILON
-        return scores
+        return _softmax(output.rows, mean)[0]
     num_labels = (len(output.left) + 1) // 2
     logs = np.zeros(len(output.left), np.float64)
     for node in range(len(output.left) - 1, num_labels - 1, -1):  # children come before their parents
         right = 1.0 / (1.0 + np.exp(-_dot(output.rows, node - num_labels, mean)))
         logs[output.left[node]] = logs[node] + np.log(1.0 - right + _EPSILON)
         logs[output.right[node]] = logs[node] + np.log(right + _EPSILON)
-    leaves: Doubles = np.exp(logs[:num_labels])
+    leaves = np.empty(num_labels, np.float64)
+    for label in range(num_labels):
+        leaves[label] = np.exp(logs[label])
     return leaves
 
 
@@ -58,8 +77,7 @@ def label_scores(output: FastTextOutput, mean: Doubles) -> Doubles:
 def best_label(output: FastTextOutput, mean: Doubles) -> tuple[int, float]:
     """Index and score of the best label for a text's vector ``mean`` [dim]."""
     if len(output.left) == 0:
-        scores = label_scores(output, mean)
-        label = int(scores.argmax())
+        scores, label = _softmax(output.rows, mean)
         return label, float(scores[label])
     num_labels = (len(output.left) + 1) // 2
     nodes, logs = np.empty(len(output.left), np.int64), np.empty(len(output.left), np.float64)

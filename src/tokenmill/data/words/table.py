@@ -40,6 +40,7 @@ from tokenmill.data.words.hashes import (
 from tokenmill.data.words.rules import MAX_CHUNK_BYTES
 from tokenmill.data.words.splitting import cut, join
 from tokenmill.native import compiled, compiled_lean
+from tokenmill.native.arrays import copy_into
 
 __all__ = [
     "ENGLISH",
@@ -150,18 +151,30 @@ def scan(
         if end == pos:
             return slots[:count], deferred[:num_deferred]
         if count + 1 >= len(slots):
-            slots = np.concatenate((slots, np.empty(len(slots), np.int32)))
+            more_slots = np.empty(2 * len(slots), np.int32)
+            copy_into(more_slots, slots)
+            slots = more_slots
         slot = _analyse(data[pos:end], key, table, characters, scratch, mode)
         if slot == FULL:
-            return slots[:0], np.full((1, 3), FULL, np.int64)
+            deferred[0, 0] = deferred[0, 1] = deferred[0, 2] = FULL
+            return slots[:0], deferred[:1]
         if slot < 0:
             if num_deferred == len(deferred):
-                deferred = np.concatenate((deferred, np.empty_like(deferred)))
+                deferred = _double_rows(deferred)
             deferred[num_deferred, 0], deferred[num_deferred, 1], deferred[num_deferred, 2] = count, pos, end
             num_deferred += 1
         slots[count] = slot
         count += 1
         pos = end
+
+
+@compiled
+def _double_rows(rows: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
+    """Return a copy with room for as many rows again; ``np.concatenate`` is slow to compile."""
+    more = np.empty((2 * len(rows), rows.shape[1]), np.int64)
+    for index in range(len(rows)):
+        copy_into(more[index], rows[index])
+    return more
 
 
 @compiled_lean
@@ -391,7 +404,9 @@ def normals_of(data: Bytes, folded: Ints, kinds: Bytes) -> tuple[Hashes, bool]:
     hashes, count = np.empty(len(data) // 2 + 2, np.uint64), 0
     pos, size, last = np.uint64(0), np.uint64(len(data)), np.uint64(0)
     value, in_word = SEED, False
-    plain = np.where(kinds[:128] == 0, folded[:128], np.int32(SEPARATOR))
+    plain = np.empty(128, np.int32)
+    for letter in range(len(plain)):
+        plain[letter] = SEPARATOR if kinds[letter] else folded[letter]
     while pos < size:
         byte, end = data[pos], min(last, size - ONE)
         while pos < end and byte < 0x80 and plain[byte] >= 0:  # most characters

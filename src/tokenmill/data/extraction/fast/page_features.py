@@ -66,7 +66,12 @@ def _add_features(page: ScannedPage, features: Floats, phrases: Names, bits: npt
             sums[page.elements[element]["parent"], column] += sums[element, column]
     _share_features(page, features, sums, np.empty((count, _NUM_SHARES), np.float32), bits)
     _phrase_features(page, features, phrases)
-    groups = np.flatnonzero(sums[:, _COUNT] > 1)
+    groups = np.empty(count, np.int64)
+    num_groups = 0
+    for element in range(count):  # np.flatnonzero is slow to compile
+        groups[num_groups] = element
+        num_groups += sums[element, _COUNT] > 1
+    groups = groups[:num_groups]
     keys = np.empty(len(groups), np.int64)
     for index, element in enumerate(groups):
         keys[index] = (page.elements[element]["style"] * 131 + page.elements[element]["parent"]) & HASH_MASK
