@@ -24,6 +24,8 @@ from tokenmill import system
 __all__ = ["ForkingCache", "on_first_compile"]
 
 _LOCK = "compiling.lock"
+_OBJECTS_PER_COLLECTION = 500_000
+"""Most objects of the compiler live until its kernel is done, so frequent collections would find nothing."""
 _is_child = threading.Event()
 """Set in a process that was started to compile."""
 _is_waiting = threading.Event()
@@ -41,6 +43,19 @@ def on_first_compile(listener: Callable[[], None]) -> Iterator[None]:
         yield
     finally:
         _listeners.remove(once)
+
+
+def on_unannounced_compile(listener: Callable[[], None]) -> contextlib.AbstractContextManager[None]:
+    """As ``on_first_compile``, unless an inner block has a listener of its own then."""
+    return on_first_compile(lambda: listener() if len(_listeners) == 1 else None)
+
+
+def wait_for_other(wait: Callable[[], None]) -> None:
+    """Wait for a kernel that another process compiles, with the same notices as for an own child."""
+    for listener in _listeners:
+        listener()
+    with _waiting():
+        wait()
 
 
 @contextlib.contextmanager
@@ -153,6 +168,7 @@ def start_child(work: Callable[[], object]) -> int:
         status = 1
         try:
             gc.freeze()
+            gc.set_threshold(_OBJECTS_PER_COLLECTION)
             _is_child.set()
             work()
             status = 0
