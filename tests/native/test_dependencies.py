@@ -9,7 +9,7 @@ import types
 import numba
 import pytest
 
-from tokenmill.native import dependencies, stale
+from tokenmill.native import cache, dependencies, shortcuts, stale
 
 HELPERS = """
 import collections, enum
@@ -112,6 +112,11 @@ def test_what_cannot_be_read_is_not_guessed(value):
 def test_the_fields_of_an_argument_count():
     first, second = (numba.typeof((collections.namedtuple("P", names)(1, 2), 0)) for names in ("a b", "b a"))
     assert dependencies.describe_type(first) != dependencies.describe_type(second)
+
+
+def test_all_sources_that_change_the_compiler_count():
+    modules = {each.__module__.rpartition(".")[2] for each in shortcuts.REPLACEMENTS.values()}
+    assert modules < set(cache._COMPILER_MODULES)
 
 
 def test_replaced_and_unused_files_are_removed(tmp_path):

@@ -41,7 +41,7 @@ GENERATING = "generating-on-cpu"
 SCORING = "scoring-on-one-core"
 NOT_CALLED = "not-called"
 """The section with the mere names of the kernels that no shipped recipe was seen to call."""
-_CHOOSING_OPTIONS = ("extractor", "only_html", "variant", "keep_structure", "keep_prose", "unit", "sparse")
+_CHOOSING_OPTIONS = ("extractor", "only_html", "variant", "keep_structure", "keep_prose", "sparse", "index")
 """Options by which a job or a block calls other kernels, the weightiest first."""
 _MAX_CHILDREN = 8
 """A child takes about 250 MB."""

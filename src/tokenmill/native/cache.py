@@ -31,7 +31,10 @@ from tokenmill.native.folders import PACKAGE, KernelFolders, kernel_folders
 __all__ = ["KernelFiles", "is_stored", "own_folders"]
 
 _FORMAT = "v2"
-_COMPILER = hash_text(Path(__file__).with_name("__init__.py").read_text(encoding="utf-8"))
+_COMPILER_MODULES = ("__init__", "shortcuts", "linking", "lowering", "operations")
+_COMPILER = hash_text(
+    "".join((PACKAGE / f"native/{name}.py").read_text("utf-8") for name in _COMPILER_MODULES)
+)
 """Digest of the source that decides how Numba compiles."""
 _SETTINGS = ("BOUNDSCHECK", "OPT", "LOOP_VECTORIZE", "SLP_VECTORIZE", "DEBUGINFO_DEFAULT", "USING_SVML")
 """Without these, NUMBA_BOUNDSCHECK=1 would load unchecked code, and leave slow code to later runs."""
