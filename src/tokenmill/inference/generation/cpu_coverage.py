@@ -1,4 +1,4 @@
-"""Which models the CPU decoder takes. A model that sets an option which no table here names falls back."""
+"""The models that the CPU decoder takes. One that sets an option which no table here names falls back."""
 
 from dataclasses import fields
 
@@ -42,7 +42,7 @@ REFUSED = {
 
 
 def find_obstacle(model: Transformer) -> str:
-    """Return why a model on a CPU falls back, as words that follow "the CPU decoder"; empty if it does not."""
+    """Return why a model on a CPU falls back, as words that follow "the CPU decoder"; else nothing."""
     is_whole = model.chunk.has_embedding and model.chunk.has_head
     if not is_whole or model.layout.tp.size > 1 or model.layout.pp.size > 1:
         return "does not take a model that is sharded over ranks"

@@ -96,7 +96,7 @@ class PageMemory:
     def of(self, layer: int, key: Tensor, value: Tensor, *, by_head: bool = False) -> tuple[Tensor, Tensor]:
         """Return the memory of a layer, [slots, KVH, D] each, for keys and values [T, KVH, D].
 
-        With ``by_head`` new memory keeps the slots of each head together, which a CPU then reads in long runs.
+        With ``by_head`` new memory keeps the slots of each head together, which a CPU reads in long runs.
         """
         if layer not in self._layers:
             made = [new.new_empty(self.num_slots, *new.shape[1:], dtype=self._dtype) for new in (key, value)]
@@ -139,7 +139,7 @@ class PageMemory:
     def read(self, layer: int, slots_bk: Tensor) -> tuple[Tensor, Tensor]:
         """Gather the keys and values [B, KVH, K, D] of a layer."""
         key, value = (
-            memory.index_select(0, slots_bk.flatten()).view(*slots_bk.shape, *memory.shape[1:])
+            _gather(memory, slots_bk.flatten()).view(*slots_bk.shape, *memory.shape[1:])
             for memory in self._layers[layer]
         )
         return key.to(self._read_dtype).transpose(1, 2), value.to(self._read_dtype).transpose(1, 2)
@@ -247,6 +247,13 @@ def depths(parents: Sequence[int]) -> list[int]:
     for parent in parents:
         result.append(result[parent] + 1)
     return result[1:]
+
+
+def _gather(memory: Tensor, slots_k: Tensor) -> Tensor:
+    """Return some slots [K, KVH, D]; torch selects quickly only from a contiguous tensor."""
+    if memory.is_contiguous():
+        return memory.index_select(0, slots_k)
+    return memory.transpose(0, 1).index_select(1, slots_k).transpose(0, 1)
 
 
 def _mask(part: PagedSpan, window: int, device: torch.device) -> Tensor | None:

@@ -40,7 +40,7 @@ def partial_bytes(width: int) -> int:
 def rotate_and_keep(step: StepCode, first: Value, end: Value, *, width: int, item_bytes: int) -> None:
     """Rotate and scale the queries of tokens in their place; store their rotated keys and their values.
 
-    ``turns`` has a row of cosines and one of sines for each token, of ``turn_bytes`` each. Queries take theirs
+    ``turns`` has a row of cosines and one of sines per token, of ``turn_bytes`` each. Queries take theirs
     from the offset ``query_turns`` on, and keys from ``key_turns``. There may be no ``new_keys``.
     """
     half = width // 2

@@ -120,7 +120,7 @@ class Program:
     def normalise(
         self, inputs: Tensor, weight: Tensor, eps: float, outputs: Tensor, bias: Tensor | None = None
     ) -> None:
-        """Add an RMS norm, or with a bias a LayerNorm, of every run of W numbers; weights are [W] or [runs, W]."""
+        """Add RMSNorm, or with a bias LayerNorm, of each run of W numbers; weights are [W] or [runs, W]."""
         width = weight.shape[-1]
         code = step_kernel(row_code.normalise, is_layer_norm=bias is not None)
         sizes = {

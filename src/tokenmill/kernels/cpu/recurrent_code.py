@@ -99,7 +99,7 @@ def scan(step: StepCode, first: Value, end: Value, *, key_dim: int, value_dim: i
 
 
 def _softplus(x: Value) -> Value:
-    """Return max(x, 0) + log(1 + p) with p = exp(-|x|); the logarithm is the series of 2 artanh(p / (2 + p))."""
+    """Return max(x, 0) + log(1 + p) with p = exp(-|x|), by the series of 2 artanh(p / (2 + p))."""
     power = (x.call("fabs") * -1.0).exp()
     ratio = power / (power + 2.0)
     return (ratio * ratio).polynomial([2 / n for n in range(1, 16, 2)]).times_plus(ratio, x.at_least(0.0))

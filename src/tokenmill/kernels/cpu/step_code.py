@@ -30,7 +30,7 @@ STEP = np.dtype(
 )
 """Addresses, sizes and strides in bytes; each kernel says what they mean to it."""
 TOKEN_FIELDS = ("bounds", "slots", "longest", "max_segments", "partials", "turns", "turn_bytes", "states")
-"""The integers that change from pass to pass. They lie at the address ``tokens`` of every step."""
+"""The integers that change from pass to pass. They are at the address ``tokens`` of every step."""
 _MIN_EXPONENT = -60.0
 """Lower exponents are raised to it: products with their powers would be subnormal, which is slow."""
 _ROUNDER = 1.5 * 2**23
