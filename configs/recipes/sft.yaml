@@ -19,7 +19,8 @@ inputs:
   conversations: null  # JSON lines, CSV or Parquet: rows with messages, or with prompt and completion; try sample://chat
   eval_data: []        # validation rows; without them, a share of the data is held out
 
-options: [lr, epochs, steps, batch-size, max-length, lora, lora-rank, qlora, chat-template, suite, report-to, seed]
+options: [lr, epochs, steps, batch-size, max-length, lora, lora-rank, qlora, chat-template, prompt-column,
+          completion-column, encoding, suite, report-to, seed]
 
 jobs:
   examples:

@@ -155,7 +155,7 @@ def test_malformed_rows_stop_the_job_unless_they_are_tolerated(small, tmp_path):
         tmp_path / "rows.jsonl", [*ROWS, {"ask": "1"}, {"prompt": "1", "completion": "2" * 3000}]
     )
     inputs = small["conversations"] | {"rows": rows}
-    with pytest.raises(InputError, match=r"(?s)its columns: ask.*1 no_column.*config.columns"):
+    with pytest.raises(InputError, match=r"(?s)its columns: ask.*1 no_column.*--prompt-column.*broken_share"):
         run_job("prepare", {}, tmp_path / "strict", **inputs)
     task = task_of(tmp_path / "lenient", inputs)
     task.job = replace(task.job, tolerance=Tolerance(broken_share=1))

@@ -152,7 +152,7 @@ def test_a_served_model_on_a_csv_with_one_refused_prompt(server, caplog):
     assert done.exit_code == 0, done.output
     printed = " ".join(done.stdout.split())
     assert "chats exact match 40 72.5 ± 7.1 1 refused of 40 answers" in printed  # 29 of 40
-    assert "word f1 89.2" in printed  # and 2/3 for each of the last ten
+    assert "word f1 40 89.2" in printed  # and 2/3 for each of the last ten
     assert "the endpoint refused 1 of 40 prompts" in printed
     assert "400 The prompt was filtered." in printed
     assert "1 of 41 rows are not scored (empty_answer)" in caplog.text + done.output
@@ -270,8 +270,9 @@ def test_a_checkpoint_continues_prompts_without_answers(server, trained_model):
         (["piqa"], {"judge": "number"}, "no task has a use"),
         (["task.yaml"], {}, "has no rows"),
         (["task.yaml", "numbers.jsonl"], {}, "--judge MODULE.FUNCTION"),
-        (["prompts.jsonl"], {}, "--columns"),
-        (["numbers.jsonl"], {}, "--columns"),
+        (["prompts.jsonl"], {}, "--completion-column"),
+        (["numbers.jsonl"], {}, "(?s)got: number.*--prompt-column"),
+        (["chats.csv"], {"prompt_column": "a", "columns": {"prompt": "b"}}, "two columns"),
     ],
 )
 def test_what_cannot_work_is_refused_before_any_request(server, tasks, options, message):
@@ -282,3 +283,15 @@ def test_what_cannot_work_is_refused_before_any_request(server, tasks, options, 
         evaluate(server, *tasks, **options)
     assert not server.requests
     assert not Path("runs").exists()
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "cp1252"])
+def test_unknown_columns_are_listed_and_named_as_for_sft(server, encoding):
+    Path("de.csv").write_text("Deutsch;Englisch\n" + "Fünf und zwei;Seven\n" * 3, encoding=encoding)
+    with pytest.raises(InputError, match=r"(?s)Deutsch, Englisch.*--prompt-column"):
+        evaluate(server, "de.csv", encoding=encoding)
+    options = {"encoding": encoding, "completion_column": "Englisch"}
+    with pytest.raises(InputError, match="no column Typo; its columns: Deutsch, Englisch\n"):
+        evaluate(server, "de.csv", prompt_column="Typo", **options)
+    rows = evaluate(server, "de.csv", prompt_column="Deutsch", **options).rows
+    assert [(row["value"], row["num_items"]) for row in rows] == [(1, 3), (1, 3)]

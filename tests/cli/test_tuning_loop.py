@@ -127,8 +127,40 @@ def test_the_prompt_of_the_training_reaches_chat_and_ollama_by_every_way(monkeyp
 
 def test_bad_rows_are_found_before_the_import():
     Path("rows.jsonl").write_text('{"ask": "a", "reply": "b"}\n')
-    assert "jobs.examples.config.columns" in tune("bad", code=1)
+    assert "--prompt-column NAME" in tune("bad", code=1)
     assert not Path("runs/bad").exists()
+
+
+def test_a_plan_finds_the_wrong_column_or_encoding_that_a_run_refuses():
+    Path("de.csv").write_text("Deutsch;Englisch\n" + "Die Größe ändern;resize\n" * 9, encoding="cp1252")
+    words = ["sft", "--model", "published", "--data", "de.csv", "--chat-template", "plain"]
+    words += ["--completion-column", "Englisch", "--prompt-column"]
+    assert "--encoding cp125" in invoke("plan", *words, "Deutsch", "--check", code=1)
+    invoke("plan", *words, "Deutsch", "--encoding", "cp1252", "--check")
+    words += ["Typo", "--encoding", "cp1252"]
+    for printed in (invoke("run", *words, code=1), invoke("run", *words, "--dry-run")):
+        assert "no column Typo; its columns: Deutsch, Englisch" in printed
+        assert "completion," not in printed
+        assert "broken_share" not in printed
+
+
+@pytest.mark.not_quick
+def test_a_plan_checks_rows_after_the_import_and_a_verdict_knows_of_eval_data():
+    write_rows(Path("val.jsonl"), [{"prompt": str(n), "completion": "1"} for n in range(8)])
+    tune("sft", "eval_data=val.jsonl", "heldout_examples=8", "num_shown_answers=0")
+    assert "Add rows to the file of --eval-data" in Path("runs/sft/report.json").read_text()
+    printed = invoke("plan", "sft", *(f"--set={each}" for each in SETTINGS), "--prompt-column", "Typo")
+    assert "No checked row has the column Typo" in printed
+
+
+def test_the_planned_time_counts_the_template_and_the_validation():
+    def estimate(*settings):
+        options = [f"--set={each}" for each in (*SETTINGS, "num_steps=100000", *settings)]
+        printed = CliRunner().invoke(app, ["plan", "sft", "--json", *options]).stdout
+        return json.loads(printed)["summary"]["longest_seconds"]
+
+    validated = estimate("eval_data=rows.jsonl", "heldout_examples=40", "heldout_every_steps=1")
+    assert estimate("as_chat=false") < estimate() < validated
 
 
 def test_bad_validation_rows_are_found_before_the_import():

@@ -11,6 +11,8 @@ from typer.testing import CliRunner
 
 import tokenmill
 from tokenmill import config, recipes
+from tokenmill.api.flags import print_flag_values
+from tokenmill.api.options import Output
 from tokenmill.api.placement import PlacementOptions, load_placed_site
 from tokenmill.cli import app
 from tokenmill.editing.completion import complete
@@ -22,7 +24,7 @@ from tokenmill.recipes.given_inputs.prompt_column import use_prompt_column
 from tokenmill.recipes.keys.outline import RecipeOutline
 from tokenmill.recipes.keys.short import preview_overrides
 from tokenmill.recipes.keys.standard import ALL_OPTIONS, STANDARD_OPTIONS
-from tokenmill.recipes.loading import _TASKS, read_draft
+from tokenmill.recipes.loading import _TASKS, load_edition, read_draft
 
 GIB = 2**30
 CLUSTER = NodeFacts(cores_per_node=64, gpus_per_node=4)
@@ -621,3 +623,27 @@ def test_python_refuses_what_only_a_command_rewrites():
         tokenmill.plan("sft", "run", gres="gpu:a100:4")
     with pytest.raises(ConfigError, match="tokenmill run sft --lora"):
         tokenmill.plan("lora", "run", data="a")
+
+
+@pytest.mark.parametrize("recipe", ["sft", "dpo", "reward-model", "verifiable-rewards"])
+def test_eval_steps_is_exact_except_in_a_run_that_has_begun(recipe):
+    name, overrides = translate(f"{recipe} --eval-steps 10")
+
+    def find_points(edition, *changes):
+        loaded = load_edition(recipes.find_recipe(name), changes, edition, need_inputs=False)
+        return [job.config.get("heldout_points", 10) for job in loaded.jobs if job.kind.is_tuning]
+
+    assert find_points(6, *overrides) == [0]
+    assert find_points(5, *overrides) == find_points(6) == [10]
+    assert find_points(6, *overrides, f"jobs.{overrides[0].path[1]}.config.heldout_points=4") == [4]
+
+
+def test_sft_explains_columns_system_prompts_and_resources(capsys):
+    shown = invoke("run sft --help")
+    assert all(flag in shown for flag in ("--prompt-column", "--completion-column", "--encoding"))
+    with pytest.raises(ConfigError, match="a column named system"):
+        translate("sft --system Translate.")
+    print_flag_values(translate("sft --gpus 2 --mem 32G")[1], Output())
+    printed = capsys.readouterr().err
+    assert "gpus=1 per task" in printed
+    assert f"memory_bytes={16 * GIB} per task" in printed

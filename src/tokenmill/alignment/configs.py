@@ -139,7 +139,7 @@ class TuningConfig(ModelOptions):
     heldout_every_steps: int = 100
     """Most steps between two measurements; step 0 and the last step are always measured."""
     heldout_points: int = added(10)
-    """A short training is measured more often, about so many times; 0: only by ``heldout_every_steps``."""
+    """Measure a short training about so many times. Setting ``heldout_every_steps`` makes the default 0."""
     keep_best: bool = added(False)
     """The result has the weights of the best held-out measurement, not those of the last step."""
     early_stopping_patience: int = added(0)
@@ -206,10 +206,13 @@ class TuningConfig(ModelOptions):
         >>> [step for step in range(1, 26) if TuningConfig().is_measured(step, 25)]
         [3, 6, 9, 12, 15, 18, 21, 24, 25]
         """
-        interval = self.heldout_every_steps
-        if self.heldout_points:
-            interval = min(interval, math.ceil(num_steps / self.heldout_points))
-        return step == num_steps or step % interval == 0
+        return step == num_steps or step % self.find_heldout_interval(num_steps) == 0
+
+    def find_heldout_interval(self, num_steps: int) -> int:
+        """Return the steps between two measurements of the held-out examples."""
+        if not self.heldout_points:
+            return self.heldout_every_steps
+        return min(self.heldout_every_steps, math.ceil(num_steps / self.heldout_points))
 
     @property
     def max_batch_size(self) -> int:

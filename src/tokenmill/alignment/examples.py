@@ -209,7 +209,8 @@ class Examples:
         kind: of the examples.
         max_tokens: limit of a prompt with an answer; 0 if a file does not record it.
         origin: of the held-out split, whose files are written last: ``files``, the names of those with the
-            rows, and each of ``PROMPT_SETTINGS`` that all training rows share. Earlier releases wrote none.
+            rows, each of ``PROMPT_SETTINGS`` that all training rows share, and ``has_eval_data`` if
+            validation rows were given. Earlier releases wrote none.
     """
 
     def __init__(
@@ -277,6 +278,8 @@ def _merge_origins(origins: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     if not origins or not all(origins):
         return {}
     merged: dict[str, Any] = {"files": sorted({name for each in origins for name in each["files"]})}
+    if any(each.get("has_eval_data") for each in origins):
+        merged["has_eval_data"] = True
     for name in PROMPT_SETTINGS:
         # None: a shard without training rows. A shard whose rows differ lacks the key.
         values = [each[name] for each in origins if each.get(name) is not None]

@@ -25,7 +25,7 @@ from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.tokens.chat.row_formats import Row, renamed
+from tokenmill.tokens.chat.row_formats import NAMES, Row, has_column, renamed, renaming
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.special import TEMPLATE_NAME, TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -63,8 +63,13 @@ CHATML_TEMPLATE = (
 _TEMPLATES = {"plain": PLAIN_TEMPLATE, "chatml": CHATML_TEMPLATE}
 _FILTERS = ("too_long", "equal_answers", "empty_answer", "undesirable", "unfinished_reasoning")
 """Reasons that published data have too; any other one counts against the job's tolerance."""
+_COLUMN_OPTIONS = {
+    "conversations": "--prompt-column NAME --completion-column NAME",
+    "prompts": "--prompt-column NAME",
+    "labelled": "--set 'jobs.JOB.config.columns={prompt: NAME, completion: NAME, label: NAME}'",
+    "preferences": "--set 'jobs.JOB.config.columns={prompt: NAME, chosen: NAME, rejected: NAME}'",
+}
 _FIXES = {
-    "no_column": "name the columns: --set 'jobs.JOB.config.columns={prompt: NAME, completion: NAME}'",
     "template_without_tools": "take a template with tools: --set jobs.JOB.config.chat_template=chatml if the "
     "model has <|im_start|>, else plain",
 }
@@ -165,6 +170,20 @@ def try_rows(config: PrepareConfig, task: Task, tokenizer: Tokenizer) -> int:
     )
 
 
+def find_absent_columns(config: PrepareConfig, task: Task) -> list[str]:
+    """Return the columns that are named as prompt or completion, and that no row of the shard has."""
+    named = {usual: config.columns.get(usual, usual) for usual in ("prompt", "completion")}
+    # Recipes give usual names, such as question, only as a preference.
+    absent = [own for usual, own in named.items() if own not in NAMES[usual]]
+    pieces = (*task.inputs("rows"), *task.inputs("heldout_rows"))
+    for _, row in read_chat_rows(pieces, config.reader, config.columns, Account()):
+        with contextlib.suppress(RowError):  # the job reports malformed rows
+            absent = [name for name in absent if not has_column(row, name)]
+        if not absent:
+            break
+    return absent
+
+
 def write_tokenizer(task: Task, tokenizer: Tokenizer) -> None:
     """Write the port ``tokenizer``, where ``tokenmill chat RUN`` finds it."""
     for name, data in {TOKENIZER_NAME: tokenizer.data, **tokenizer.companions()}.items():
@@ -206,6 +225,8 @@ def _examples(
     pieces = task.inputs("rows") if config.all_splits else _training_pieces(task)
     origin["files"] = sorted({piece.name for piece in pieces if not paths.is_description(piece.name)})
     heldout = _heldout_pieces(task)
+    if heldout:
+        origin["has_eval_data"] = True
     yield from _encode_rows(config, task, tokenizer, pieces, origin, _hash_heldout_rows(config, heldout))
     if heldout and task.shard.index == 0:
         config = replace(config, heldout_share=1.0, heldout_column="")
@@ -252,10 +273,10 @@ def _encode_rows(
             _note_limit(config, task)
             break
         try:
-            row = renamed(published, config.columns)
-            encoder.prompt_settings = {"system_prompt": "", "chat_template_kwargs": {}}
-            found = encode(row)
-            digest = _hash_row(config, row)
+            with renaming(published, config.columns) as row:
+                encoder.prompt_settings = {"system_prompt": "", "chat_template_kwargs": {}}
+                found = encode(row)
+                digest = _hash_row(config, row)
         except RowError as error:
             reason, detail = error.args
             counts[reason] += 1
@@ -277,7 +298,7 @@ def _encode_rows(
         if notes:
             task.report.bars(title, unit="rows", rows=notes.most_common(_MAX_NAMES), by_value=True)
             task.log.warning("%s: %s", title, "; ".join(name for name, _ in notes.most_common(_MAX_NAMES)))
-    _report(task, counts, firsts)
+    _report(task, config.kind, counts, firsts)
 
 
 def _find_heldout_key(config: PrepareConfig, row: Row) -> str:
@@ -360,7 +381,7 @@ def _show(task: Task, examples: list[Example], kind: Kind, tokenizer: Tokenizer)
         task.report.texts("Examples as the model sees them, learned tokens within ⟦ ⟧", items=items)
 
 
-def _report(task: Task, counts: Counter[str], firsts: Mapping[str, str]) -> None:
+def _report(task: Task, kind: Kind, counts: Counter[str], firsts: Mapping[str, str]) -> None:
     """Count dropped rows, and refuse a shard with too many malformed ones."""
     for reason, first in firsts.items():
         task.counters.add(f"rows_dropped/{reason}", counts[reason])
@@ -370,13 +391,17 @@ def _report(task: Task, counts: Counter[str], firsts: Mapping[str, str]) -> None
     share = task.job.tolerance.broken_share
     if malformed.total() > share * counts.total():
         [(reason, count)] = malformed.most_common(1)
+        fix = _FIXES.get(reason, "fix them")
+        if reason == "no_column":
+            fix = f"name the columns: {_COLUMN_OPTIONS[kind]}"
+        if counts["kept"] or task.num_shards > 1:  # otherwise no row would be left
+            fix += "; or continue without these rows: --set jobs.JOB.tolerance.broken_share=1"
         raise InputError(
             "too many rows are malformed",
             where=firsts[reason],
             expected=f"at most {share:.3g} of {counts.total():,} rows",
             got=f"{malformed.total():,}, of them {count:,} {reason}",
-            fix=f"{_FIXES.get(reason, 'fix them')}; or continue without these rows: "
-            "--set jobs.JOB.tolerance.broken_share=1",
+            fix=fix,
         )
 
 

@@ -41,6 +41,8 @@ class EvaluateKeywords(DriverKeywords, total=False):
 
     tasks: PathLike | Sequence[PathLike]
     judge: str
+    prompt_column: str
+    completion_column: str
     columns: Mapping[str, str]
     encoding: str
     sheet: str

@@ -87,12 +87,11 @@ class BenchmarkOptions:
             "NAME",
         ),
     ] = ""
-    columns: Annotated[
-        str,
-        _option(
-            "--columns", "Name the columns of your rows, as in {prompt: task, completion: result}.", "JSON"
-        ),
+    prompt_column: Annotated[str, _option("--prompt-column", "Read prompts from this column.", "NAME")] = ""
+    completion_column: Annotated[
+        str, _option("--completion-column", "Read answers from this column.", "NAME")
     ] = ""
+    columns: Annotated[str, _option("--columns", "Name other columns, as in {answer: result}.", "JSON")] = ""
     encoding: Annotated[
         str, _option("--encoding", "Read your rows in this encoding, such as cp1252.", "NAME")
     ] = ""
@@ -180,8 +179,21 @@ class BenchmarkOptions:
         text = self.chat_template_kwargs
         variables = parse_yaml(text, "--chat-template-kwargs").mapping if text else None
         suite = self.suite or ("" if tasks else DEFAULT)
-        columns = parse_yaml(self.columns, "--columns").mapping if self.columns else None
-        return asdict(self) | lists | {"suite": suite, "chat_template_kwargs": variables, "columns": columns}
+        values = asdict(self) | lists | {"suite": suite, "chat_template_kwargs": variables}
+        del values["prompt_column"], values["completion_column"]
+        return values | {"columns": self._merge_columns() or None}
+
+    def _merge_columns(self) -> dict[str, Any]:
+        columns = dict(parse_yaml(self.columns, "--columns").mapping) if self.columns else {}
+        for usual, own in (("prompt", self.prompt_column), ("completion", self.completion_column)):
+            if own and columns.setdefault(usual, own) != own:
+                raise ConfigError(
+                    f"two columns are named as the {usual}",
+                    where=f"--{usual}-column, --columns",
+                    got=f"{own} and {columns[usual]}",
+                    fix="keep one of them",
+                )
+        return columns
 
 
 @dataclass(frozen=True, kw_only=True)

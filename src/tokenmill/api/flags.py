@@ -100,6 +100,8 @@ def print_flag_values(overrides: Sequence[config.Override], output: Output) -> N
                 continue
             job, path = (keys[1], keys[3:] or keys[2:]) if keys[0] == "jobs" else ("recipe", keys)
             text = "on" if value == {} else config.format_value(value, override.key)
+            if keys[2:3] == ("resources",) and keys[-1] in ("gpus", "cpus", "memory_bytes"):
+                text += " per task"  # the flags count per node, or in all
             jobs.setdefault(str(job), []).append(f"{'.'.join(map(str, path))}={text}")
     groups: dict[str, list[str]] = {}
     for job, values in jobs.items():

@@ -23,6 +23,7 @@ from tokenmill.api.estimates import (
 from tokenmill.api.options import Output, print_warning
 from tokenmill.api.placement import PlacementOptions, site_of
 from tokenmill.api.tracking import with_tracking
+from tokenmill.api.tuning.row_checks import find_row_stops
 from tokenmill.api.used_weights import print_commits
 from tokenmill.errors import MissingExtraError
 from tokenmill.executors.adapter import ExecutorAdapter
@@ -171,7 +172,8 @@ def show_plan(
     limits = _list_limits(executor, slowdowns, shortages)
     estimates = estimate_imports(recipe, skipped) | predicted
     summary = summarize_plan(recipe, previews, estimates, executor, storage.absolute(run_dir))
-    stops = (*summary.stops, *_find_other_stops(recipe, run_dir, executor, shortages))
+    of_rows = [] if summary.is_refused else find_row_stops(recipe, run_dir, view.warn)
+    stops = (*summary.stops, *of_rows, *_find_other_stops(recipe, run_dir, executor, shortages))
     summary = replace(summary, stops=stops, warnings=(*summary.warnings, *view.take_warnings(), *slowdowns))
     refusal = find_partner_refusal(to_do, executor)
     if refusal and not summary.is_refused:

@@ -16,9 +16,12 @@ from tokenmill import storage
 from tokenmill.recipes.draft import RecipeDraft, is_shipped, paths_of
 from tokenmill.recipes.keys.block_defaults import find_new_defaults
 from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.jobs.kinds import JobKind
 from tokenmill.run_folder.record.fields import EDITION
 
 __all__ = ["EDITION", "file_of_edition", "has_new_defaults", "write_new_defaults"]
+
+_EXACT_INTERVAL_EDITION = 6
 
 
 def file_of_edition(url: str, edition: int) -> str:
@@ -43,6 +46,8 @@ def write_new_defaults(draft: RecipeDraft) -> RecipeDraft:
             source = draft.inputs_of(name).get(str(config.get("documents_input", "documents")))
             if len(paths_of(draft.inputs.get(str(source)))) > 1:
                 config = {"sources_as_listed": True, **config}
+        if "heldout_every_steps" in config and _has_exact_interval(draft, name):
+            config = {"heldout_points": 0, **config}
         draft = draft.with_job(name, {**job, "config": config})
     return draft
 
@@ -51,7 +56,19 @@ def has_new_defaults(recipe: Recipe) -> bool:
     """Return whether ``write_new_defaults`` or a budget's new estimate may have changed a recipe."""
     if recipe.budget:
         return True
-    return any("sources_as_listed" in job.config or _find_versioned(job.config) for job in recipe.jobs)
+    return any(
+        "sources_as_listed" in job.config
+        or job.config.get("heldout_points") == 0
+        or _find_versioned(job.config)
+        for job in recipe.jobs
+    )
+
+
+def _has_exact_interval(draft: RecipeDraft, job: str) -> bool:
+    """Return whether a job is a fine-tuning that keeps a written validation interval even if it is short."""
+    role = draft.role_of(job)
+    is_tuning = JobKind(role=role).is_tuning and draft.is_built_in_for(job, role)
+    return is_tuning and (draft.edition or EDITION) >= _EXACT_INTERVAL_EDITION
 
 
 def _find_versioned(config: Mapping[str, Any]) -> list[Mapping[str, Any]]:

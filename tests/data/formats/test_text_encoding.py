@@ -67,7 +67,7 @@ def test_an_older_encoding_is_named_or_refused(
     account = Account()
     list(read_documents(pieces[:1], None, account))
     with pytest.raises(
-        FormatError, match=rf"not UTF-8[\s\S]*{encoding}[\s\S]*jobs.read.config.reader.encoding"
+        FormatError, match=rf"not UTF-8[\s\S]*{encoding}[\s\S]*--encoding .*jobs.read.config.reader.encoding"
     ):
         account.check(Job(name="read", entry="a.b"))
 

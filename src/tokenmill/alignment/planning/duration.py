@@ -1,5 +1,7 @@
 """The wall time of a job on stored answers, from the size of the files with its rows."""
 
+import math
+
 from tokenmill import storage
 from tokenmill.alignment.configs import ModelOptions, OfflineConfig, TuningConfig
 from tokenmill.alignment.planning.memory import Setup
@@ -13,6 +15,10 @@ __all__ = ["estimate_duration"]
 
 _ROW_TOKENS = 400.0
 """Assumed for formats whose rows are not lines. It affects the steps of an epoch, not its tokens."""
+_TEMPLATE_TOKENS = 25
+"""Added to each row by a chat template, which often brings a system prompt; short rows are mostly this."""
+_NUM_VERDICT_PASSES = 3
+"""The held-out rows are also scored at step 0, and twice with swapped questions."""
 _SAMPLE_BYTES = 1_000_000
 _PASS_SHARE = 1 / 3
 """The forward pass, the gradients of the activations and those of the weights each take this of a step."""
@@ -27,11 +33,13 @@ def estimate_duration(config: ModelOptions, setup: Setup, request: EstimateReque
     urls = list(preparer.inputs["rows"].files().values())
     if not (stored := estimate_file_tokens(urls)):
         return None
-    num_tokens: float = min(stored, preparer.option("max_total_tokens", 0) or stored)
-    row_tokens = _estimate_row_tokens(urls[0])
+    text_tokens = _estimate_row_tokens(urls[0])
+    row_tokens = text_tokens + (_TEMPLATE_TOKENS if preparer.option("as_chat", True) else 0)
+    num_tokens = min(stored * row_tokens / text_tokens, preparer.option("max_total_tokens", 0) or math.inf)
     model = setup.sizes["checkpoint"]
     share = _PASS_SHARE
     num_steps = 0
+    num_scored = 0.0
     if isinstance(config, TuningConfig):
         num_rows = max(1, round(num_tokens / row_tokens))
         if isinstance(config, OfflineConfig):
@@ -40,8 +48,11 @@ def estimate_duration(config: ModelOptions, setup: Setup, request: EstimateReque
         num_steps = chosen.steps_for(num_rows)
         num_tokens = num_steps * chosen.batch_size * row_tokens
         share = 1 - _PASS_SHARE if config.lora else 1.0
+        num_passes = math.ceil(num_steps / chosen.find_heldout_interval(num_steps)) + _NUM_VERDICT_PASSES
+        num_scored = num_passes * min(config.heldout_examples, _estimate_heldout_rows(preparer, num_rows))
     per_token = model.flops_per_token(min(setup.text_tokens, round(row_tokens)), is_causal=True)
-    seconds = share * num_tokens * per_token / (rate * request.num_tasks)
+    flops = (share * num_tokens + _PASS_SHARE * num_scored * row_tokens) * per_token
+    seconds = flops / (rate * request.num_tasks)
     return Duration(seconds=seconds, num_threads=config.num_threads, num_steps=num_steps)
 
 
@@ -52,8 +63,15 @@ def _find_preparer(origin: InputOrigin | None) -> InputOrigin | None:
     return origin if origin is not None and origin.role.name == "examples" else None
 
 
+def _estimate_heldout_rows(preparer: InputOrigin, num_rows: int) -> float:
+    given = preparer.inputs.get("heldout_rows")
+    urls = list(given.files().values()) if given else []
+    num_given = (estimate_file_tokens(urls) or 0) / _estimate_row_tokens(urls[0]) if urls else 0
+    return num_given + num_rows * float(preparer.option("heldout_share", 0.0))
+
+
 def _estimate_row_tokens(url: str) -> float:
-    """Return the mean tokens of a file's first rows; JSON's keys stand in for the chat template's tokens."""
+    """Return the mean tokens of a file's first rows, without those of a chat template."""
     if not url.lower().endswith((".jsonl", ".ndjson", ".csv", ".tsv")):
         return _ROW_TOKENS
     try:

@@ -131,6 +131,7 @@ class Assessor:
             final=self._probe(self._measurements.get(result_step)),
             num_train_rows=len(self._method.subject.train),
             num_heldout_rows=len(self._method.subject.heldout),
+            has_eval_data=self._method.subject.heldout.origin.get("has_eval_data", False),
         )
 
     def _probe(self, scores: Scores | None) -> Probes:

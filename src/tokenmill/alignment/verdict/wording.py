@@ -55,6 +55,8 @@ class TuningEvidence:
     final: Probes
     num_train_rows: int
     num_heldout_rows: int
+    has_eval_data: bool = False
+    """Whether the user gave the held-out rows."""
 
     def change(self, metric: str = "") -> Change | None:
         """Return the change on the held-out rows from step 0 to the result."""
@@ -119,6 +121,8 @@ def _advise_more_rows(evidence: TuningEvidence) -> str:
     wanted = min(evidence.num_heldout_rows, _ADVISED_ROWS)
     if measured and 2 * max(measured) <= wanted:
         return f"Measure more of them: --set jobs.{evidence.job}.config.heldout_examples={wanted}"
+    if evidence.has_eval_data:
+        return "Add rows to the file of --eval-data."
     expected = _ADVISED_SHARE * (evidence.num_train_rows + evidence.num_heldout_rows)
     if expected < 1.5 * max(MIN_QUESTIONS, evidence.num_heldout_rows):
         return "Add rows."

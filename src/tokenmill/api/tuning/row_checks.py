@@ -3,8 +3,9 @@
 import contextlib
 import logging
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from tokenmill import config, storage
 from tokenmill.api.options import print_warning
@@ -16,6 +17,9 @@ from tokenmill.run_folder.graph import Node, lay_out
 from tokenmill.run_folder.jobs.job import Job, Piece, Recipe, Shard, Task
 from tokenmill.run_folder.jobs.ports import role_of_entry
 from tokenmill.run_folder.ledger import input_files
+
+if TYPE_CHECKING:
+    from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__: list[str] = []
 
@@ -30,19 +34,60 @@ _SAMPLE_BROKEN_SHARE = 0.5
 
 def check_rows(recipe: Recipe, run_dir: str) -> None:
     """Raise the error that a job would have for its local rows, if it still waits for a model's import."""
+    for node, importer in _list_readers(recipe, run_dir):
+        if importer is None or has_manifest(importer.folder.url):
+            continue
+        with contextlib.suppress(MissingExtraError):  # a login node may lack the packages of the tasks
+            if tokenizer := _find_tokenizer(node, importer, run_dir):
+                _check_job(node, tokenizer, lambda text: print_warning(f"warning: {text}"))
+
+
+def find_row_stops(recipe: Recipe, run_dir: str, warn: Callable[[str], None]) -> list[str]:
+    """Return a line for each unfinished job that would refuse its local rows."""
+    stops = []
+    for node, importer in _list_readers(recipe, run_dir):
+        if has_manifest(node.folder.url):
+            continue
+        tokenizer = None
+        try:
+            if tokenizer := _find_tokenizer(node, importer, run_dir):
+                _check_job(node, tokenizer, warn)
+        except TokenmillError as error:
+            if tokenizer is None or isinstance(error, MissingExtraError):
+                warn(f"the rows of {node.job.name} are not checked: {error.what}")
+                continue
+            # The summary may cut the line, so the fix comes early.
+            parts = [error.what, error.where, error.fix, error.got and f"got {error.got}"]
+            stops.append("; ".join(filter(None, parts)))
+    return stops
+
+
+def _list_readers(recipe: Recipe, run_dir: str) -> Iterator[tuple[Node, Node | None]]:
+    """Yield each job that reads local rows, and the import that gives its tokenizer, if there is one."""
     if not any(map(_makes_examples, recipe.jobs)):
         return
-    run_url = storage.absolute(run_dir)
-    nodes = lay_out(recipe, run_url)
+    nodes = lay_out(recipe, storage.absolute(run_dir))
     for node in nodes.values():
-        importer = nodes.get(node.job.inputs.get("tokenizer", "").partition(".")[0])
-        if not _makes_examples(node.job) or importer is None or has_manifest(importer.folder.url):
-            continue
         paths = node.sources["rows"].paths if "rows" in node.sources else ()
-        is_import = role_of_entry(importer.job.entry).name == "import"
-        if is_import and paths and not any(map(needs_pin, paths)):
-            with contextlib.suppress(MissingExtraError):  # a login node may lack the packages of the tasks
-                _check_job(node, importer, run_url)
+        if _makes_examples(node.job) and paths and not any(map(needs_pin, paths)):
+            parent = nodes.get(node.job.inputs.get("tokenizer", "").partition(".")[0])
+            yield node, parent if parent and role_of_entry(parent.job.entry).name == "import" else None
+
+
+def _find_tokenizer(node: Node, importer: Node | None, run_dir: str) -> "Tokenizer | None":
+    """Return a job's tokenizer; None if another job has yet to make it, or it comes with remote weights."""
+    from tokenmill.models.stored import find_model, load_own_tokenizer  # deferred: few recipes get here
+    from tokenmill.tokens.files import load_tokenizer
+
+    run_url = storage.absolute(run_dir)
+    if importer and not has_manifest(importer.folder.url):
+        source = importer.sources["model"]
+        model = find_model({file.name: file.url for file in input_files(source, "model", run_url)})
+        return load_own_tokenizer(model) if model else None
+    source = node.sources["tokenizer"]
+    if not all(has_manifest(result.folder) for result in source.results):
+        return None
+    return load_tokenizer(input_files(source, "tokenizer", run_url))
 
 
 def _makes_examples(job: Job) -> bool:
@@ -50,20 +95,15 @@ def _makes_examples(job: Job) -> bool:
     return "rows" in job.inputs and job.kind.is_built_in_for("examples")
 
 
-def _check_job(node: Node, importer: Node, run_url: str) -> None:
+def _check_job(node: Node, tokenizer: "Tokenizer", warn: Callable[[str], None]) -> None:
     from tokenmill.alignment.prepare import (  # deferred: few recipes get here
         OVERLAP_COUNTER,
         OVERLAP_WARNING,
         PrepareConfig,
+        find_absent_columns,
         try_rows,
     )
-    from tokenmill.models.stored import find_model, load_own_tokenizer
 
-    source = importer.sources["model"]
-    model = find_model({file.name: file.url for file in input_files(source, "model", run_url)})
-    tokenizer = load_own_tokenizer(model) if model else None
-    if tokenizer is None:  # that of a GGUF file comes with its weights
-        return
     job = node.job
     options = config.build(PrepareConfig, job.config, f"jobs.{job.name}.config")
     files = input_files(node.sources["rows"], "rows")
@@ -82,12 +122,14 @@ def _check_job(node: Node, importer: Node, run_url: str) -> None:
         except TokenmillError as error:
             error.scope_fix(FixScope(job=job.name))
             raise
+    for name in find_absent_columns(options, task):
+        warn(f"No checked row has the column {name}, so a column with a usual name is read instead")
     if task.counters.values.get(OVERLAP_COUNTER):
-        print_warning(f"warning: {OVERLAP_WARNING}")
+        warn(OVERLAP_WARNING)
     if options.heldout_share and not (num_heldout or is_sample or "heldout_rows" in node.sources):
         share = max(_ADVISED_SHARE, min(2 * options.heldout_share, (1 + options.heldout_share) / 2))
-        print_warning(
-            "warning: No row is held out for validation, so nothing will show whether the training helps. "
+        warn(
+            "No row is held out for validation, so nothing will show whether the training helps. "
             f"Add rows, or hold out more of them: --validation-share {share:g}"
         )
 

@@ -174,12 +174,14 @@ class Account:
                 f"{setting}.tolerance.lost_files=true",
             )
         if self.other_encodings and job.tolerance.broken_share < 1:
+            guess = min(self.other_encodings.values())
             raise FormatError(
                 "texts that are not UTF-8",
                 where=where,
                 expected="UTF-8, UTF-16, UTF-32, or a named encoding",
                 got=_format_files({url: f"perhaps {name}" for url, name in self.other_encodings.items()}),
-                fix=f"{setting}.config.reader.encoding={min(self.other_encodings.values())}, if it is that",
+                fix=f"--encoding {guess}, if it is that; for this job alone: "
+                f"{setting}.config.reader.encoding={guess}",
             )
         broken = Counter(self.broken)
         if self.may_lack_text:

@@ -176,7 +176,9 @@ def board_of(results: Mapping[str, Mapping[str, Any]], config: LeaderboardConfig
     scores = {name: scores_of(result, config.metric) for name, result in results.items()}
     means = None if config.metric else scorecard.centered_means(results)
     counts = {
-        row.benchmark: row.num_items for row in scorecard.rows_of(results) if row.is_share and row.num_items
+        row.benchmark: row.num_items
+        for row in scorecard.list_primary_rows(results)
+        if row.is_share and row.num_items
     }
     return rank_models(scores, config, means, None if means else counts)
 

@@ -144,6 +144,14 @@ def rows_of(models: Models) -> list[ScorecardRow]:
     return [*rows, ScorecardRow(benchmark="mean", metric=metric, scores=means, counts={})]
 
 
+def list_primary_rows(models: Models) -> list[ScorecardRow]:
+    """Return ``rows_of`` without the further metrics of each benchmark."""
+    firsts: dict[str, ScorecardRow] = {}
+    for row in rows_of(models):
+        firsts.setdefault(row.benchmark, row)
+    return list(firsts.values())
+
+
 def find_row(result: Result, name: str) -> ScorecardRow:
     """Return the row of the primary metric of one model's task or group."""
     return next(_rows(name, {"": result}))
@@ -177,11 +185,12 @@ def _rows(name: str, models: Models) -> Iterator[ScorecardRow]:
     )
     scores = primary or {model: entry["metrics"].get(metric) for model, entry in entries.items()}
     chances = [task["random_baseline"] for task in tasks if "random_baseline" in task]
+    num_items = sum(task.get("num_items", task.get("num_texts", 0)) for task in tasks)
     yield ScorecardRow(
         benchmark=name,
         metric=metric,
         scores={model: _estimate(score) for model, score in scores.items() if score},
-        num_items=sum(task.get("num_items", task.get("num_texts", 0)) for task in tasks),
+        num_items=num_items,
         random_baseline=sum(chances) / len(chances) if chances else None,
         counts={model: text for model in entries if (text := _counts(models[model], name))},
         is_share=bool(primary) and metric != REWARD,
@@ -191,7 +200,14 @@ def _rows(name: str, models: Models) -> Iterator[ScorecardRow]:
     for key, label in labels.items():
         found = {model: entry["metrics"].get(key) for model, entry in entries.items()}
         further = {model: _estimate(score) for model, score in found.items() if score}
-        yield ScorecardRow(benchmark=name, metric=label, scores=further, counts={}, is_share=not is_text)
+        yield ScorecardRow(
+            benchmark=name,
+            metric=label,
+            scores=further,
+            num_items=None if key.isdecimal() else num_items,  # a context length has only some of the items
+            counts={},
+            is_share=not is_text,
+        )
 
 
 def _further_metrics(metrics: Mapping[str, Any]) -> dict[str, str]:
@@ -267,7 +283,7 @@ def _cell(row: ScorecardRow, model: str) -> str:
 def describe_extremes(models: Models) -> list[str]:
     """Return a note with the intervals of the scores of 0 and 100 %, which look certain, if any."""
     parts = []
-    for row in rows_of(models):
+    for row in list_primary_rows(models):
         for model, score in row.scores.items() if row.is_share else ():
             if ends := extreme_interval(score, row.num_items or 0):
                 label = f"{model}, {row.benchmark}" if len(models) > 1 else row.benchmark

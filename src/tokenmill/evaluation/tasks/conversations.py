@@ -22,7 +22,7 @@ from tokenmill.evaluation.tasks.items import REPLY, REWARD, Problem, check_item
 from tokenmill.run_folder.jobs.job import Piece, Tolerance
 from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.chat.parsing import final_answer
-from tokenmill.tokens.chat.row_formats import Content, PublishedRow, Row, RowError, renamed, row_errors
+from tokenmill.tokens.chat.row_formats import Content, PublishedRow, Row, RowError, renaming, row_errors
 
 __all__: list[str] = []
 
@@ -33,6 +33,7 @@ _METRICS = {REPLY: "exact_match", REWARD: REWARD}
 _VALUE_JUDGES = ("number", "boxed", "letter")
 _KNOWN_UNUSED = ("column answer", "column rejected", "column label", "column id")
 _SUFFIXES = re.compile(r"(\.\w+)?\.(gz|zstd?|bz2|xz|lz4)$|\.\w+$")
+_NAME_COLUMNS = "name the columns: --prompt-column NAME --completion-column NAME"
 _MAX_UNUSED_NAMES = 10
 _NUM_PROBED = 20
 """Rows that are read to detect the format of a file; its first ones may be malformed."""
@@ -78,6 +79,30 @@ def holds_conversations(piece: Piece, config: ConversationsConfig) -> bool:
     Raises:
         InputError: it is not clear which sheet of a workbook is meant.
     """
+    first = _probe_rows(piece, config)
+    if first is None:
+        return False
+    sources = [PublishedRow(row) for row in first]
+    has_prompts = any(one.name(name) for one in sources for name in ("messages", "prompt", "chosen"))
+    return has_prompts or bool(config.columns)
+
+
+def refuse_unknown_columns(piece: Piece, config: ConversationsConfig) -> None:
+    """Raise InputError if a file that holds no conversations has rows, and they are no items either."""
+    names = dict.fromkeys(name for row in _probe_rows(piece, config) or () for name in row)
+    if names:
+        raise InputError(
+            "the columns of a file are not known",
+            where=piece.name,
+            expected="messages, or prompt and completion",
+            got=", ".join(names),
+            fix=f"{_NAME_COLUMNS}; for the perplexity of documents: --text-column NAME; or name a file of "
+            "published rows after its benchmark, or define a task in YAML",
+        )
+
+
+def _probe_rows(piece: Piece, config: ConversationsConfig) -> list[Row] | None:
+    """Return the first rows of a file; None if it is damaged, or has prepared or multiple-choice items."""
     whole = dataclasses.replace(piece, start=0, end=piece.num_bytes)
     try:
         rows = read_chat_rows([whole], config.reader, config.columns, Account())
@@ -86,12 +111,10 @@ def holds_conversations(piece: Piece, config: ConversationsConfig) -> bool:
         if error.fix == SHEET_FIX:
             error.fill(SHEET_FIX, "--sheet NAME; in a job: conversations.reader.sheet")
             raise
-        return False  # the reader of items reports the damage
+        return None  # the reader of items reports the damage
     if any("choices" in row or {"task", "query"} <= row.keys() for row in first):
-        return False
-    sources = [PublishedRow(row) for row in first]
-    has_prompts = any(one.name(name) for one in sources for name in ("messages", "prompt", "chosen"))
-    return has_prompts or bool(config.columns)
+        return None
+    return first
 
 
 def read_conversations(piece: Piece, config: ConversationsConfig, warnings: list[str]) -> Iterator[Problem]:
@@ -112,8 +135,8 @@ def read_conversations(piece: Piece, config: ConversationsConfig, warnings: list
     account = Account(on_broken=lambda where, what: leave_out(where, "broken", what))
     for place, row in _read_rows(piece, config, account):
         try:
-            with row_errors():
-                problem, names = _build_problem(renamed(row, config.columns), config, task_name(piece), place)
+            with row_errors(), renaming(row, config.columns) as usual:
+                problem, names = _build_problem(usual, config, task_name(piece), place)
         except RowError as error:
             leave_out(place, *error.args)
             continue
@@ -159,8 +182,8 @@ def _check_counts(counts: Counter[str], firsts: Mapping[str, str], *, is_whole: 
             fix = "put the bare values into a column answer, or choose another --judge"
         if reason == "no_column":
             fix = (
-                "name the columns: --columns '{prompt: NAME, completion: NAME}'; or score rows without "
-                "answers by a reward function: --judge MODULE.FUNCTION; or define a task in YAML"
+                f"{_NAME_COLUMNS}; or score rows without answers by a reward function: "
+                "--judge MODULE.FUNCTION; or define a task in YAML"
             )
         raise InputError(
             "too many rows cannot be scored",

@@ -229,7 +229,7 @@ def _fix_of(error: Exception) -> str:
     return (
         "name a file of published rows after its benchmark, or set formats in the config; the definition of "
         "a custom benchmark goes to the input tasks, or among --tasks; conversations need the columns that "
-        "sft reads, or --columns '{prompt: NAME, completion: NAME}'; for the perplexity of documents, "
+        "sft reads, or --prompt-column NAME --completion-column NAME; for the perplexity of documents, "
         "name their column: --text-column NAME"
     )
 

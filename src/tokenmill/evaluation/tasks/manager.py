@@ -27,6 +27,7 @@ from tokenmill.evaluation.tasks.conversations import (
     ConversationsConfig,
     holds_conversations,
     read_conversations,
+    refuse_unknown_columns,
     task_name,
 )
 from tokenmill.evaluation.tasks.core import CORE_TASKS, core_tasks_of
@@ -217,6 +218,8 @@ class TaskManager:
             yield from read_conversations(piece, self._conversations, self.warnings)
             return
         if name == PREPARED:
+            if not self._patterns(piece):
+                refuse_unknown_columns(piece, self._conversations)
             yield from read_rows(piece, lambda row, _: parse_prepared(row), PREPARED)
             return
         if name in CORE_TASKS:  # two tasks of one file take turns, so that max_items leaves neither out

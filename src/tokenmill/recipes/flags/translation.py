@@ -420,6 +420,8 @@ class _Translator:
         if name == "epochs" and self.outline.select_jobs("size"):
             self.corrections[flag] = ["--max-epochs", *flag.words]
             fix = "--max-epochs N limits the passes over the data; --minutes N or --steps N sets the length"
+        if name in ("system", "system-prompt", "system-message") and self.outline.select_jobs("examples"):
+            fix = "give your rows a column named system, or begin their messages with a system message"
         if not fix and near:
             self.corrections[flag] = [near[0], *flag.words]
             fix = f"did you mean {replace(flag, name=near[0].lstrip('-'))}?"

@@ -148,7 +148,7 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
     "seed": StandardOption("N", "Seed of the training.", "training:seed"),
     "save-steps": StandardOption(
         "N",
-        "Steps between checkpoints.",
+        "Steps between checkpoints; the clock may add more.",
         "training:checkpoint_every_steps",
         "save-interval save-every checkpoint-every",
         is_for_all=True,

@@ -77,6 +77,34 @@ class RowError(Exception):
     """A row that gives no example: a word for the reason, and an explanation."""
 
 
+class _NoColumnError(RowError):
+    """A row that lacks the column ``wanted``."""
+
+    wanted = ""
+
+
+def _refuse_columns(row: Row, wanted: str) -> RowError:
+    there = ", ".join(name for name, value in row.items() if value is not None) or "none"
+    error = _NoColumnError("no_column", f"no {wanted}; its columns: {there}")
+    error.wanted = wanted
+    return error
+
+
+@contextlib.contextmanager
+def renaming(row: Row, columns: Mapping[str, str]) -> Iterator[Row]:
+    """Yield ``renamed(row, columns)``; an error about a missing column has the names that the user knows."""
+    try:
+        yield renamed(row, columns)
+    except _NoColumnError as error:
+        absent = [f"column {own}" for own in columns.values() if not has_column(row, own)]
+        raise _refuse_columns(row, " or ".join(absent) or error.wanted) from None
+
+
+def has_column(row: Row, name: str) -> bool:
+    """Return whether a row has a value under a name, as ``renamed`` reads it."""
+    return _at(row, name) is not None
+
+
 @contextlib.contextmanager
 def row_errors() -> Iterator[None]:
     """Raise the errors of a conversation or its template as RowError."""
@@ -153,8 +181,7 @@ class PublishedRow:
         """Text or messages of the first of some columns that the row has."""
         found = next((each for each in usual if self.name(each)), None)
         if found is None:
-            there = ", ".join(self._own.values()) or "none"
-            raise RowError("no_column", f"no {' or '.join(usual)}; its columns: {there}")
+            raise _refuse_columns(self._row, " or ".join(usual))
         if found not in self._contents:
             self._contents[found] = self._content(found)
         return self._contents[found]
