@@ -178,8 +178,7 @@ def show_plan(
     refusal = find_partner_refusal(to_do, executor)
     if refusal and not summary.is_refused:
         summary = replace(summary, stops=(refusal.what, *stops), is_refused=True)
-    jobs = [{**asdict(preview), "shards_per_task": preview.shards_per_task} for preview in previews]
-    value: dict[str, Any] = {"core_hours": hours, "cost": cost, "limits": limits, "jobs": jobs}
+    value: dict[str, Any] = {"core_hours": hours, "cost": cost, "limits": limits, "jobs": _plain(previews)}
     value |= {"typical_core_hours": _typical_hours(previews), "outlooks": plain_estimates(predicted)}
     value |= _plain_budget_and_sweep(recipe) | {"summary": asdict(summary)}
     quiet = "\n".join(f"{preview.name} {preview.state}" for preview in previews)
@@ -216,6 +215,10 @@ def _list_warnings(recipe: Recipe, previews: Sequence[JobPreview], executor: Exe
 def _list_limits(executor: Executor, slowdowns: Sequence[str], shortages: Sequence[str]) -> list[str]:
     of_queue = ExecutorAdapter(executor).limits()
     return [*of_queue, *slowdowns, *(f"warning: {line}" for line in shortages)]
+
+
+def _plain(previews: Sequence[JobPreview]) -> list[dict[str, Any]]:
+    return [{**asdict(preview), "shards_per_task": preview.shards_per_task} for preview in previews]
 
 
 def _plain_budget_and_sweep(recipe: Recipe) -> dict[str, Any]:

@@ -67,7 +67,7 @@ def _estimate_heldout_rows(preparer: InputOrigin, num_rows: int) -> float:
     given = preparer.inputs.get("heldout_rows")
     urls = list(given.files().values()) if given else []
     num_given = (estimate_file_tokens(urls) or 0) / _estimate_row_tokens(urls[0]) if urls else 0
-    return num_given + num_rows * float(preparer.option("heldout_share", 0.0))
+    return num_given + num_rows * preparer.option("heldout_share", 0.0)
 
 
 def _estimate_row_tokens(url: str) -> float:

@@ -38,7 +38,7 @@ __all__ = [
     "problem_text",
 ]
 
-_Value = TypeVar("_Value", int, str)
+_Value = TypeVar("_Value", int, float, str)
 
 
 @dataclass(frozen=True, kw_only=True)
