@@ -112,6 +112,15 @@ def test_it_says_how_far_it_is_and_how_long_it_takes(
     assert reported["left_seconds"] == 0.0
 
 
+def test_it_says_what_it_does_before_the_first_step(tmp_path, inputs, monkeypatch):
+    lines = []
+    monkeypatch.setattr("tokenmill.run_folder.jobs.job.Task.tell", lambda _, text, **__: lines.append(text))
+    one(tmp_path, inputs)
+    before = lines[: next(number for number, line in enumerate(lines) if line.startswith("step 1 of"))]
+    assert "building the model" in before
+    assert before[-2:] == ["initializing the weights", "starting the first step"]
+
+
 def test_the_seed_decides(tmp_path: Path, inputs: Inputs) -> None:
     losses = []
     for name, seed in (("a", 0), ("b", 0), ("c", 1)):

@@ -60,7 +60,7 @@ class RunProgress:
         for view in views:
             left = "" if view.left_seconds is None else f", {duration(view.left_seconds)} left"
             message = view.status.message or (
-                f"{shards_done(view.status)} shards" if view.status.done else "starting, which loads packages"
+                f"{shards_done(view.status)} shards" if view.status.done else "starting"
             )
             log(f"{view.status.name}: {message}{left}")
         if not views:

@@ -218,6 +218,7 @@ def train(config: TuningConfig, session: Session, method: Method) -> None:
             last_step = _run_steps(config, session, method, saver, monitor, collect_garbage)
         with method.updaters[0].evaluating():
             step, tuning = _conclude(session, method, saver, last_step)
+            task.report_phase("writing the trained model")
             # Merged weights may be a thousand times the size of a checkpoint of adapters.
             with task.doing("result", "the result"), saver.watch.status.timing("checkpoints"):
                 _hand_over(session, method, step, tuning)
@@ -240,7 +241,9 @@ def _run_steps(
     """Return the last step, which is an earlier one if the training stops early."""
     try:
         if saver.saved_step == 0:  # a later checkpoint holds this measurement
+            session.task.report_phase("measuring the model before the training")
             monitor.add_start(_evaluate(session, method, 0, saver))
+        session.task.report_phase("starting the first step")
         for step in range(saver.saved_step + 1, method.num_steps + 1):
             try:
                 monitor.add(step, _step(config, session, method, step, saver))
@@ -278,6 +281,7 @@ def _conclude(
     """Report the verdict; return the step whose weights the model then has, and the tuning's description."""
     if saver.assessor is None or not isinstance(method, Assessed):
         return last_step, None
+    session.task.report_phase("comparing the model before and after the training")
     with session.task.doing("verdict", "the verdict"), saver.watch.status.timing("evaluation"):
         evidence = saver.assessor.conclude(last_step, saver.progress.metrics)
     if session.task.rank == 0 and method.subject.config.heldout_examples:

@@ -94,7 +94,9 @@ class Session:
             check_new_rows(sizes, role.lora, job=self.task.job.name, has_head=role.head == "tokens")
         # rounding would change what a reward model has learnt
         options = replace(self.options, nf4=False) if gives_rewards else self.options
+        self.task.report_phase(f"loading the model of the input {name}")
         model = ExampleModel(source, self.world, options, self._with_layers(role, source))
+        self.task.report_phase("")
         model.sampler_check.task = self.task
         model.cache_tokens = self.fit.setup.cache_tokens if self.fit else 0
         model.checks = self.checks

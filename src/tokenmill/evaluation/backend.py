@@ -147,6 +147,7 @@ def open_backend(
     if task.world_size > 1 and engine.device.startswith("cuda:"):  # NCCL needs a GPU for each rank
         engine = replace(engine, device="cuda")
     engine = resolve_engine(engine, task.local_rank)
+    task.report_phase("loading the model")
     tokenizer = load_tokenizer(task.inputs("tokenizer"))
     with threads(engine.num_threads), _world(task, engine) as world:
         pieces = task.inputs("checkpoint")
@@ -157,6 +158,7 @@ def open_backend(
         loaded.check_tokenizer(tokenizer)
         loaded.first_step.task = task
         loaded.check_first_step(loaded.model.layout.everyone)
+        task.report_phase("evaluating")
         yield ModelBackend(
             team=EvaluationRanks(loaded.model.layout),
             model=_model_info(task, loaded),

@@ -23,7 +23,9 @@ def write(config: GenerateConfig, task: Task) -> None:
             raise ConfigError("nothing to generate", where=name, expected="1 or more", got=str(value))
     options = task_engine(config.engine, task)
     tokenizer = load_tokenizer(task.inputs("tokenizer"))
+    task.report_phase("loading the model")
     engine = load_engine(task.inputs("checkpoint"), options)
+    task.report_phase("generating")
     engine.check_tokenizer(tokenizer)
     engine.first_step.task = task
     indices = range(task.shard.index, len(config.prompts), task.num_shards)

@@ -57,6 +57,7 @@ def run(config: TrainerConfig, task: Task) -> None:
         TaskStopped: a stop was requested; a checkpoint is saved.
         TrainingError: the loss is not finite.
     """
+    task.report_phase("loading torch")
     from tokenmill.training.training_loop import train  # torch takes seconds to import; plans skip it
 
     with weighted(sized(config, task), task) as whole:

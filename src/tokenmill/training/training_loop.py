@@ -90,6 +90,7 @@ def train(
     """
     mesh = config.parallel.mesh(task.world_size)
     config.batches.check_division(microbatch_size=config.microbatch_size, dp=mesh.dp)
+    task.report_phase("opening the data and connecting the ranks")
     shared = [] if opener else shared_shards(config, task)
     data = None if shared else open_data(config, task, opener or open_pieces)
     device = choose_task_device(config.device, task)
@@ -135,6 +136,7 @@ class _TrainingLoop:
         self._hook = HookRunner(hook, task, tracker, config.num_steps)
         self._callbacks = Callbacks(config.callbacks, world.everyone)
         self._log = StepLog(config, task, world, data)
+        task.report_phase("building the model")
         self._learner = build_learner(config, data.model, world, data.loader, initialise=False)
         self._is_logged = functools.partial(is_logged, config, task, data)
         self._calls = CallbackCalls(self._callbacks, self._learner, task, self._is_logged)
@@ -189,6 +191,8 @@ class _TrainingLoop:
         self._tracked.log_records(self._hook.earlier_records(step))
         self._learner.start(self._task, has_new_tokens=self._data.has_new_tokens)
         check_learner(self._config, self._task, self._world, self._learner, step + 1)
+        compiling = ", which torch.compile makes slow" if self._config.parallel.compile else ""
+        self._task.report_phase(f"starting the first step{compiling}")
         self._comparison.measure_before(step)
         if self._comparison.first[:1] == [step]:
             point = {"consumed_tokens": self._batches.consumed_tokens(step)}
@@ -356,6 +360,7 @@ class _TrainingLoop:
 
     def _start(self) -> int:
         """Load the state to begin with; return the steps that are done."""
+        self._task.report_phase("loading the weights")
         successor = self._find(find_successor)
         return self._continue(successor) if successor else self._restore()
 
@@ -394,6 +399,8 @@ class _TrainingLoop:
         if not (pieces := self._task.inputs("checkpoint")):
             if previous is not None:
                 self._task.log.warning("starting from scratch: %s", previous.advice(self._task.job))
+            source = " from the bigram counts of the text" if self._config.bigram_init_steps else ""
+            self._task.report_phase(f"initializing the weights{source}")
             self._data.initialise(self._learner)
             return self._record_start(0, "")
         opened = checkpoint.open_pieces(pieces)

@@ -596,17 +596,20 @@ class Task:
 
     def progress_meter(self, done: float = 0) -> ProgressMeter:
         """Return a meter for work that begins now, of which earlier attempts have ``done`` some."""
+        return ProgressMeter(self._report_of_shard, done)
+
+    def report_phase(self, text: str) -> None:
+        """Say what a shard does while it has no progress to measure, such as loading a model."""
+        with contextlib.suppress(OSError):
+            self._report_of_shard(text, None, None)
+
+    def _report_of_shard(self, text: str, left_seconds: float | None, share: float | None) -> None:
         # All shards write to one file, so of many only some report.
-        is_reporting = self.shard.index % -(-self.num_shards // _MAX_REPORTING_SHARDS) == 0
+        if self.shard.index % -(-self.num_shards // _MAX_REPORTING_SHARDS):
+            self.signs += 1
+            return
         prefix = f"shard {self.shard.index}: " if self.num_shards > 1 else ""
-
-        def report(text: str, left_seconds: float | None, share: float | None) -> None:
-            if is_reporting:
-                self.tell(prefix + text, left_seconds=left_seconds, share=share)
-            else:
-                self.signs += 1
-
-        return ProgressMeter(report, done)
+        self.tell(prefix + text, left_seconds=left_seconds, share=share)
 
     def alert(self, kind: EventKind, text: str, *, key: str = "", **details: Any) -> None:
         """Log a warning and record it as an event, which the run's notification targets receive.
