@@ -8,6 +8,7 @@ that are too short to read their text.
 """
 
 from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import torch
@@ -120,10 +121,23 @@ def _gradients(
     scales = vectors.square().mean(dim=1, keepdim=True).rsqrt()
     normed = vectors * scales
     errors = bigrams.subtract((normed @ head.T).softmax(dim=-1), rows)
-    of_normed = (errors @ head) * weights
+    of_normed, of_head = _multiply_both((errors, head), (errors.T, normed * weights))
+    of_normed *= weights
     of_vectors = (of_normed - normed * (of_normed * normed).mean(dim=1, keepdim=True)) * scales
     of_embedding = torch.zeros_like(embedding).index_copy_(0, places, of_vectors)
-    return {"embedding": of_embedding, "head": errors.T @ (normed * weights)}
+    return {"embedding": of_embedding, "head": of_head}
+
+
+def _multiply_both(first: tuple[Tensor, Tensor], second: tuple[Tensor, Tensor]) -> tuple[Tensor, Tensor]:
+    """Return two matrix products. A rank with one thread borrows the core of a rank that waits for it.
+
+    Each product stays on one thread, since more threads would round it differently.
+    """
+    if not first[0].is_cpu or torch.get_num_threads() > 1:
+        return torch.mm(*first), torch.mm(*second)
+    with ThreadPoolExecutor(1, initializer=torch.set_num_threads, initargs=(1,)) as pool:
+        other = pool.submit(torch.mm, *second)
+        return torch.mm(*first), other.result()
 
 
 @torch.no_grad()
