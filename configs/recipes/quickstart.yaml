@@ -1,7 +1,7 @@
 # End to end: From raw web pages to an evaluated language model
 #
-# Small enough for two cores and ten minutes. In a checkout, tools/quickstart makes the inputs and runs it. Filters and
-# their order are FineWeb's (arXiv 2406.17557).
+# Small enough for two cores and ten minutes. In a checkout, tools/quickstart makes the inputs and runs it. The
+# extractor and the filters are those of the recipe web.
 #
 #     tokenmill run quickstart --data "CRAWL/*.warc.gz" --items high-signal
 #
@@ -23,20 +23,24 @@ jobs:
     entry: tokenmill.data.pipeline.run
     inputs: {source: crawl}
     config:
+      keep_structure: true
       blocks:
-        - {kind: extract, favour_precision: true}
+        - {kind: extract, extractor: fast}
         - {kind: language, model_path: "${inputs.language_model}", languages: [en], threshold: 0.65}
 
   filter:
     entry: tokenmill.data.pipeline.run
     inputs: {source: extract.documents}
     config:
+      keep_structure: true
+      keep_prose: true
       blocks:
         - {kind: gopher_repetition}
-        # FineWeb asks for 0.8. Documentation of programs quotes much code: at 0.8 it loses three pages in five.
+        # FineWeb asks for 0.8, but the documentation of programs has many numbers and operators.
         - {kind: gopher_quality, min_alphabetic_ratio: 0.7}
         - {kind: c4_quality, terminal_punctuation: false}
         - {kind: fineweb_quality}
+        - {kind: structure_quality}
 
   # MinHash deduplication: four local passes that communicate through files.
   signatures:
