@@ -4,12 +4,12 @@ Each side is one command. Its figure is the CPU time of all its processes, with 
 models; only the first compilation of kernels is left out, by a run over one file before.
 
 - The two checkouts run ``web`` as it is shipped, which trains a tokenizer, over all files.
-- datatrove's FineWeb pipeline would take ten minutes or more, so it gets one file, and so do our recipes
-  beside it. All three tokenize with GPT-2's tokenizer, and write the documents that they drop. Only ours
-  collect statistics and write a report. A further row sets datatrove's rate on that file, start-up included,
-  beside that of ``web`` on all files.
+- datatrove's FineWeb pipeline would take ten minutes or more, so it gets the first 20 MB (with ``--quick``
+  one file), and so do our recipes beside it. All three tokenize with GPT-2's tokenizer, and write the
+  documents that they drop. Only ours collect statistics and write a report.
 """
 
+import itertools
 import json
 import os
 import resource
@@ -29,9 +29,11 @@ from zlib_ng import gzip_ng
 from tokenmill.data.trained import language_id
 
 Figures = dict[str, float]
-TARGETS = {"fineweb": (1.0, 0.0), "web": (3.0, 0.0)}
-"""Recipe -> required and aimed speedup over datatrove on one file, where half of `web` is its start-up."""
-WHOLE_TARGETS = (6.0, 15.0)
+TARGETS = {"fineweb": (1.0, 0.0), "web": (6.0, 15.0)}
+"""Recipe -> required and aimed speedup over datatrove."""
+QUICK_TARGETS = TARGETS | {"web": (3.0, 0.0)}
+"""The same on one file, where half of `web` is its start-up."""
+PEER_BYTES = 20_000_000
 BASELINE = "934c0581"
 MAX_SHARE_OF_BASELINE, AIMED_SHARE_OF_BASELINE = 0.65, 0.45
 MAX_SHARE_OF_OTHERS = 1.18
@@ -40,14 +42,13 @@ _ONE_THREAD = {"OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false", "RAYON
 
 
 def rows(bench: Bench) -> list[Row]:
-    """Time of ``web`` over all files, and the speedups of ``fineweb`` and ``web`` on one."""
+    """Time of ``web`` over all files, and the speedups of ``fineweb`` and ``web`` on some."""
     files = crawl_files(bench)
     language_id.obtain(is_needed=True, setting="language_model")
     smallest = min(files, key=lambda path: path.stat().st_size)
     found = whole_rows(bench, files, smallest)
     if bench.peer_python:
-        whole = {"cpu_seconds": found[0]["value"], "num_bytes": sum(path.stat().st_size for path in files)}
-        found += peer_rows(bench, smallest, whole)
+        found += peer_rows(bench, [smallest] if bench.quick else take_bytes(files, PEER_BYTES))
     return found
 
 
@@ -97,26 +98,32 @@ def share_row(work: str, seconds: float, earlier: float, limits: Row) -> Row:
     return new_row(work, seconds, "CPU seconds", 1, peer=round(earlier, 1), ratio=ratio, **limits)
 
 
-def peer_rows(bench: Bench, file: Path, whole: Figures) -> list[Row]:
-    """Return the speedups over datatrove on one file, and that of the ``whole`` run by the byte."""
+def take_bytes(files: list[Path], num_bytes: int) -> list[Path]:
+    """Return the first files that together have at least so many bytes, or else all."""
+    totals = itertools.accumulate(path.stat().st_size for path in files)
+    return files[: 1 + sum(total < num_bytes for total in totals)]
+
+
+def peer_rows(bench: Bench, files: list[Path]) -> list[Row]:
+    """Return the speedups over datatrove on the same files."""
     tokenizer = hf_hub_download("openai-community/gpt2", "tokenizer.json")
-    size = {"num_bytes": file.stat().st_size}
-    print(f"beside datatrove, all read only {file.name}: {size['num_bytes'] / 1e6:.1f} MB", flush=True)
+    size = {"num_bytes": sum(path.stat().st_size for path in files)}
+    print(
+        f"beside datatrove, all read {len(files)} of the files: {size['num_bytes'] / 1e6:.1f} MB", flush=True
+    )
     runs: dict[str, list[Figures]] = {name: [] for name in (*TARGETS, "peer")}
-    run_recipe(bench.folder / "fineweb", ROOT, "fineweb", [file], tokenizer)
+    run_recipe(bench.folder / "fineweb", ROOT, "fineweb", files[:1], tokenizer)
     for _ in range(bench.rounds):
         for name in TARGETS:
-            runs[name].append(run_recipe(bench.folder / name, ROOT, name, [file], tokenizer) | size)
-        runs["peer"].append(run_peer(bench, file, tokenizer) | size)
+            runs[name].append(run_recipe(bench.folder / name, ROOT, name, files, tokenizer) | size)
+        runs["peer"].append(run_peer(bench, files, tokenizer) | size)
     for name, figures in runs.items():
         seconds = ", ".join(f"{each['cpu_seconds']:.1f}" for each in figures)
         print(f"{name:<8} {figures[0]['tokens']:>12,.0f} tokens in {seconds} CPU seconds")
-    least, aim = WHOLE_TARGETS
-    work = "recipe web on all files, by the byte"
-    return [comparison(work, [runs["web"][0] | whole], runs["peer"], at_least=least, aim=aim)] + [
-        comparison(f"recipe {name}, on the same file", runs[name], runs["peer"], at_least=least, aim=aim)
+    return [
+        comparison(f"recipe {name}, on the same files", runs[name], runs["peer"], at_least=least, aim=aim)
         | {"tokens": runs[name][0]["tokens"], "peer_tokens": runs["peer"][0]["tokens"]}
-        for name, (least, aim) in TARGETS.items()
+        for name, (least, aim) in (QUICK_TARGETS if bench.quick else TARGETS).items()
     ]
 
 
@@ -154,11 +161,11 @@ def run_recipe(folder: Path, checkout: Path, recipe: str, files: list[Path], tok
     return figures | {"tokens": _num_tokens(folder / "jobs", "*.tokens")} | _job_seconds(folder)
 
 
-def run_peer(bench: Bench, file: Path, tokenizer: str) -> Figures:
+def run_peer(bench: Bench, files: list[Path], tokenizer: str) -> Figures:
     """Return the figures of a run of datatrove's pipeline."""
     folder = bench.folder / "peer"
     command = [bench.peer_python, str(HERE / "data_recipe_peer.py"), str(folder)]
-    command += [str(language_id.cache_path()), tokenizer, str(file)]
+    command += [str(language_id.cache_path()), tokenizer, *map(str, files)]
     return _measure(command, folder, {}) | {"tokens": _num_tokens(folder / "tokens", "*.ds")}
 
 

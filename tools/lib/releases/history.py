@@ -4,8 +4,11 @@ import io
 import shutil
 import subprocess
 import tarfile
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+
+NEEDED_PATHS = ("src", "configs", "slurm", "pyproject.toml")
 
 
 @dataclass(frozen=True)
@@ -66,10 +69,10 @@ def name_module(path: str) -> str:
     return path.rpartition(".")[0].removesuffix("/__init__").replace("/", ".")
 
 
-def unpack(root: Path, release: Release, folder: Path) -> None:
-    """Write what a release needs to run into a new folder."""
+def unpack(root: Path, release: Release, folder: Path, paths: Sequence[str] = NEEDED_PATHS) -> None:
+    """Write some paths of a release into a new folder; by default, those that it needs to run."""
     folder.mkdir(parents=True)
-    archive = _archive(root, release, "src", "configs", "slurm", "pyproject.toml")
+    archive = _archive(root, release, *paths)
     subprocess.run(["tar", "-xf", "-", "-C", folder], input=archive, check=True)
 
 
