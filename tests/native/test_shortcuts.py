@@ -79,6 +79,17 @@ def test_only_the_outer_kernel_becomes_machine_code(monkeypatch):
     assert inner(2).tolist() == [0, 0]
 
 
+def test_a_loop_over_a_range_is_vectorised():
+    def add(total, rows, row):
+        for column in range(len(total)):
+            total[column] += rows[row, 3 + column]
+
+    types = (numba.int64[::1], numba.int32[:, ::1], numba.int64)
+    ours, plain = quick(add, _nrt=False), numba.njit([types], _nrt=False)(add)
+    ours.compile(types)
+    assert ("vector.body" in ours.inspect_llvm(types)) == ("vector.body" in plain.inspect_llvm(types))
+
+
 def test_references_are_released():
     inner = quick(lambda pair, first: pair[0][1:] if first else pair[1][:1])
     outer = quick(lambda values: len(inner((values, values), len(values) > 2)))

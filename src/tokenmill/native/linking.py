@@ -56,21 +56,21 @@ def create_c_wrapper(original: Method, lowering: Any) -> None:
 
 
 def simplify(original: Method, library: Any, module: Any) -> None:
-    """Run only the passes after which Numba can pair and remove the reference counts of new code."""
+    """Optimise new code lightly, since the whole kernel is optimised later.
+
+    With still fewer passes, LLVM misses that the index of a ``range`` is not negative, and vectorises less.
+    """
     flags = numba_core("targetconfig").ConfigStack.top_or_none()
     if flags is None or flags.fastmath:  # other passes could order sums otherwise, and so change results
         _standalone.add(library)
         original(library, module)
         return
-    llvm = importlib.import_module("llvmlite.binding")
     module.data_layout = library.codegen._data_layout
-    passes = llvm.create_new_module_pass_manager()
-    passes.add_sroa_pass()
-    passes.add_simplify_cfg_pass()
-    passes.add_instruction_combine_pass()
-    passes.add_simplify_cfg_pass()
-    passes.add_refprune_pass()
-    passes.run(module, library.codegen._pass_builder())
+    level = min(1, numba_core("config").OPT)
+    for function in module.functions:
+        if not function.is_declaration:
+            passes, builder = library.codegen._function_pass_manager(opt=level)
+            passes.run(function, builder)
 
 
 def finalize(original: Method, library: Any) -> None:
