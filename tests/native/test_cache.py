@@ -100,7 +100,7 @@ print(one(0), two(0), both(0))
 try:
     both(-1)
 except ValueError as error:
-    print(error, "numba.np.linalg" in sys.modules)
+    print(error, "numba.np.arrayobj" in sys.modules)
 """
 
 

@@ -1,4 +1,4 @@
-"""What ``native/signatures.txt`` must cover: the jobs of the shipped recipes, and all kernels."""
+"""Lists the jobs and the kernels that ``native/signatures.txt`` must cover."""
 
 import importlib
 from collections.abc import Iterable, Iterator
@@ -26,9 +26,9 @@ def list_uncalled(lines: Iterable[str]) -> list[str]:
     for path in PACKAGE.rglob("*.py"):
         if b"\n@compiled" in path.read_bytes():
             module = ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts)
-            for value in vars(importlib.import_module(module.removesuffix(".__init__"))).values():
-                if callable(value) and hasattr(value, "py_func"):
-                    kernels[value.py_func] = f"{value.__module__}.{value.__name__}"
+            values = vars(importlib.import_module(module.removesuffix(".__init__"))).values()
+            functions = [value.py_func for value in values if callable(value) and hasattr(value, "py_func")]
+            kernels |= {each: f"{each.__module__}.{each.__name__}" for each in functions}
     known: dict[Any, Description] = {}
     for function in kernels:
         digest_kernel(function, known)

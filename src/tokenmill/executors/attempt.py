@@ -143,12 +143,9 @@ def run_watched(
         task.world = place.world or _file_world(task)
         task.document_watch = watch
         errors = _ErrorRecorder(folder, record, task)
-        with (
-            _watch(folder, task, record, place, heart, errors),
-            errors.deadline,
-            errors_recorded_by(errors),
-            around_compiling(functools.partial(report_compiling, task)),
-        ):
+        watching = _watch(folder, task, record, place, heart, errors)
+        compiling = around_compiling(functools.partial(report_compiling, task))
+        with watching, compiling, errors.deadline, errors_recorded_by(errors):
             outcome, error = _call(folder, task, record, heart, errors)
         log.info("outcome: %s", outcome)
     if outcome == "done" and not place.rank:

@@ -42,6 +42,7 @@ _CACHE_INTERNALS = (
     "compiler.CompileResult._rebuild",
     "compiler.CompileResult._reduce",
     "compiler.CompileResult.lifted",
+    "environment.Environment.env_name",
     "imputils.builtin_registry.functions",
     "runtime.rtsys.initialize",
     "serialize.dumps",

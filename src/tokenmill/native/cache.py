@@ -120,7 +120,8 @@ class KernelFiles:
         has_addresses = data.library.has_dynamic_globals or data.lifted  # of this process
         if has_addresses or not name:
             return
-        payload = self._numba.core.serialize.dumps((_list_symbols(data.library), data._reduce()))
+        parts = [_detach(part, self._numba) for part in data._reduce()]
+        payload = self._numba.core.serialize.dumps((_list_symbols(data.library), parts))
         for folder in self._folders.writable:
             with contextlib.suppress(OSError):
                 _write(folder / name, hashlib.sha256(payload).digest() + payload)
@@ -130,6 +131,22 @@ class KernelFiles:
 
     def flush(self) -> None:
         """Nothing to forget: a name never gets other code."""
+
+
+def _detach(part: Any, numba: Any) -> Any:
+    """Return a part of a compiled kernel in which Numba's own helpers no longer name their modules.
+
+    Loading would import those modules of the compiler for their globals, which only object mode reads.
+    """
+    if type(part) is tuple:
+        return tuple(_detach(each, numba) for each in part)
+    is_environment = isinstance(part, numba.core.environment.Environment)
+    if not is_environment or not part.globals.get("__name__", "").startswith("numba."):
+        return part
+    detached = type(part)(vars(numba))
+    detached.env_name = part.env_name
+    detached.consts[:] = part.consts
+    return detached
 
 
 def _list_symbols(library: Any) -> list[str]:

@@ -40,7 +40,7 @@ class Description(NamedTuple):
     digest: str
     used: tuple[Any, ...]
     problem: str = ""
-    """Why the digest does not cover all of it."""
+    """The reason why the digest does not cover all of it."""
 
 
 _frozen: dict[Any, Description] = {}

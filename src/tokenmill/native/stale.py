@@ -43,7 +43,8 @@ def remove_unused(folder: Path) -> None:
         if stamp.exists() and time.time() - stamp.stat().st_mtime < _DAY_SECONDS:
             return
         stamp.touch()
-        for each in (folder, *folder.parent.glob(_DIGEST)):
-            for path in (*each.glob(f"*-{_DIGEST}-{_DIGEST}.nbc"), *each.glob(f".{_DIGEST}.partial")):
-                if time.time() - path.stat().st_mtime > MAX_UNUSED_DAYS * _DAY_SECONDS:
-                    path.unlink()
+        folders = (folder, *folder.parent.glob(_DIGEST))
+        patterns = (f"*-{_DIGEST}-{_DIGEST}.nbc", f".{_DIGEST}.partial")
+        for path in [path for each in folders for pattern in patterns for path in each.glob(pattern)]:
+            if time.time() - path.stat().st_mtime > MAX_UNUSED_DAYS * _DAY_SECONDS:
+                path.unlink()
