@@ -8,7 +8,7 @@ import contextlib
 import fcntl
 import functools
 import hashlib
-from io import TextIOWrapper
+import os
 from pathlib import Path
 
 __all__: list[str] = []
@@ -54,6 +54,6 @@ def _lock(path: Path, operation: int) -> bool:
 
 
 @functools.cache  # never closed: that would release all locks of the process
-def _open_locks(folder: Path) -> TextIOWrapper:
+def _open_locks(folder: Path) -> int:
     folder.mkdir(parents=True, exist_ok=True)
-    return (folder / "ahead.lock").open("a+")
+    return os.open(folder / "ahead.lock", os.O_RDWR | os.O_CREAT, 0o666)
