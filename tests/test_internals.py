@@ -8,7 +8,6 @@ import sys
 import types
 from pathlib import Path
 from unittest import mock
-from unittest import mock
 
 import pytest
 import torch
