@@ -1,6 +1,6 @@
 """Optimises a kernel and all that it calls as one unit, once.
 
-Numba gives each function a library, links the callees into it, optimises the whole and emits machine code. A
+Numba gives each function a library, links the callees into it, optimises the whole and emits object code. A
 function five calls deep is thus optimised and emitted six times. Here a callee's library stays unfinished,
 and only the kernel that Python calls is finished. Numba finishes a library on demand, so it can still use
 the others.
@@ -80,19 +80,26 @@ def finalize(original: Method, library: Any) -> None:
     private = set()
     for callee in reversed(callees):  # callers come first, since the linker takes only what is called
         if not callee._finalized:
-            module = callee._final_module.clone()
-            for function in module.functions:
-                if not function.is_declaration and function.linkage.name == "external":
-                    function.linkage = "linkonce_odr"
-                    private.add(function.name)
-            library._final_module.link_in(module)
-            library._reload_init.update(callee._reload_init)
+            private.update(_link(callee, library))
     for function in library._final_module.functions:
         # LLVM drops the unused arguments of a private function: most of the seven words of each array.
         if function.name in private and function.linkage.name == "linkonce_odr":
             function.linkage = "internal"
     library._linking_libraries = [callee for callee in callees if callee._finalized]
     original(library)
+
+
+def _link(callee: Any, library: Any) -> list[str]:
+    """Copy what a library calls of another into it, and return the names that the other exports."""
+    module = callee._final_module.clone()
+    names = []
+    for function in module.functions:
+        if not function.is_declaration and function.linkage.name == "external":
+            function.linkage = "linkonce_odr"
+            names.append(function.name)
+    library._final_module.link_in(module)
+    library._reload_init.update(callee._reload_init)
+    return names
 
 
 def _collect(library: Any, found: dict[Any, None]) -> None:

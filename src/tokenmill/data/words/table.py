@@ -396,6 +396,15 @@ def _normalise(codes: Ints, size: int, folded: Ints, normals: Hashes) -> int:
 
 
 @compiled
+def _fold_ascii(folded: Ints, kinds: Bytes) -> Ints:
+    """Return ``folded`` for ASCII, with blanks as separators; ``np.where`` is slow to compile."""
+    plain = np.empty(128, np.int32)
+    for letter in range(len(plain)):
+        plain[letter] = SEPARATOR if kinds[letter] else folded[letter]
+    return plain
+
+
+@compiled
 def normals_of(data: Bytes, folded: Ints, kinds: Bytes) -> tuple[Hashes, bool]:
     """Hashes of the normalised words of UTF-8 text, without a table; False if the caller must fall back.
 
@@ -404,9 +413,7 @@ def normals_of(data: Bytes, folded: Ints, kinds: Bytes) -> tuple[Hashes, bool]:
     hashes, count = np.empty(len(data) // 2 + 2, np.uint64), 0
     pos, size, last = np.uint64(0), np.uint64(len(data)), np.uint64(0)
     value, in_word = SEED, False
-    plain = np.empty(128, np.int32)
-    for letter in range(len(plain)):
-        plain[letter] = SEPARATOR if kinds[letter] else folded[letter]
+    plain = _fold_ascii(folded, kinds)
     while pos < size:
         byte, end = data[pos], min(last, size - ONE)
         while pos < end and byte < 0x80 and plain[byte] >= 0:  # most characters
