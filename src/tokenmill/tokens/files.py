@@ -40,7 +40,9 @@ class File(Protocol):
         """Location of the file."""
 
 
-def load_tokenizer(pieces: Sequence[File], *, where: str = "", end_token: str = "") -> Tokenizer:
+def load_tokenizer(
+    pieces: Sequence[File], *, where: str = "", end_token: str = "", is_lazy: bool = False
+) -> Tokenizer:
     """Read a tokenizer with the files that name its special tokens and chat template.
 
     Args:
@@ -48,6 +50,7 @@ def load_tokenizer(pieces: Sequence[File], *, where: str = "", end_token: str = 
             and its companion files.
         where: name of the input, for messages.
         end_token: ends a document; empty: the token that the tokenizer's own files name.
+        is_lazy: as for ``Tokenizer``.
 
     Raises:
         InputError: there is no tokenizer.
@@ -73,7 +76,7 @@ def load_tokenizer(pieces: Sequence[File], *, where: str = "", end_token: str = 
             fix="give the job the port of a job that trains one, or a tokenizer.json",
         )
     data = storage.read_bytes(url)
-    return Tokenizer(data, where=url, end_token=end_token, files=read_companions(urls))
+    return Tokenizer(data, where=url, end_token=end_token, files=read_companions(urls), is_lazy=is_lazy)
 
 
 def load_gguf_tokenizer(metadata: Mapping[str, Any], beside: Mapping[str, str], *, where: str) -> Tokenizer:

@@ -5,6 +5,7 @@ uses ``gigatoken``, many times faster, if it agrees with ``tokenizers`` on probe
 ``tokenizers`` (see ``engine.windows``).
 """
 
+import copy
 import hashlib
 import json
 import re
@@ -43,6 +44,9 @@ Chinese, are split, because training time is quadratic in word length."""
 _MAX_ADDED_WORDS = 1000
 """Searching a text for more added tokens than this takes longer than ``tokenizers`` needs to encode it. Tags
 such as Gemma's thousands of ``<unused…>`` do not count: the search tries them only at a bracket."""
+
+_MAX_LAZY_CHARACTERS = 200_000
+"""``tokenizers`` encodes about so much text in the time that the fast encoder takes to load."""
 
 _PROBES = (
     "",
@@ -86,6 +90,7 @@ class Tokenizer:
         where: where they came from, for messages.
         end_token: the token that ends a document; empty: the one that the tokenizer's own files name.
         files: name -> content of its companion files, see ``tokens.special``.
+        is_lazy: load the fast encoder only once there is enough text to pay for that.
 
     Raises:
         FormatError: the bytes are not a tokenizer, or its files are damaged.
@@ -108,6 +113,7 @@ class Tokenizer:
         where: str = "tokenizer",
         end_token: str = "",
         files: Mapping[str, bytes] = MappingProxyType({}),
+        is_lazy: bool = False,
     ) -> None:
         self.data, self._files = data, files
         tokenizers = tokenizers_package()
@@ -124,11 +130,20 @@ class Tokenizer:
         added = self._tokenizer.get_added_tokens_decoder().values()
         known = [re.escape(token.content) for token in added if not token.special]
         self._added = "|".join(known).replace("\u2581", "[ \u2581]")  # U+2581 represents a space
-        self._fast = FastEngine.load(data)
+        self._num_added_words = sum(not each.startswith(("<", r"\[")) for each in known)
+        self._fast: FastEngine | None = None
+        self._lazy_characters = _MAX_LAZY_CHARACTERS if is_lazy else 0
+        if is_lazy:
+            self._disable_fast("too little text has been encoded to load gigatoken")
+        else:
+            self._load_fast()
+
+    def _load_fast(self) -> None:
+        self._fast = FastEngine.load(self.data)
         self.encoder, self.encoder_note = "gigatoken", ""
         if self._fast is None:
             self._disable_fast("gigatoken is missing or does not know this kind of tokenizer")
-        elif sum(not each.startswith(("<", r"\[")) for each in known) > _MAX_ADDED_WORDS:
+        elif self._num_added_words > _MAX_ADDED_WORDS:
             self._disable_fast("gigatoken lacks added tokens, and this tokenizer has many")
         else:
             self._compare(_PROBES)
@@ -192,9 +207,20 @@ class Tokenizer:
 
     def encode_flat(self, texts: Sequence[str]) -> Encoded:
         """Ids of several texts end to end, without end tokens; the same ids from either package."""
+        if self._lazy_characters > 0:
+            self._count_lazy(texts)
         if self._fast is None:
             return Encoded.of(encode_texts(self._tokenizer, texts))
         return self._encode_fast(texts)
+
+    def _count_lazy(self, texts: Sequence[str]) -> None:
+        self._lazy_characters -= sum(map(len, texts))
+        if self._lazy_characters <= 0:
+            checked = copy.copy(
+                self
+            )  # other threads must not use the encoder before it has passed the probes
+            checked._load_fast()
+            vars(self).update(vars(checked))
 
     def _encode_fast(self, texts: Sequence[str]) -> Encoded:
         assert self._fast is not None
