@@ -9,6 +9,9 @@
 A box is a rectangular part of a tensor: an offset and a shape. Any layout of ranks writes boxes and any
 other reads them back. The index is published last, so a folder without one is not a checkpoint.
 
+An import in place also has ``sources``, see ``checkpoint_sources``. A box in one of these safetensors files
+names its ``tensor`` there, and the ``start`` and ``strides`` of its values within that.
+
 Tensors are named ``model.<parameter>`` and ``optimizer.<state>.<parameter>``; this module knows no model.
 """
 
@@ -25,6 +28,7 @@ from torch import Tensor
 from tokenmill import storage
 from tokenmill.checkpoint_index import (
     FORMAT_VERSION,
+    IN_PLACE_VERSION,
     INDEX_NAME,
     STORED_DTYPES,
     State,
@@ -35,6 +39,7 @@ from tokenmill.checkpoint_index import (
     step_folder,
     storage_errors,
 )
+from tokenmill.checkpoint_sources import SourceReader
 from tokenmill.errors import FormatError, InputError, StorageError
 from tokenmill.object_store.confinement import check_url
 from tokenmill.run_folder.files.removal import CHECKPOINT_FILE, Remover
@@ -60,6 +65,8 @@ Shape = tuple[int, ...]
 
 _DTYPES: dict[str, torch.dtype] = {name: getattr(torch, name) for name in STORED_DTYPES}
 _CODES = {"float64": "F64", "float32": "F32", "bfloat16": "BF16", "float16": "F16", "int64": "I64"}
+_MAX_MAPPED_BYTES = 64 << 20
+"""Pages that were read count as resident memory until their file is unmapped."""
 _NAMES = {code: name for name, code in _CODES.items()}
 
 
@@ -126,14 +133,23 @@ def _safetensors(values: Mapping[str, Tensor]) -> Iterator[bytes | memoryview]:
             yield flat.view(torch.uint8).numpy().data
 
 
-def write_index(folder_url: str, state: State, shards: Sequence[Mapping[str, Any]]) -> None:
+def write_index(
+    folder_url: str,
+    state: State,
+    shards: Sequence[Mapping[str, Any]],
+    *,
+    in_place: Mapping[str, dict[str, Any]] | None = None,
+    sources: Mapping[str, str] | None = None,
+) -> None:
     """Commit a checkpoint. ``shards`` has the results of ``write_shard`` on all ranks, in rank order.
+
+    ``in_place`` has the entries of further tensors, and ``sources`` the digests of the files that hold them.
 
     Raises:
         FormatError: the boxes of a tensor disagree, overlap or do not cover it.
         StorageError: the index could not be written, or another one is already there.
     """
-    tensors: dict[str, dict[str, Any]] = {}
+    tensors = dict(in_place or {})
     for shard in shards:
         for name, entry in shard["tensors"].items():
             head = {"dtype": entry["dtype"], "shape": entry["shape"]}
@@ -154,6 +170,8 @@ def write_index(folder_url: str, state: State, shards: Sequence[Mapping[str, Any
         "files": {shard["file"]: shard["sha256"] for shard in shards},
         "tensors": tensors,
     }
+    if sources:
+        index |= {"format_version": IN_PLACE_VERSION, "sources": dict(sources)}
     url = storage.join(folder_url, INDEX_NAME)
     data = storage.dump_json(index | {"sha256": index_digest(index)}, indent=1)
     if not storage.publish_once(url, data) and storage.read_bytes(url) != data:
@@ -226,6 +244,8 @@ class Checkpoint:
         self._sha256: dict[str, str] = index["files"]
         self._urls = {name: storage.join(folder, name) for name in self._sha256} | dict(files or {})
         self._tensors: dict[str, dict[str, Any]] = index["tensors"]
+        self._sources = SourceReader(folder, index.get("sources", {}))
+        self._mapped_bytes = 0
         self._opened: dict[str, Any] = {}
         self._headers: dict[str, tuple[int, dict[str, Any]]] = {}
         self.names = sorted(self._tensors)
@@ -239,6 +259,12 @@ class Checkpoint:
     def close(self) -> None:
         """Unmap its files; a later read maps them again."""
         self._opened.clear()
+        self._mapped_bytes = 0
+
+    def limit_mapped_memory(self) -> None:
+        """Unmap its files once much has been read; to do so after each small tensor would be slow."""
+        if self._mapped_bytes > _MAX_MAPPED_BYTES:
+            self.close()
 
     def sha256_of(self, name: str) -> str:
         """Checksum of one of its files as the index has it; empty for the index itself."""
@@ -251,6 +277,8 @@ class Checkpoint:
             StorageError: a file is missing or cannot be read, so it may well be intact.
             FormatError: a file is truncated or changed.
         """
+        for source in sorted(self._sources.digests)[part::num_parts]:
+            self._sources.find_unchanged(source, trusts_times=False)
         for name in sorted(self._sha256)[part::num_parts]:
             url, expected = self._urls[name], self._sha256[name]
             with storage_errors(url, "read"):
@@ -290,6 +318,8 @@ class Checkpoint:
         Raises:
             StorageError: its file is missing or cannot be read.
             FormatError: no such tensor, or its file is damaged.
+            InputError: a file that is read in place is missing.
+            IdentityError: it has changed.
         """
         entry = self._entry(name)
         offset = offset or (0,) * len(entry["shape"])
@@ -297,10 +327,30 @@ class Checkpoint:
         result = torch.empty(shape, dtype=_DTYPES[entry["dtype"]])
         for box in entry["boxes"]:
             overlap = _intersect(offset, shape, tuple(box["offset"]), tuple(box["shape"]))
-            if overlap is not None:
-                target, source = overlap
+            if overlap is None:
+                continue
+            target, source = overlap
+            if box["file"] in self._sources.digests:
+                result[target] = self._map_source(box)[source]
+                self._sources.find_unchanged(box["file"])  # it may have been written during the copy
+            else:
                 result[target] = self._read_slice(box["file"], name, source)
+        self._mapped_bytes += math.prod(entry["shape"]) * result.itemsize  # columns touch all pages
         return result
+
+    def _map_source(self, box: Mapping[str, Any]) -> Tensor:
+        path = self._sources.find_unchanged(box["file"])
+        with storage_errors(path, "read"):
+            stored: Tensor = self._open_local(path).get_tensor(box["tensor"])
+        return stored.as_strided(box["shape"], box["strides"], stored.storage_offset() + box["start"])
+
+    def _open_local(self, url: str) -> Any:
+        opened = self._opened.get(url)
+        if opened is None:
+            storage.open_input(url).close()  # safetensors reports every failure to open as not found
+            check_url(url)
+            opened = self._opened[url] = safetensors.safe_open(str(storage.local_path(url)), framework="pt")
+        return opened
 
     def _entry(self, name: str) -> dict[str, Any]:
         if name not in self._tensors:
@@ -313,13 +363,10 @@ class Checkpoint:
             with storage_errors(url, "read"):
                 if not storage.is_local(url):
                     return self._remote_slice(url, name, source)
-                if url not in self._opened:
-                    storage.open_input(url).close()  # safetensors reports every failure to open as not found
-                    check_url(url)
-                    self._opened[url] = safetensors.safe_open(str(storage.local_path(url)), framework="pt")
+                opened = self._open_local(url)
             if not source:
-                return cast("Tensor", self._opened[url].get_tensor(name))
-            return cast("Tensor", self._opened[url].get_slice(name)[source])
+                return cast("Tensor", opened.get_tensor(name))
+            return cast("Tensor", opened.get_slice(name)[source])
         except (safetensors.SafetensorError, KeyError, ValueError) as error:
             raise FormatError(
                 "a file of the checkpoint is damaged", where=url, got=str(error), fix="use an older step"

@@ -35,10 +35,14 @@ __all__ = [
 ]
 
 FORMAT_VERSION = 2
+IN_PLACE_VERSION = 3
+"""The version of an index with ``sources``; earlier releases can still read any other index."""
 STORED_DTYPES = ("float64", "float32", "bfloat16", "float16", "int64")
 """The dtypes that the tensors of a checkpoint can have."""
 INDEX_NAME = "index.json"
 NEWEST_NAME = "newest.json"
+NUM_KEPT_CHECKPOINTS = 2
+"""The newest checkpoints that a training keeps by default."""
 CONTEXT_KEY = "context_len"
 """Key in a checkpoint's ``extra``: the model's context length, if it exceeds the training's ``seq_len``."""
 LAYER_CODE_KEY = "layer_code"
@@ -170,7 +174,7 @@ def read_index(url: str) -> dict[str, Any]:
         ) from error.__cause__
     except (ValueError, KeyError, TypeError) as error:
         raise FormatError("the index of a checkpoint is damaged", where=url, got=str(error)) from error
-    if version != FORMAT_VERSION:
+    if version not in (FORMAT_VERSION, IN_PLACE_VERSION):
         raise VersionError(
             "checkpoint of another version", where=url, expected=str(FORMAT_VERSION), got=str(version)
         )

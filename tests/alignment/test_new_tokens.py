@@ -21,7 +21,8 @@ from tokenmill.cli import app
 from tokenmill.errors import ConfigError, FormatError, IdentityError
 from tokenmill.models.presets import preset
 from tokenmill.tokens.files import load_tokenizer, plain_name
-from tokenmill.training.checkpointing.pretrained import ModelExportConfig, export_model
+from tokenmill.training.checkpointing.exporting import export_model
+from tokenmill.training.checkpointing.pretrained import ModelExportConfig
 
 ADD = "tokenmill.training.checkpointing.new_tokens.run"
 IMPORT = "tokenmill.training.checkpointing.pretrained.run_import"

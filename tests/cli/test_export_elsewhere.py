@@ -23,7 +23,8 @@ from tokenmill.inference.loading import tokenizer_of
 from tokenmill.inference.quantization.kept_answers import describe_kept_answers
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.tokens.prompts import prompt_ids
-from tokenmill.training.checkpointing.pretrained import CHANGE_KEY, write_checkpoint
+from tokenmill.training.checkpointing.importing import write_checkpoint
+from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
 
 # huggingface_hub calls its HTTP client in a deprecated way.
 pytestmark = pytest.mark.filterwarnings("ignore:Use .content=:DeprecationWarning")

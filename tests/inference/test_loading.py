@@ -22,7 +22,7 @@ from tokenmill.models.transformer import Transformer
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.tokens.gguf_vocabulary import vocabulary
 from tokenmill.tokens.tokenizer import TrainOptions, train
-from tokenmill.training.checkpointing.pretrained import import_model
+from tokenmill.training.checkpointing.importing import import_model
 
 CONFIG = EngineConfig()
 

@@ -12,7 +12,8 @@ from tokenmill.checkpoint import open_pieces
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.tokens.files import load_tokenizer
-from tokenmill.training.checkpointing.pretrained import ModelExportConfig, export_model
+from tokenmill.training.checkpointing.exporting import export_model
+from tokenmill.training.checkpointing.pretrained import ModelExportConfig
 
 SFT = ("inputs.model=hf", "inputs.conversations=rows.jsonl")
 NEW = "new_tokens.tokens=[<calc>, '${inputs.model}']"

@@ -29,7 +29,8 @@ from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.jobs.hardware import Hardware
 from tokenmill.tokens.shards import TokenShard
 from tokenmill.training import continued
-from tokenmill.training.checkpointing.pretrained import ModelExportConfig, export_model
+from tokenmill.training.checkpointing.exporting import export_model
+from tokenmill.training.checkpointing.pretrained import ModelExportConfig
 from tokenmill.training.optimization.optimizer_config import ParameterRule
 from tokenmill.values import build, plain
 

@@ -15,32 +15,20 @@ import functools
 import heapq
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Literal
 
 import torch
 from torch import Tensor
 
 from tokenmill.alignment.examples import Answer, Example
+from tokenmill.alignment.packing import Packing, packing_of
 from tokenmill.kernels.attention import ScoreOptions, attention
 from tokenmill.kernels.attention_masks import PackedSequences, Spans, packed_sequences
 from tokenmill.kernels.cross_entropy import IGNORED
-from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.training.parallel_config import ParallelConfig
 
 __all__ = ["Packing", "packing_of"]
 
-Packing = Literal["shared", "packed", "rows"]
-"""Answers share their prompt; each has a copy of it, all in one row; each has a row of its own."""
 _MIN_SHARED_START = 16
 """Tokens; fewer do not repay the copies of keys."""
-
-
-def packing_of(model: TransformerConfig, parallel: ParallelConfig) -> tuple[Packing, int]:
-    """Packing that a model allows, and the number of which the length of a row is a multiple."""
-    unit = (2 * parallel.cp if parallel.cp > 1 else 1) * parallel.tp
-    if model.recurrent is not None:  # its state would pass from one text to the next
-        return "rows", unit * model.recurrent.min_chunk_len
-    return "packed" if parallel.cp > 1 or model.switch_len else "shared", unit
 
 
 def num_tokens(example: Example, packing: Packing) -> int:

@@ -16,8 +16,8 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.new_tokens import NewTokens, add_tokens
 from tokenmill.tokens.special import GENERATION_NAME, TEMPLATE_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
+from tokenmill.training.checkpointing.importing import write_checkpoint
 from tokenmill.training.checkpointing.new_tokens import SHARD_BYTES, grow_model
-from tokenmill.training.checkpointing.pretrained import write_checkpoint
 
 __all__ = ["TOKENS_NAME"]
 

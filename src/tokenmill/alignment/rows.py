@@ -289,7 +289,7 @@ class RowEncoder:
 
     @functools.cached_property
     def _special(self) -> re.Pattern[str]:
-        known = self._exact.get_added_tokens_decoder().values()
+        known = self._tokenizer.added_tokens().values()
         return re.compile("|".join(re.escape(token.content) for token in known if token.special) or "(?!)")
 
     def _check_size(self, size: int) -> None:

@@ -156,7 +156,7 @@ def open_session(options: ModelOptions, task: Task) -> Iterator[Session]:
     dtype = choose_dtype(options.dtype, device)
     log_device(task.log, device, dtype, plain=options.plain)
     chosen: dict[str, Any] = {"dtype": dtype_name(dtype)}
-    tokenizer = load_tokenizer(task.inputs("tokenizer"))
+    tokenizer = load_tokenizer(task.inputs("tokenizer"), is_lazy=True)
     allow_varying_sizes(device)
     with (
         compute_settings(device, num_threads=_choose_threads(options, task, device.type), products="exact"),

@@ -4,24 +4,27 @@ checkpoint, tokenizer, examples ──run──▶ checkpoint, adapter, metrics
 """
 
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 from tokenmill.alignment.configs import OfflineConfig
 from tokenmill.alignment.examples import Example
-from tokenmill.alignment.loop import Offline, train
-from tokenmill.alignment.model import ExampleModel, Loss, MeanLikelihood
 from tokenmill.alignment.planning.checks import check_alignment
 from tokenmill.alignment.planning.estimate import estimate_alignment
-from tokenmill.alignment.session import open_session
-from tokenmill.alignment.weights import Role
 from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import ports, role
+from tokenmill.run_folder.jobs.preloads import Preloads
+
+if TYPE_CHECKING:
+    from tokenmill.alignment.model import ExampleModel, Loss
 
 __all__ = ["run"]
 
 
-def objective(_: ExampleModel, batch: Sequence[Example]) -> tuple[Sequence[Example], Loss]:
+def objective(_: "ExampleModel", batch: Sequence[Example]) -> tuple[Sequence[Example], "Loss"]:
     """Mean of -log π over all scored tokens of the batch."""
+    from tokenmill.alignment.model import MeanLikelihood  # deferred, as in ``run``
+
     num_tokens = sum(example.answers[0].num_scored for example in batch)
     return batch, MeanLikelihood(num_tokens)
 
@@ -30,10 +33,15 @@ def objective(_: ExampleModel, batch: Sequence[Example]) -> tuple[Sequence[Examp
 @checker(check_alignment)
 @estimator(estimate_alignment, before_queue=True)
 @ports(OfflineConfig.ports)
+@Preloads(("tokenmill.alignment.loop",))
 def run(config: OfflineConfig, task: Task) -> None:
     """Fine-tune a model on conversations.
 
     It raises what ``loop.train`` raises.
     """
+    from tokenmill.alignment.loop import Offline, train  # they import torch, which plans do not need
+    from tokenmill.alignment.session import open_session
+    from tokenmill.alignment.weights import Role
+
     with open_session(config, task) as session:
         train(config, session, Offline(config, session, "conversations", Role(), objective, "SFT"))

@@ -127,7 +127,7 @@ def _read_box(model: Transformer, source: Checkpoint, name: str, offset: Shape, 
         values = layer.read_box(source, offset, shape)
     else:
         values = source.read(f"model.{model.tied.get(name, name)}", offset=offset, shape=shape)
-    source.close()  # or the mapped pages would double the resident memory
+    source.limit_mapped_memory()  # or the mapped pages would double the resident memory
     return values
 
 

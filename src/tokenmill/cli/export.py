@@ -298,14 +298,15 @@ def _convert(
     tokenizer: str,
     meter: ProgressMeter | None,
 ) -> "ExportedModel":
-    """Export a checkpoint; an external model becomes one in a temporary folder."""
+    """Export a checkpoint; an external model is read in place, through a temporary index."""
     from tokenmill import checkpoint
     from tokenmill.inference.loading import tokenizer_of
     from tokenmill.inference.quantization.kept_answers import describe_kept_answers
     from tokenmill.models.gguf.k_quants import K_QUANTS
     from tokenmill.models.gguf.writer import PACKED
+    from tokenmill.training.checkpointing.exporting import export_model
+    from tokenmill.training.checkpointing.importing import import_model
     from tokenmill.training.checkpointing.model_card import read_tuning
-    from tokenmill.training.checkpointing.pretrained import export_model, import_model
 
     names = [] if source.endswith(".gguf") else storage.list_names(source)
     if checkpoint.INDEX_NAME in names:
@@ -331,7 +332,7 @@ def _convert(
     with tempfile.TemporaryDirectory(prefix="tokenmill-export-") as temporary:
         given = tokenizer_of(source, model, tokenizer) if tokenizer else None
         opened, found = import_model(
-            pieces, temporary, given, split_options(model)[1].implementation or "auto"
+            pieces, temporary, given, split_options(model)[1].implementation or "auto", is_temporary=True
         )
         if found is None:
             raise InputError(

@@ -147,7 +147,7 @@ def open_backend(
     if task.world_size > 1 and engine.device.startswith("cuda:"):  # NCCL needs a GPU for each rank
         engine = replace(engine, device="cuda")
     engine = resolve_engine(engine, task.local_rank)
-    tokenizer = load_tokenizer(task.inputs("tokenizer"))
+    tokenizer = load_tokenizer(task.inputs("tokenizer"), is_lazy=True)
     with threads(engine.num_threads), _world(task, engine) as world:
         pieces = task.inputs("checkpoint")
         if world is None:

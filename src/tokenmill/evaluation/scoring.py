@@ -12,14 +12,17 @@ import math
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.tasks.core import Span
 from tokenmill.evaluation.tasks.items import Item
-from tokenmill.inference.engine import Engine, Score
-from tokenmill.inference.requests import ScoreRequest
+from tokenmill.inference.requests import Score, ScoreRequest
 from tokenmill.tokens.prompts import prompt_ids, templated_ids, templated_message, text_ids
 from tokenmill.tokens.tokenizer import Tokenizer
+
+if TYPE_CHECKING:  # plans and tables encode items without torch
+    from tokenmill.inference.engine import Engine
 
 __all__ = ["Ids", "encode_choices", "encode_span", "score_items", "windows"]
 
@@ -153,7 +156,9 @@ class _ItemRequests:
     A choice is keyed by (item index, choice index); it may need several requests, see ``windows``.
     """
 
-    def __init__(self, engine: Engine, tokenizer: Tokenizer, items: Sequence[Item], *, as_chat: bool) -> None:
+    def __init__(
+        self, engine: "Engine", tokenizer: Tokenizer, items: Sequence[Item], *, as_chat: bool
+    ) -> None:
         self._encoded = [_encode_item(tokenizer, item, as_chat) for item in items]
         self._items, self._seq_len, self._tokenizer = items, engine.seq_len, tokenizer
         parts: dict[tuple[int, Ids], list[tuple[int, Ids]]] = {}
@@ -209,7 +214,7 @@ def _encode_item(tokenizer: Tokenizer, item: Item, as_chat: bool) -> list[tuple[
 
 
 def score_items(
-    engine: Engine, tokenizer: Tokenizer, items: Sequence[Item], *, as_chat: bool = False
+    engine: "Engine", tokenizer: Tokenizer, items: Sequence[Item], *, as_chat: bool = False
 ) -> Iterator[Record]:
     """Records of multiple choice items, each as soon as it is known; an item's choices share its context.
 
@@ -225,7 +230,7 @@ def score_items(
 
 
 def _bare_logprobs(
-    engine: Engine, tokenizer: Tokenizer, items: Sequence[Item]
+    engine: "Engine", tokenizer: Tokenizer, items: Sequence[Item]
 ) -> dict[str, dict[str, list[float]]]:
     """Item digest -> unconditional log-probabilities of its choices, for items with a ``bare_query``.
 
@@ -292,7 +297,7 @@ def _lengths(texts: Sequence[str]) -> dict[str, list[int]]:
     }
 
 
-def score_texts(engine: Engine, tokenizer: Tokenizer, texts: Sequence[HeldoutText]) -> Iterator[Record]:
+def score_texts(engine: "Engine", tokenizer: Tokenizer, texts: Sequence[HeldoutText]) -> Iterator[Record]:
     """Records of whole texts, each as soon as it is known.
 
     The first token is predicted from BOS or, without one, from the previous document's EOS, as in training. A

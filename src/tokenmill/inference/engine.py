@@ -9,7 +9,7 @@ the same results. For generation see the package ``generation``.
 import functools
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Self
 
 import numpy as np
@@ -28,6 +28,7 @@ from tokenmill.inference.quantization.quantised import quantise_layers
 from tokenmill.inference.requests import (
     ROW_MULTIPLE,
     Ids,
+    Score,
     ScoreRequest,
     ScoreRow,
     batches,
@@ -72,16 +73,6 @@ _GPU_LOGIT_VALUES = 1 << 27
 """Maximum logits in memory; larger batches pass the output layer in chunks."""
 _BATCH_TOKENS = {"cpu": 2048, "cuda": 1 << 15}
 _CACHE_TOKENS = {"cpu": 1 << 14, "cuda": 1 << 17}
-
-
-@dataclass(frozen=True, kw_only=True)
-class Score:
-    """Score of a continuation."""
-
-    logprob: float
-    """Log-probability in nats."""
-    is_greedy: bool
-    """True if every token is the model's first choice."""
 
 
 class Engine:

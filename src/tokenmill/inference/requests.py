@@ -187,3 +187,13 @@ def plan(requests: Sequence[ScoreRequest], budget: int) -> Iterator[tuple[Ids, l
             is_short = lengths[index] <= SHORT_ROW
             groups.setdefault(None if is_short else requests[index].is_branched, []).append(index)
         yield prefix, list(itertools.chain(*(packs(group, lengths, budget) for group in groups.values())))
+
+
+@dataclass(frozen=True, kw_only=True)
+class Score:
+    """Score of a continuation."""
+
+    logprob: float
+    """Log-probability in nats."""
+    is_greedy: bool
+    """True if every token is the model's first choice."""

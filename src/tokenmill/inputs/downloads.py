@@ -34,11 +34,12 @@ def download_models(recipe: Recipe, run_dir: str) -> None:
         return
     run_url = storage.absolute(run_dir)
     nodes = lay_out(recipe, run_url)
-    needed = [
-        (text, key not in TOKENIZER_INPUTS)
-        for job, key, text in readers
-        if not has_manifest(nodes[job].folder.url)
-    ]
+    waiting = {name for name, node in nodes.items() if not has_manifest(node.folder.url)}
+    parents = [nodes[parent].job for name in waiting for parent in nodes[name].parents]
+    waiting.update(
+        job.name for job in parents if job.kind.is_built_in_for("import") and job.config.get("in_place")
+    )
+    needed = [(text, key not in TOKENIZER_INPUTS) for job, key, text in readers if job in waiting]
     for text, has_weights in dict.fromkeys(needed):
         url = _at_commit_of(text, read_pin(run_url, text))
         open_hub_model(url).download(has_weights=has_weights)

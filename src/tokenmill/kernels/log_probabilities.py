@@ -18,11 +18,9 @@ from torch.nn import functional
 from tokenmill.kernels.cross_entropy import VocabularyRows
 from tokenmill.kernels.jit import apply
 from tokenmill.kernels.matmuls.wide import add_matmul
+from tokenmill.kernels.sizes import CHUNK_VALUES
 
 __all__ = ["CHUNK_VALUES", "log_probabilities"]
-
-CHUNK_VALUES = {"cpu": 1 << 25, "cuda": 1 << 28}
-"""Scores of a chunk: 128 MiB and 1 GiB in float32."""
 
 
 def log_probabilities(

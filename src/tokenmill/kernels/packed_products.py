@@ -23,11 +23,11 @@ from tokenmill.errors import MissingExtraError
 from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.jit import divide_up, use_triton
 from tokenmill.kernels.packed_triton import matmul_kernel, matmul_tiles, unpack_kernel, vector_kernel
+from tokenmill.kernels.sizes import BLOCK
 
 __all__ = ["BLOCK", "KINDS", "NF4", "PackedWeight", "nf4_places", "pack", "product", "unpacked"]
 
 KINDS = ("int8", "int4", "nf4")
-BLOCK = 64
 NF4 = (
     *(-1.0, -0.6961928009986877, -0.5250730514526367, -0.39491748809814453),
     *(-0.28444138169288635, -0.18477343022823334, -0.09105003625154495, 0.0),

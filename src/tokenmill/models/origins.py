@@ -50,6 +50,8 @@ class KnownModel:
     """Whether tokens were added to it that no training has seen yet."""
     has_16_bit_weights: bool = False
     """Whether it was published in 16 bits, which its import keeps on disk."""
+    has_mappable_weights: bool = False
+    """Whether an import can leave its matrices in place."""
 
     @property
     def config(self) -> TransformerConfig | None:
@@ -106,7 +108,13 @@ def _read_files(
     new in each plan, so a later plan reads the files again.
     """
     # Deferred: the tables of all model families would slow down plans that read no model.
-    from tokenmill.models.stored import find_model, has_16_bit_weights, load_own_tokenizer, read_model
+    from tokenmill.models.stored import (
+        find_model,
+        has_16_bit_weights,
+        has_mappable_weights,
+        load_own_tokenizer,
+        read_model,
+    )
 
     stored = find_model(dict(files))
     if stored is None:
@@ -136,6 +144,7 @@ def _read_files(
         seq_len=summary.seq_len,
         has_new_tokens=summary.has_new_tokens,
         has_16_bit_weights=has_16_bit_weights(stored),
+        has_mappable_weights=has_mappable_weights(stored),
     )
 
 

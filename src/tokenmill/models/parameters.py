@@ -142,7 +142,18 @@ def fill_buffers(model: nn.Module, device: torch.device) -> None:
     """Allocate and initialise buffers on a device, for a model built on the meta device."""
     for module in model.modules():
         for name, buffer in list(module.named_buffers(recurse=False)):
-            setattr(module, name, _reset_buffer(module, name, torch.empty_like(buffer, device=device)))
+            setattr(module, name, _reset_buffer(module, name, _allocate_like(buffer, device)))
+
+
+def allocate(model: nn.Module, device: torch.device) -> None:
+    """Give a model on the meta device uninitialised memory, as ``to_empty`` does."""
+    model._apply(lambda value: _allocate_like(value, device))  # type: ignore[no-untyped-call]
+
+
+def _allocate_like(value: Tensor, device: torch.device) -> Tensor:
+    if value.is_contiguous():  # empty_like of a meta tensor is written in Python, and imports sympy
+        return torch.empty(value.shape, dtype=value.dtype, device=device)
+    return torch.empty_like(value, device=device)
 
 
 ModelT = TypeVar("ModelT", bound=nn.Module)

@@ -170,6 +170,18 @@ def has_16_bit_weights(model: StoredModel) -> bool:
     return dtype in ("bfloat16", "float16") and not values.get("quantization_config")
 
 
+def has_mappable_weights(model: StoredModel) -> bool:
+    """Return whether a model is in unquantized safetensors files, on a disk or on the Hub."""
+    if model.kind != "huggingface" or not (storage.is_local(model.url) or storage.is_hub(model.url)):
+        return False
+    content = read_hf_config(model.url)
+    text = content.get("text_config")
+    values = content | text if isinstance(text, dict) else content
+    return any(name.endswith(".safetensors") for name in model.files) and not values.get(
+        "quantization_config"
+    )
+
+
 def needs_transformers(content: Mapping[str, Any], where: str, implementation: str) -> bool:
     """Return whether the library transformers is to run the model of a ``config.json``."""
     if implementation != "auto":
@@ -271,7 +283,7 @@ def load_own_tokenizer(model: StoredModel) -> Tokenizer | None:
     if model.kind == "checkpoint" or not model.files.keys() & {TOKENIZER_NAME, PIECES_NAME}:
         return None
     files = [InputFile(name=name, url=url, num_bytes=0) for name, url in model.files.items()]
-    return load_tokenizer(files, where=model.folder_url)
+    return load_tokenizer(files, where=model.folder_url, is_lazy=True)
 
 
 def read_hf_config(url: str) -> dict[str, Any]:

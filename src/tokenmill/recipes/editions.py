@@ -1,11 +1,12 @@
 """Editions of recipes: a new run gets today's, and a run that has begun keeps the one in its record.
 
-An edition differs from the one before it in up to three ways:
+An edition differs from the one before it in up to four ways:
 
 - Shipped recipes have other jobs. Their last files of edition N are in ``configs/recipes/earlier/N``.
 - Options have other defaults. These are written into the jobs here, while the config classes keep the first
   default, because a stored job that lacks the option must still mean what it meant.
 - A budget estimates differently: from edition 3 on, pages that are not from Common Crawl give more text.
+- Added jobs have other options: from edition 6 on, evaluations and exports read external models in place.
 """
 
 from collections.abc import Mapping

@@ -35,6 +35,8 @@ _ENTRY = "tokenmill.training.checkpointing.pretrained.run_import"
 _ENCODER_ENTRY = "tokenmill.data.trained.encoder_files.run_import"
 _MODELS = tuple(key for key in MODEL_INPUTS if key != "model")
 """Inputs of a job that hold a checkpoint. The input ``model`` is that of an import itself."""
+_IN_PLACE_ROLES = ("evaluation", "export")
+_IN_PLACE_EDITION = 6
 _TOKENIZERS = ("/tokenizer.json", "/tokenizer.model")
 
 
@@ -134,6 +136,9 @@ def _import_model(draft: RecipeDraft, model: str) -> RecipeDraft:
         if model in draft.sources_of("checkpoint") and draft.inputs.get(source, "") in (None, path)
     }
     has_reward_tokenizer = model in draft.sources_of("reward_model") and _has_tokenizer(paths_of(path)[0])
+    values = _import_job(_ENTRY, model)
+    if _is_read_in_place(draft, model):
+        values = {**values, "config": {"in_place": True}}
     for job in draft.jobs:
         inputs = draft.inputs_of(job)
         sources = {key: f"{importer}.checkpoint" for key in _MODELS if inputs.get(key) == model}
@@ -142,11 +147,22 @@ def _import_model(draft: RecipeDraft, model: str) -> RecipeDraft:
         if has_reward_tokenizer and "reward_model" in sources and "reward_tokenizer" not in inputs:
             sources["reward_tokenizer"] = f"{importer}.tokenizer"
         draft = draft.rewired(job, sources)
-    draft = replace(draft, jobs={importer: _import_job(_ENTRY, model), **draft.jobs})
+    draft = replace(draft, jobs={importer: values, **draft.jobs})
     for source in tokenizers:
         if not any(source in draft.inputs_of(job).values() for job in draft.jobs):
             draft = draft.without_input(source)
     return draft
+
+
+def _is_read_in_place(draft: RecipeDraft, model: str) -> bool:
+    """Return whether a model's readers leave results that are of use without it.
+
+    A training needs its first weights to resume and to merge an adapter, so it gets a copy of its own.
+    """
+    if draft.edition is not None and draft.edition < _IN_PLACE_EDITION:
+        return False
+    readers = [job for job in draft.jobs if model in map(draft.inputs_of(job).get, _MODELS)]
+    return all(any(draft.is_built_in_for(job, role) for role in _IN_PLACE_ROLES) for job in readers)
 
 
 def with_import_memory(recipe: Recipe, keep: Collection[str] = ()) -> Recipe:

@@ -23,6 +23,8 @@ from tokenmill.values import unknown
 
 __all__ = ["check_job", "estimate_import", "estimate_job", "is_planned"]
 
+_IN_PLACE_DIVISOR = 100
+"""An import in place writes only its index, the tokenizer, vectors and the few reordered matrices."""
 _Entry = Callable[..., None]
 
 
@@ -78,6 +80,8 @@ def estimate_import(job: Job, origins: Mapping[str, InputOrigin]) -> JobEstimate
         return None
     num_bytes = model.config.num_parameters * (2 if job.config.get("dtype") == "bfloat16" else 4)
     disk_bytes = 2 * model.config.num_parameters if model.has_16_bit_weights else num_bytes
+    if job.config.get("in_place") and model.has_mappable_weights:
+        disk_bytes = num_bytes // _IN_PLACE_DIVISOR
     return JobEstimate(tables=(), values={}, model_bytes=num_bytes, disk_bytes=disk_bytes)
 
 

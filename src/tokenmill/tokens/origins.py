@@ -156,7 +156,7 @@ def _read_tokenizer(
     """
     pieces = [InputFile(name=name, url=url, num_bytes=0) for name, url in files]
     named_end = "" if end_token == END_TOKEN else end_token
-    load = functools.partial(load_tokenizer, pieces, where=where, end_token=named_end)
+    load = functools.partial(load_tokenizer, pieces, where=where, end_token=named_end, is_lazy=True)
     try:
         loaded = load()
     except MissingExtraError:  # the nodes may have a package that this machine lacks

@@ -12,6 +12,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from types import MappingProxyType
 from typing import Any, Literal
 
@@ -78,6 +79,18 @@ def _switch_off_options(backend: Any) -> str:
     return " and ".join(found)
 
 
+@lru_cache(maxsize=1)
+def _parse(kind: Any, data: bytes) -> tuple[Any, str, int]:
+    """Return a backend that must not be changed, its ignored options, and the size of its vocabulary.
+
+    The last one is kept, since several checks of a plan and several parts of a job load the same file.
+    """
+    backend = kind.from_str(data.decode())
+    ignored = _switch_off_options(backend)
+    backend.encode_special_tokens = True
+    return backend, ignored, max(backend.get_vocab(with_added_tokens=True).values()) + 1
+
+
 class Tokenizer:
     """Text to ids and back.
 
@@ -118,13 +131,10 @@ class Tokenizer:
         self.data, self._files = data, files
         tokenizers = tokenizers_package()
         try:
-            self._tokenizer = tokenizers.Tokenizer.from_str(data.decode())
+            self._tokenizer, self.ignored_options, self.vocab_size = _parse(tokenizers.Tokenizer, data)
         except Exception as error:  # tokenizers raises Exception itself
             refuse_pointer(data, where)
             raise FormatError("this is not a tokenizer.json", where=where, got=str(error)) from error
-        self.ignored_options = _switch_off_options(self._tokenizer)
-        self._tokenizer.encode_special_tokens = True
-        self.vocab_size = max(self._tokenizer.get_vocab(with_added_tokens=True).values()) + 1
         self.special = read_special(self._tokenizer, files, where=where, end_token=end_token)
         self.end_id = self.special.end_id
         added = self._tokenizer.get_added_tokens_decoder().values()
@@ -169,6 +179,10 @@ class Tokenizer:
         made = tokenizers_package().Tokenizer.from_str(self.data.decode())
         _switch_off_options(made)
         return made
+
+    def added_tokens(self) -> dict[int, Any]:
+        """Id -> ``tokenizers.AddedToken``, without the cost of a new backend."""
+        return dict(self._tokenizer.get_added_tokens_decoder())
 
     def companions(self) -> dict[str, bytes]:
         """Name -> content of files that name the special tokens to every reader of tokenizer.json files."""

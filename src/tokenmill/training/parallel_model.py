@@ -23,7 +23,7 @@ from tokenmill.kernels.jit import use_triton
 from tokenmill.kernels.matmuls.wide import passes_wide_check
 from tokenmill.models.attention import ForwardContext, WithinDocuments
 from tokenmill.models.experts import Experts
-from tokenmill.models.parameters import draw_shards, fill_buffers, initialise, placements, set_dtype
+from tokenmill.models.parameters import allocate, draw_shards, fill_buffers, initialise, placements, set_dtype
 from tokenmill.models.rope import all_tables
 from tokenmill.models.stage_boundary import StageBoundary
 from tokenmill.models.transformer import BlockWrapper, Transformer, with_shared_parts
@@ -135,7 +135,8 @@ class ParallelModel:
         if self._sharding == "parameters":
             shard_parameters(model, placements(model), self._groups, None)
         else:
-            model.to_empty(device=self.device).share_tied()
+            allocate(model, self.device)
+            model.share_tied()
         fill_buffers(model, self.device)
         if seed is not None:
             _initialise(model, seed)

@@ -21,7 +21,7 @@ from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Task
 from tokenmill.tokens.tokenizer import Tokenizer, train
-from tokenmill.training.checkpointing import pretrained
+from tokenmill.training.checkpointing import exporting, importing
 from tokenmill.training.checkpointing.pretrained import (
     ModelExportConfig,
     ModelImportConfig,
@@ -198,11 +198,11 @@ def test_a_tokenizer_beside_a_gguf_file_is_read(tmp_path: Path, monkeypatch: pyt
     (tmp_path / "tokenizer.json").write_bytes(own.data)
     names = ["a.gguf", "tokenizer.json"]
     task = task_for(str(tmp_path / "import"), {"model": [str(tmp_path / name) for name in names]})
-    model, tokenizer = pretrained._open_pieces(task.inputs("model"))
+    model, tokenizer = importing._open_pieces(task.inputs("model"))
     assert (model, tokenizer.sha256) == (held, own.sha256)
     task = task_for(str(tmp_path / "import"), {"model": [str(tmp_path / "a.gguf")]})
     with pytest.raises(FormatError, match=r"unknown rule(.|\n)*tokenizer\.json"):
-        pretrained._open_pieces(task.inputs("model"))
+        importing._open_pieces(task.inputs("model"))
 
 
 def test_an_import_begins_anew_after_it_was_cut_off(tmp_path: Path) -> None:
@@ -225,9 +225,9 @@ def test_what_must_be_exact_stays_so(tmp_path: Path) -> None:
         whole = f"layers.1.mamba.{name}"
         assert torch.equal(opened.read(f"model.{whole}"), model.get_parameter(whole)), name
     assert (
-        pretrained.export_model(ModelExportConfig(), opened, None, str(tmp_path / "out")).dtype == "bfloat16"
+        exporting.export_model(ModelExportConfig(), opened, None, str(tmp_path / "out")).dtype == "bfloat16"
     )
-    exported = dict(pretrained.HfModel(str(tmp_path / "out")).tensors())
+    exported = dict(HfModel(str(tmp_path / "out")).tensors())
     torch.testing.assert_close(exported, opened.tensors(), rtol=0, atol=0)
 
 
@@ -240,10 +240,10 @@ def test_the_export_of_a_pretraining_has_its_master_weights(tmp_path: Path, dtyp
     boxes = {name: checkpoint.Box.whole(value) for name, value in tensors.items()}
     checkpoint.write_index(str(tmp_path), state, [checkpoint.write_shard(str(tmp_path), 0, boxes)])
     folder = str(tmp_path / "out")
-    pretrained.export_model(
+    exporting.export_model(
         ModelExportConfig(dtype=dtype), checkpoint.open_folder(str(tmp_path)), None, folder
     )
-    torch.testing.assert_close(dict(pretrained.HfModel(folder).tensors()), dict(masters), rtol=0, atol=0)
+    torch.testing.assert_close(dict(HfModel(folder).tensors()), dict(masters), rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("names", [[], ["notes.txt"], ["a.gguf", "b.gguf"]])

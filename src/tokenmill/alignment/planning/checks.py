@@ -1,10 +1,7 @@
 """Check before the queue that the models, the examples and the tokenizer of an alignment job fit together."""
 
-from tokenmill.alignment.adapters import check_layers
 from tokenmill.alignment.configs import ModelOptions, TuningConfig
 from tokenmill.alignment.examples import tokenizer_sha256_of
-from tokenmill.alignment.lora import with_default_layers
-from tokenmill.alignment.new_tokens import check_new_rows
 from tokenmill.alignment.reinforcement.reward_trial import read_rows_at, try_rewards
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
 from tokenmill.models.origins import check_ids, config_at, model_at, naming_job
@@ -71,6 +68,10 @@ def _check_lora(config: object, request: EstimateRequest) -> tuple[str, ...]:
     """Refuse the adapters that the job would refuse, and return its warnings."""
     if not isinstance(config, TuningConfig) or config.lora is None:
         return ()
+    from tokenmill.alignment.adapters import check_layers  # they import torch
+    from tokenmill.alignment.lora import with_default_layers
+    from tokenmill.alignment.new_tokens import check_new_rows
+
     sizes = config_at(request.origins.get("checkpoint"), is_tuned=True)
     model = model_at(request.origins.get("checkpoint"))
     if sizes is not None and model is not None and model.has_new_tokens:

@@ -8,6 +8,7 @@ from tokenmill.alignment.planning.duration import estimate_duration
 from tokenmill.alignment.planning.fit import Fit, choose, gib, refusal, setup_of
 from tokenmill.alignment.planning.memory import Setup, host_bytes, import_bytes, layout_of, num_learning
 from tokenmill.alignment.planning.origins import importer_of, max_tokens_at, sizes_at
+from tokenmill.checkpoint_index import NUM_KEPT_CHECKPOINTS
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.planning.estimate import (
     Duration,
@@ -16,9 +17,7 @@ from tokenmill.executors.planning.estimate import (
     JobEstimate,
     problem_text,
 )
-from tokenmill.training.checkpointing.checkpointer import SavePolicy
 from tokenmill.training.optimization.table import entry_of
-from tokenmill.training.planning.calibration import measure_hardware
 from tokenmill.training.planning.checkpoint_disk import (
     CheckpointPlan,
     checkpoint_bytes,
@@ -48,6 +47,8 @@ def estimate_alignment(config: ModelOptions, request: EstimateRequest) -> JobEst
     world_size = request.num_tasks if request.is_gang else 1
     asked = setup_of(config, sizes, max_tokens=max_tokens, world_size=world_size, is_gpu=is_gpu)
     if hardware.name == MEASURED:
+        from tokenmill.training.planning.calibration import measure_hardware  # it imports torch
+
         hardware = measure_hardware(hardware, asked.dtype, config.num_threads, is_gpu=is_gpu)
     request = replace(request, hardware=hardware)
     estimate = _estimate_setup(asked, request, key)
@@ -57,7 +58,7 @@ def estimate_alignment(config: ModelOptions, request: EstimateRequest) -> JobEst
     num_moments = entry_of(asked.optimizer).max_moments
     plan = CheckpointPlan(
         num_bytes=checkpoint_bytes(num_learning(asked), asked.dtype, num_moments=num_moments),
-        num_recent=SavePolicy.keep,
+        num_recent=NUM_KEPT_CHECKPOINTS,
         every_steps=config.checkpoint_every_steps,
         every_seconds=config.checkpoint_every_seconds,
     )

@@ -12,13 +12,11 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
-from tokenmill.alignment.microbatches import packing_of
+from tokenmill.alignment.packing import packing_of
 from tokenmill.alignment.planning.work import HeldModel, Work
-from tokenmill.inference.generation.batching import MAX_ROWS
-from tokenmill.inference.generation.pages import PAGE_SIZE
+from tokenmill.inference.generation.pages import MAX_ROWS, PAGE_SIZE
 from tokenmill.inference.gpu.sizes import pass_tokens, state_bytes, step_bytes
-from tokenmill.kernels.log_probabilities import CHUNK_VALUES
-from tokenmill.kernels.packed_products import BLOCK
+from tokenmill.kernels.sizes import BLOCK, CHUNK_VALUES
 from tokenmill.models.parameter_shapes import block_pieces
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.parts import Chunk

@@ -6,11 +6,10 @@ from tokenmill import storage
 from tokenmill.alignment.examples import max_tokens_of
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.models.continued import changed_model, continued_model
-from tokenmill.models.gguf.reader import GgufModel
-from tokenmill.models.huggingface.convert import HfModel
+from tokenmill.models.huggingface.variants import has_text_part
 from tokenmill.models.origins import grown_vocab_size, model_at
 from tokenmill.models.presets import PRESETS, preset
-from tokenmill.models.stored import StoredModel, find_model, read_model
+from tokenmill.models.stored import StoredModel, find_model, read_any_config, read_hf_config, read_model
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.training.planning.checks import as_trainer_config
 from tokenmill.training.planning.sizing import planned
@@ -53,8 +52,16 @@ def _model_source(origin: InputOrigin) -> InputOrigin | None:
 def _read_sizes(stored: StoredModel, implementation: str = "auto") -> TransformerConfig | None:
     if stored.kind == "checkpoint":
         return TransformerConfig(**read_model(stored).sizes)
-    if stored.kind == "huggingface":  # the names of the weights can decide whether the embeddings are tied
+    if stored.kind == "huggingface":
+        content = read_hf_config(stored.url)
+        if stored.is_external and not has_text_part(content):
+            return read_any_config(content, stored.url, implementation)[0]
+        # Here the names of the weights can decide whether the embeddings are tied.
+        from tokenmill.models.huggingface.convert import HfModel  # it imports torch
+
         return HfModel(stored.folder_url, implementation).config
+    from tokenmill.models.gguf.reader import GgufModel  # it imports torch
+
     stored.check_single()
     # A GGUF file in a store would be downloaded whole.
     return GgufModel(stored.url).config if storage.is_local(stored.url) else None

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from tokenmill.alignment.examples import Answer, Example
@@ -35,6 +36,7 @@ _MIN_ANSWER_TOKENS = 24
 """Room for a sentence of the old model, even if the expected answer is one word."""
 _MAX_COPY_SHARE = 0.25
 """Of a job's memory on CPUs, where no plan says how much of it is free."""
+_MIN_DECODER_PARAMETERS = 50_000_000
 _MAX_TEXT_TOKENS = 64
 _MAX_QUESTION_CHARACTERS = 300
 
@@ -156,8 +158,9 @@ def answer_questions(
         stop_ids=tokenizer.special.stop_ids,
     )
     view = build_policy_engine(model).model
-    # So few tokens are not worth compiling and checking fast paths, nor dividing among replicas.
-    with turned_off(FAST_PATHS):
+    # So few tokens are not worth compiling and checking a GPU's fast paths, nor dividing among replicas.
+    kept = {"cpu_kernels"} if _takes_cpu_decoder(model) else set()
+    with turned_off([path for path in FAST_PATHS if path not in kept]):
         sampled = sample_part(view, request, 0, 1)
     return [
         {
@@ -168,6 +171,12 @@ def answer_questions(
         }
         for question, ids, own in zip(questions, expected, sampled, strict=True)
     ]
+
+
+def _takes_cpu_decoder(model: ExampleModel) -> bool:
+    """Return whether the decoder saves seconds; in bfloat16 it would round otherwise than the training."""
+    is_large = model.config.num_parameters >= _MIN_DECODER_PARAMETERS and not model.config.is_whole
+    return is_large and model.device.type == "cpu" and model.dtype == torch.float32
 
 
 def _first_turn(answer: Answer) -> Sequence[int]:

@@ -34,6 +34,8 @@ _SHARED_PACKAGES = frozenset(
 _FORK_SAFE_THREADS = ("jemalloc_bg_thd",)
 """Arrow's allocator has handlers for a fork, and works without its thread."""
 _GPU_DEVICES = ("/dev/nvidia", "/dev/kfd", "/dev/dxg")
+_RUN_NO_MODEL = ("import", "examples", "evaluation_part", "leaderboard")
+"""Roles of small jobs that have torch loaded, but use no device, rank or compiler of it."""
 _TRIAL_SECONDS = 300
 _log = logging.getLogger("tokenmill.worker")
 
@@ -60,9 +62,10 @@ def exit_task(job: Job, code: int) -> NoReturn:
     """End a task's process after its exit handlers.
 
     To take all modules apart costs more than a small data job's work, since a fork must first copy their
-    pages. Only custom code and torch may rely on that, as for a file that is never closed.
+    pages. Only custom code and models may rely on that, as for a file that is never closed.
     """
-    if choose_family(job, has_gpus=False) != "data" or _name_custom_packages(job) or "torch" in sys.modules:
+    is_data = choose_family(job, has_gpus=False) == "data" and "torch" not in sys.modules
+    if not (is_data or any(map(job.kind.is_built_in_for, _RUN_NO_MODEL))) or _name_custom_packages(job):
         sys.exit(code)
     atexit._run_exitfuncs()
     with contextlib.suppress(OSError):

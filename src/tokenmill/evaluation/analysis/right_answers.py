@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from tokenmill.errors import InputError
+from tokenmill.evaluation.scoring import encode_choices
 from tokenmill.evaluation.tasks.items import Item, Problem
 from tokenmill.evaluation.tasks.manager import OTHERS, AnyBenchmark, TaskManager
 from tokenmill.evaluation.tasks.questions import Question, Row
@@ -102,8 +103,6 @@ def _as_item(item: Item | Problem) -> Item:
 
 def _encoded(items: Iterable[Item], tokenizer: Tokenizer) -> RightAnswers:
     """Ids and bytes as an evaluation counts those of a choice."""
-    from tokenmill.evaluation.scoring import encode_choices  # torch takes seconds to import
-
     pairs: list[tuple[Sequence[int], Sequence[int]]] = []
     num_bytes = 0
     for item in items:

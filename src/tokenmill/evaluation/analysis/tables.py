@@ -62,7 +62,7 @@ def run(config: TablesConfig, task: Task) -> None:
         MissingExtraError: the package pyarrow is not installed.
     """
     del config
-    tokenizer = load_tokenizer(task.inputs("tokenizer")) if task.inputs("tokenizer") else None
+    tokenizer = load_tokenizer(task.inputs("tokenizer"), is_lazy=True) if task.inputs("tokenizer") else None
     counts = dict.fromkeys(_NAMES, 0)
     writers: dict[str, Any] = {}
     with contextlib.ExitStack() as stack:

@@ -104,7 +104,7 @@ class HarnessAnswerer:
     ) -> None:
         self._engine, self._tokenizer = engine, tokenizer
         self._seed, self._template_kwargs = seed, template_kwargs
-        added = tokenizer.backend().get_added_tokens_decoder().values()
+        added = tokenizer.added_tokens().values()
         self._special_texts = [token.content for token in added if token.special]
 
     def records(self, items: Sequence[HarnessItem]) -> Iterator[Record]:

@@ -23,7 +23,7 @@ from tokenmill.errors import ConfigError, ContextLengthError, GangError, InputEr
 from tokenmill.inference.engine_protocol import EngineLike
 from tokenmill.inference.generation.next_tokens import SequenceStep, sample_on_device, sample_on_host
 from tokenmill.inference.generation.paged_model import PagedModel, SequenceInput, uses_gpu
-from tokenmill.inference.generation.pages import PAGE_SIZE, Pages
+from tokenmill.inference.generation.pages import MAX_ROWS, PAGE_SIZE, Pages
 from tokenmill.inference.generation.sequences import SequenceState, TextRequest, TokenScore
 from tokenmill.inference.gpu.cache import fitting_tokens
 from tokenmill.inference.gpu.sizes import pass_tokens
@@ -40,9 +40,6 @@ __all__ = [
     "TokenScore",
     "check_speculation",
 ]
-
-MAX_ROWS = 256
-"""Default limit on running sequences."""
 
 
 @dataclass(frozen=True, kw_only=True)

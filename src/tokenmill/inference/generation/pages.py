@@ -15,6 +15,8 @@ from collections.abc import Iterable, Sequence
 __all__ = ["PAGE_SIZE", "Pages"]
 
 PAGE_SIZE = 16
+MAX_ROWS = 256
+"""Default limit on running sequences."""
 
 
 def page_keys(ids: Sequence[int], first: bytes = b"") -> list[bytes]:

@@ -9,6 +9,7 @@ import json
 import logging
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import safetensors
@@ -67,6 +68,16 @@ _Maker = Callable[[], Mapping[str, Tensor]]
 _DTYPE_NAMES = {torch.float32: "float32", torch.bfloat16: "bfloat16", torch.float16: "float16"}
 
 
+@dataclass(frozen=True)
+class StoredView:
+    """A parameter, or one expert of it, which may share its memory with a mapped file."""
+
+    values: Tensor
+    expert: int | None
+    place: Mapping[str, Any]
+    """See ``WeightFiles.locate``."""
+
+
 class HfModel:
     """Model in a Hugging Face folder: local, in an object store or on the Hub.
 
@@ -93,11 +104,16 @@ class HfModel:
         else:
             self._open_family(content, where)
 
+    @functools.cached_property
+    def files(self) -> WeightFiles:
+        """The files of its weights."""
+        return WeightFiles(self.folder_url)
+
     def _open_whole(self, content: Mapping[str, Any], where: str) -> None:
         self.config, self.seq_len = read_any_config(content, where, "transformers")
         self.has_score = False
         self.is_multimodal = False  # its adapters and exports have the published names anyway
-        self._weights: WeightSource = WeightFiles(self.folder_url)
+        self._weights: WeightSource = self.files
         text = content.get("text_config") or {}
         if options := content.get("quantization_config") or text.get("quantization_config"):
             self._weights = DequantisedWeights(self._weights, options, where=self.folder_url)
@@ -109,12 +125,12 @@ class HfModel:
         self.is_multimodal = has_encoders(content)
         if is_state_spaces(content):
             content = as_transformers(content, where=where)
-            weights = StateSpacesWeights(WeightFiles(folder_url))
+            weights = StateSpacesWeights(self.files)
         elif has_text_part(content):
-            part = TextModelWeights(WeightFiles(folder_url), content)
+            part = TextModelWeights(self.files, content)
             content, weights, self._left_out = part.content, part, part.left_out
         else:
-            weights = WeightFiles(folder_url)
+            weights = self.files
         self.config, self.seq_len = read_config(content, where=where)
         self._is_quantized = bool(content.get("quantization_config"))
         if options := content.get("quantization_config"):
@@ -141,8 +157,14 @@ class HfModel:
         Raises:
             FormatError: tensors are missing or unexpected, or have the wrong shape.
         """
+        for name, views in self.views():
+            yield name, join_views(views)
+
+    def views(self) -> Iterator[tuple[str, list[StoredView]]]:
+        """As ``tensors``, without the copies that transpose a weight or stack its experts."""
         if self.config.transformers is not None:
-            yield from read_tensors(self.config, self._weights, self.folder_url)
+            for name, value in read_tensors(self.config, self._weights, self.folder_url):
+                yield name, [StoredView(value, None, self.files.locate(value))]
             return
         table, shapes = tensor_names.tensor_table(self.config, self._family), shapes_of(self.config)
         if self.has_score:
@@ -160,7 +182,7 @@ class HfModel:
             _log.warning(
                 "%s: only the text decoder is read, without %s", self.folder_url, " and ".join(self._left_out)
             )
-        yield from assemble_parameters(table, shapes, self._weights.read, where=self.folder_url)
+        yield from _list_views(table, shapes, self._weights.read, self.files.locate, where=self.folder_url)
 
     def _check_score(self) -> None:
         if (num_labels := len(self._weights.read(_SCORE))) != 1:
@@ -208,17 +230,33 @@ def assemble_parameters(
     Raises:
         FormatError: a tensor has the wrong shape.
     """
-    stacked: dict[str, list[Tensor]] = {}
+    for name, views in _list_views(table, shapes, read, lambda _: {}, where=where):
+        yield name, join_views(views)
+
+
+def join_views(views: Sequence[StoredView]) -> Tensor:
+    """Return the contiguous parameter that some views make up."""
+    if views[0].expert is None:
+        return views[0].values.contiguous()
+    return torch.stack([view.values for view in views])
+
+
+def _list_views(
+    table: Mapping[str, tuple[TensorPart, ...]],
+    shapes: Mapping[str, tuple[int, ...]],
+    read: Callable[[str], Tensor],
+    locate: Callable[[Tensor], Mapping[str, Any]],
+    *,
+    where: str,
+) -> Iterator[tuple[str, list[StoredView]]]:
+    stacked: dict[str, list[StoredView]] = {}
     for stored_name, parts in table.items():
         place = f"{where}, {stored_name}"
-        pieces = _split(check_finite(read(stored_name), where=place), parts, shapes, where=place)
-        for part, piece in zip(parts, pieces, strict=True):
-            if part.expert is None:
-                yield part.name, piece
-                continue
-            stacked.setdefault(part.name, []).append(piece)
-            if len(stacked[part.name]) == shapes[part.name][0]:
-                yield part.name, torch.stack(stacked.pop(part.name))
+        stored = check_finite(read(stored_name), where=place)
+        for part, piece in zip(parts, _split(stored, parts, shapes, where=place), strict=True):
+            stacked.setdefault(part.name, []).append(StoredView(piece, part.expert, locate(piece)))
+            if part.expert is None or len(stacked[part.name]) == shapes[part.name][0]:
+                yield part.name, stacked.pop(part.name)
 
 
 def _split(
@@ -242,12 +280,10 @@ def _split(
         )
     if parts[0].is_stacked:
         interleaved = (value[..., start :: len(parts)] for start in range(len(parts)))
-        return tuple(
-            (piece.transpose(1, 2) if piece.ndim > 2 else piece).contiguous() for piece in interleaved
-        )
+        return tuple(piece.transpose(1, 2) if piece.ndim > 2 else piece for piece in interleaved)
     if parts[0].is_fused:
-        return tuple(piece.contiguous() for piece in value.chunk(len(parts), dim=1))
-    value = value.t().contiguous() if parts[0].is_transposed else value
+        return tuple(value.chunk(len(parts), dim=1))
+    value = value.t() if parts[0].is_transposed else value
     num_groups = parts[0].num_groups
     shares = torch.split(
         torch.unflatten(value, 0, (num_groups, -1)), [shape[0] // num_groups for shape in part_shapes], dim=1
@@ -430,7 +466,7 @@ def _permute_heads(value: Tensor, order: Sequence[int] | None) -> Tensor:
     if order is None:
         return value
     heads = value.view(-1, len(order), *value.shape[1:])
-    return heads[:, list(order)].view(value.shape)
+    return heads[:, list(order)].reshape(value.shape)
 
 
 def _dump(content: Mapping[str, Any]) -> bytes:

@@ -7,6 +7,7 @@ import pickle
 import shutil
 import tempfile
 import weakref
+from collections import deque
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Protocol
@@ -25,6 +26,10 @@ __all__ = ["LocalCopies"]
 
 _FETCH_AGAIN = "copy it again, or if its download was interrupted: hf download OWNER/NAME --force-download"
 INDEX_NAME, ONE_FILE = LAYOUTS[0]
+_MAX_MAPPED_BYTES = 64 << 20
+"""A file is mapped anew after so much was read, since its pages stay resident while any tensor uses it."""
+_NUM_RECENT = 3
+"""The stacks of gates, up and down projections of experts are read in turn."""
 
 
 class WeightSource(Protocol):
@@ -48,8 +53,12 @@ class WeightFiles:
         self._folder = folder_url
         self._copies = LocalCopies()
         self._opened: tuple[str, Mapping[str, Tensor]] = ("", {})
+        self._mapped: tuple[str, Any] = ("", None)
+        self._mapped_bytes: dict[str, int] = {}
+        self._recent: deque[tuple[str, weakref.ref[Tensor]]] = deque(maxlen=_NUM_RECENT)
         self._files = self._find_files()
         self.names = list(self._files)
+        self.urls = sorted(set(self._files.values()))
 
     def _find_files(self) -> dict[str, str]:
         """Name of a tensor -> URL of its file."""
@@ -84,9 +93,33 @@ class WeightFiles:
         url = self._files[name]
         if url.endswith(".bin"):
             return self._open_pytorch(url)[name]
-        with self._open_safetensors(url) as file:
-            value: Tensor = file.get_tensor(name)
+        # Two reads of one tensor must not share their memory.
+        is_spent = name in self._mapped_bytes or sum(self._mapped_bytes.values()) > _MAX_MAPPED_BYTES
+        if self._mapped[0] != url or is_spent:
+            self._mapped = url, self._open_safetensors(url)
+            self._mapped_bytes = {}
+        value: Tensor = self._mapped[1].get_tensor(name)
+        self._mapped_bytes[name] = value.nbytes
+        if value.ndim < 2:  # norms are kept as they are, and would keep the pages of all their neighbors
+            return value.clone()
+        self._recent.append((name, weakref.ref(value)))
         return value
+
+    def locate(self, view: Tensor) -> dict[str, Any]:
+        """Return the place of a view of a tensor that was just read, as in a box; empty for any other."""
+        for name, reference in self._recent:
+            stored = reference()
+            if stored is None or stored.dtype != view.dtype:
+                continue
+            start = (view.data_ptr() - stored.data_ptr()) // stored.itemsize
+            if 0 <= start < stored.numel():
+                return {
+                    "file": self._files[name],
+                    "tensor": name,
+                    "start": start,
+                    "strides": list(view.stride()),
+                }
+        return {}
 
     def _open_safetensors(self, url: str) -> Any:
         try:

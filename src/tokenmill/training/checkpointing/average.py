@@ -58,7 +58,7 @@ def run(config: AverageConfig, task: Task) -> None:
         ConfigError: there are not as many weights as checkpoints.
         FormatError: a checkpoint is damaged.
     """
-    from tokenmill.training.checkpointing.pretrained import publish_weights  # torch takes seconds to import
+    from tokenmill.training.checkpointing.importing import publish_weights  # torch takes seconds to import
 
     sources = [each for name in config.inputs for each in _open(task, name, config.last)]
     weights = config.weights or (1.0,) * len(sources)

@@ -21,6 +21,7 @@ from tokenmill import __version__, checkpoint, storage
 from tokenmill.checkpoint import Checkpoint, State
 from tokenmill.checkpoint_index import (
     CONTEXT_KEY,
+    NUM_KEPT_CHECKPOINTS,
     TUNING_KEY,
     has_index,
     metrics_files,
@@ -91,7 +92,7 @@ class RunIdentity:
 class SavePolicy:
     """Options for writing and retaining checkpoints."""
 
-    keep: int = 2
+    keep: int = NUM_KEPT_CHECKPOINTS
     """Newest checkpoints to keep."""
     keep_every_steps: int = 0
     """Also keep every checkpoint whose step is a multiple of this; 0: none."""

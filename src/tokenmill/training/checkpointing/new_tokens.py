@@ -36,8 +36,9 @@ from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.new_tokens import GrownTokenizer, NewTokens, add_tokens, show_tokens
 from tokenmill.tokens.origins import grown_tokenizer_at
 from tokenmill.tokens.tokenizer import Tokenizer
+from tokenmill.training.checkpointing.importing import publish_weights
 from tokenmill.training.checkpointing.masters import exact_name
-from tokenmill.training.checkpointing.pretrained import files_of, publish_weights
+from tokenmill.training.checkpointing.pretrained import files_of
 
 __all__ = ["SHARD_BYTES", "grow_model", "run"]
 
@@ -77,7 +78,7 @@ def grow_model(
 
 
 def _describe_tokens(grown: GrownTokenizer) -> list[dict[str, Any]]:
-    added = grown.tokenizer.backend().get_added_tokens_decoder()
+    added = grown.tokenizer.added_tokens()
     stops = grown.tokenizer.special.stop_ids
     return [
         {"id": key, "content": added[key].content, "special": added[key].special, "stop": key in stops}
@@ -132,7 +133,7 @@ def _describe_growth(grown: GrownTokenizer, num_rows: int) -> str:
     rows = f"grows from {num_rows:,} to {vocab_size:,}"
     if vocab_size == num_rows:
         rows = f"stays {num_rows:,}, since it was padded"
-    added = grown.tokenizer.backend().get_added_tokens_decoder()
+    added = grown.tokenizer.added_tokens()
     shown = show_tokens(added[token_id].content for token_id in grown.pieces)
     return (
         f"{len(grown.pieces):,} new ({shown}), from id {min(grown.pieces):,}; the model's vocab_size {rows}"

@@ -1,0 +1,278 @@
+"""A checkpoint's model as a Hugging Face folder or a GGUF file, and what rounding costs it."""
+
+import itertools
+import json
+import math
+import re
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from tokenmill import checkpoint, storage
+from tokenmill.checkpoint import Checkpoint
+from tokenmill.checkpoint_index import TUNING_KEY
+from tokenmill.errors import IdentityError
+from tokenmill.models.gguf.k_quants import K_QUANTS, find_quantizer
+from tokenmill.models.gguf.reader import GgufModel
+from tokenmill.models.huggingface.convert import (
+    CONFIG_NAME,
+    HfModel,
+    exact_names_of,
+    fold_mup_factors,
+    hf_files,
+    join_parameters,
+    shapes_of,
+)
+from tokenmill.models.huggingface.families import tensor_table
+from tokenmill.models.huggingface.quantise import Gptq, Nf4, QuantisedFormat
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.telemetry import ProgressMeter
+from tokenmill.tokens.chat.modelfile import MODELFILE_NAME
+from tokenmill.tokens.files import load_tokenizer
+from tokenmill.tokens.special import GENERATION_NAME, token_ids
+from tokenmill.tokens.tokenizer import Tokenizer
+from tokenmill.training.checkpointing.exportable import (
+    check_exportable,
+    check_format,
+    unrounded_error,
+)
+from tokenmill.training.checkpointing.gguf_export import GgufExport
+from tokenmill.training.checkpointing.masters import exact_name
+from tokenmill.training.checkpointing.model_card import (
+    CARD_NAME,
+    build_card,
+    describe_size,
+    describe_use,
+    read_tuning,
+)
+from tokenmill.training.checkpointing.pretrained_config import (
+    CHANGE_KEY,
+    GGUF_NAME,
+    ExportedModel,
+    ModelExportConfig,
+    files_of,
+)
+
+__all__: list[str] = []
+
+_UNKNOWN_SEQ_LEN = 2048
+
+
+def export_input(config: ModelExportConfig, task: Task) -> None:
+    """Do the work of ``pretrained.run_export``."""
+    opened = checkpoint.open_pieces(task.inputs("checkpoint"))
+    tokenizer = load_tokenizer(task.inputs("tokenizer"), is_lazy=True) if task.inputs("tokenizer") else None
+    folder = storage.join(task.progress_url, "model")  # other programs expect exact file names
+    option = f"--set jobs.{task.job.name}.config."
+    done = export_model(config, opened, tokenizer, folder, option=option, meter=task.progress_meter())
+    for name in done.names:
+        task.adopt(storage.join(folder, name), f"model/{name}")
+    task.log.info("model in %s, %s. %s", folder, done.dtype, done.note)
+    if done.note:
+        title = f"{'Warnings' if done.loses_training else 'Notes'} of {task.job.name}"
+        task.report.note(title, done.note)
+    if done.warnings:
+        task.report.note(f"Warnings of {task.job.name} for Ollama", *done.warnings, kind="warning")
+
+
+def export_model(
+    config: ModelExportConfig,
+    opened: Checkpoint,
+    tokenizer: Tokenizer | None,
+    folder: str,
+    *,
+    option: str = "--",
+    gguf_name: str = GGUF_NAME,
+    meter: ProgressMeter | None = None,
+) -> ExportedModel:
+    """Write a checkpoint's model into a folder, and measure what rounding costs its fine-tuning.
+
+    Args:
+        config: format and dtype.
+        opened: the checkpoint.
+        tokenizer: its tokenizer; a GGUF file needs it.
+        folder: gets the files.
+        option: text that precedes ``dtype=…`` where a message gives an option to type.
+        gguf_name: of a GGUF file.
+        meter: gets the progress.
+
+    Raises:
+        ConfigError: the format does not support the dtype, or its quantizer is missing.
+        IdentityError: the model was trained with another tokenizer.
+        FormatError: the checkpoint is damaged, or no model family supports its options.
+    """
+    sizes = TransformerConfig(**opened.state.model)
+    seq_len = opened.state.context_len or _UNKNOWN_SEQ_LEN
+    read = _weight_reader(opened, sizes.num_parameters, meter)
+    check_format(config, option)
+    if config.dtype in K_QUANTS:
+        find_quantizer(config.dtype, option)
+    _check_tokenizer(opened, tokenizer)
+    check_exportable(
+        config, sizes, seq_len=seq_len, gptq_bits=opened.state.extra.get("gptq", {}).get("bits", 0)
+    )
+    dtype = _exact_dtype(opened, sizes) if config.dtype == "auto" else config.dtype
+    if config.format != "folder":
+        gguf = GgufExport(opened, tokenizer, storage.join(folder, gguf_name), seq_len)
+        done = _export_gguf(config, gguf, read, dtype, is_tuned=_is_tuned(opened))
+    else:
+        packing = _packing(dtype, opened, sizes)
+        kind = torch.bfloat16 if packing else getattr(torch, dtype)
+        files = hf_files(
+            sizes, read, seq_len=seq_len, dtype=kind, file_bytes=config.file_bytes, packing=packing
+        )
+        names, beside = [], files_of(tokenizer) | {CARD_NAME: _card(opened, tokenizer)}
+        for name, data in itertools.chain(beside.items(), files):
+            content = _with_ids(data, tokenizer) if name == CONFIG_NAME else data
+            storage.write_atomic(storage.join(folder, name), content)
+            names.append(name)
+        done = ExportedModel(names=tuple(names), dtype=dtype)
+    if config.dtype == "auto":
+        done = replace(done, note=_FLOAT32_NOTE.format(option=option) if dtype == "float32" else "")
+    else:
+        done = _with_rounding(done, opened, folder, option)
+    return _with_processor_note(done, sizes)
+
+
+_FLOAT32_NOTE = (
+    "The weights are in float32, since bfloat16 would round them, which can undo a fine-tuning at a low "
+    "learning rate; so can loading them in 16 bits. For half the size: {option}dtype=bfloat16"
+)
+
+
+def _with_processor_note(done: ExportedModel, sizes: TransformerConfig) -> ExportedModel:
+    """Return the result with a note on the files that an encoder needs, if the model has one."""
+    if sizes.transformers is None or not re.search(r'"(vision|audio)_config": \{', sizes.transformers.config):
+        return done
+    note = (
+        "For images, video or audio, copy preprocessor_config.json, processor_config.json and "
+        "video_preprocessor_config.json from the published model, as far as it has them."
+    )
+    return replace(done, note=f"{done.note}\n{note}".strip())
+
+
+def _weight_reader(opened: Checkpoint, total: int, meter: ProgressMeter | None) -> Callable[[str], Tensor]:
+    """Return a function that reads a weight or its master, and reports how many parameters are done."""
+    counts: dict[str, int] = {}
+
+    def read(name: str) -> Tensor:
+        if meter is not None and counts:
+            done = sum(counts.values())
+            meter.update(f"{done:,} of {total:,} parameters exported", done, total)
+        weight = opened.read(exact_name(opened, f"model.{name}"))
+        counts[name] = weight.numel()
+        return weight
+
+    return read
+
+
+def _exact_dtype(opened: Checkpoint, sizes: TransformerConfig) -> str:
+    """Return bfloat16 if it holds every weight or its master, except the few that stay in float32 anyway."""
+    for name in sorted(shapes_of(sizes).keys() - exact_names_of(sizes)):
+        stored = exact_name(opened, f"model.{name}")
+        if stored in opened.names and opened.dtype(stored) not in (torch.bfloat16, torch.int64):
+            weight = opened.read(stored)
+            if not torch.equal(weight, weight.bfloat16().to(weight.dtype)):
+                return "float32"
+    return "bfloat16"
+
+
+def _with_rounding(done: ExportedModel, opened: Checkpoint, folder: str, option: str) -> ExportedModel:
+    """The result with the error of the written weights, if the checkpoint records a fine-tuning's change."""
+    change = opened.state.extra.get(CHANGE_KEY)
+    if not change or done.dtype in ("float32", "gptq"):  # GPTQ's own job has rounded, and reports its error
+        return done
+    is_gguf = CONFIG_NAME not in done.names
+    implementation = "transformers" if opened.state.model.get("transformers") else "auto"
+    written = GgufModel(storage.join(folder, done.names[0])) if is_gguf else HfModel(folder, implementation)
+    read = fold_mup_factors(
+        TransformerConfig(**opened.state.model), lambda name: opened.read(f"model.{name}")
+    )
+    errors = (
+        float(torch.dist(value.float(), read(name).float()))
+        for name, value in written.tensors()
+        if f"model.{name}" in opened.names
+    )
+    done = replace(done, rounding_share=math.hypot(*errors) / change)
+    note = done.describe_rounding()
+    if done.loses_training:
+        note += (
+            f" Part or all of what it taught may be lost: evaluate the export, or use {option}dtype=float32"
+        )
+    return replace(done, note=note)
+
+
+def _check_tokenizer(opened: Checkpoint, tokenizer: Tokenizer | None) -> None:
+    """Reject a tokenizer that the model was not trained with."""
+    trained = opened.state.extra.get("tokenizer_sha256")
+    if tokenizer is not None and trained and trained != tokenizer.sha256:
+        raise IdentityError(
+            "the model was trained with another tokenizer",
+            where=opened.url,
+            expected=f"sha256 {trained}",
+            got=f"sha256 {tokenizer.sha256}",
+            fix="give the tokenizer of the run that trained it, as RUN:job.tokenizer",
+        )
+
+
+def _packing(dtype: str, opened: Checkpoint, sizes: TransformerConfig) -> QuantisedFormat | None:
+    """Packing of a folder's quantized matrices; None if they are not quantized.
+
+    Raises:
+        InputError: the weights were not quantized by GPTQ.
+    """
+    if dtype != "gptq":
+        return Nf4("bfloat16") if dtype == "nf4" else None
+    if "gptq" not in opened.state.extra:
+        raise unrounded_error(opened.url)
+    table = tensor_table(sizes)
+    read = fold_mup_factors(sizes, lambda name: opened.read(f"gptq.{name}"))
+    return Gptq(**opened.state.extra["gptq"], scales=lambda name: join_parameters(table[name], read))
+
+
+def _is_tuned(opened: Checkpoint) -> bool:
+    """Return whether a fine-tuning wrote a checkpoint; earlier releases left only its change or counters."""
+    extra = opened.state.extra
+    return TUNING_KEY in extra or CHANGE_KEY in extra or "updaters" in extra.get("counters", {})
+
+
+def _export_gguf(
+    config: ModelExportConfig, gguf: GgufExport, read: Callable[[str], Tensor], dtype: str, *, is_tuned: bool
+) -> ExportedModel:
+    is_ollama = config.format == "ollama"
+    beside: dict[str, bytes] = {}
+    warnings: tuple[str, ...] = ()
+    if is_ollama:  # first, since it may be refused
+        modelfile = gguf.build_modelfile(is_tuned=is_tuned)
+        beside[MODELFILE_NAME] = modelfile.text.encode()
+        warnings = modelfile.differences
+    if is_ollama or config.gguf_card:
+        beside[CARD_NAME] = gguf.build_card(dtype, is_ollama=is_ollama)
+    gguf.write(read, dtype)
+    for name, data in beside.items():
+        storage.write_atomic(storage.join(gguf.folder, name), data)
+    return ExportedModel(names=(gguf.name, *beside), dtype=dtype, warnings=warnings)
+
+
+def _with_ids(config: bytes, tokenizer: Tokenizer | None) -> bytes:
+    """``config.json`` with explicit ids of special tokens, because each model family has its own defaults."""
+    ids: dict[str, Any] = {"bos_token_id": None, "eos_token_id": None}
+    if tokenizer is not None:
+        ids = token_ids(tokenizer.special)
+        # Classifiers of transformers need the padding id for batches, so a published model keeps its own.
+        padding_id = json.loads(tokenizer.companions()[GENERATION_NAME]).get("pad_token_id")
+        if padding_id in range(tokenizer.vocab_size):
+            ids["pad_token_id"] = padding_id
+    return (json.dumps({**json.loads(config), **ids}, indent=2) + "\n").encode()
+
+
+def _card(opened: Checkpoint, tokenizer: Tokenizer | None) -> bytes:
+    """Model card of a folder."""
+    summary = describe_size(opened.state, opened.state.context_len or _UNKNOWN_SEQ_LEN)
+    usage = describe_use(is_chat=tokenizer is not None and bool(tokenizer.special.chat_template))
+    metadata = {"library_name": "transformers", "pipeline_tag": "text-generation"}
+    return build_card(summary, usage, metadata, read_tuning(opened.state.extra))

@@ -1,0 +1,277 @@
+"""Whole tensors as a checkpoint: those of an external model, copied or in place, or any others."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import asdict
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from tokenmill import checkpoint, storage
+from tokenmill.checkpoint import Box, Checkpoint, State
+from tokenmill.checkpoint_index import ORIGIN_KEY
+from tokenmill.checkpoint_sources import SourceFiles
+from tokenmill.errors import InputError
+from tokenmill.inputs.model_names import name_in_transformers
+from tokenmill.models.gguf.reader import GgufModel
+from tokenmill.models.huggingface.convert import (
+    CONFIG_NAME,
+    MULTIMODAL_KEY,
+    HfModel,
+    exact_names_of,
+    join_views,
+)
+from tokenmill.models.stored import find_model, load_own_tokenizer
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.telemetry import ProgressMeter
+from tokenmill.tokens.files import load_gguf_tokenizer
+from tokenmill.tokens.tokenizer import Tokenizer
+from tokenmill.training.checkpointing.compact import share_shards, stores_compactly, write_compact_shard
+from tokenmill.training.checkpointing.pretrained_config import (
+    ModelImportConfig,
+    files_of,
+)
+
+__all__: list[str] = []
+
+_External = HfModel | GgufModel
+
+
+def import_input(config: ModelImportConfig, task: Task) -> None:
+    """Do the work of ``pretrained.run_import``."""
+    model, tokenizer = _open_pieces(task.inputs("model"), implementation=config.implementation)
+    if model.config.transformers is not None:
+        task.log.info("%s", model.config.transformers.describe())
+    folder = storage.join(task.progress_url, "imported")
+    sources = SourceFiles(folder) if config.in_place else None
+    importer = _Importer(model, config, sources, is_compact=stores_compactly(task))
+    written = importer.write(folder, tokenizer, task.progress_meter())
+    _adopt(task, written)
+    share_shards(task, written)
+    for name, data in files_of(tokenizer).items():
+        with task.output(f"tokenizer/{name}") as file:
+            file.write(data)
+    task.log.info("%.2f million parameters imported", model.config.num_parameters / 1e6)
+
+
+def import_model(
+    pieces: Sequence[Piece],
+    folder: str,
+    tokenizer: Tokenizer | None = None,
+    implementation: str = "auto",
+    *,
+    is_temporary: bool = False,
+) -> tuple[Checkpoint, Tokenizer | None]:
+    """Write an external model as a checkpoint, outside a job; raises what ``run_import`` raises.
+
+    A temporary checkpoint reads the model in place, and only until one of its files is touched.
+    """
+    model, tokenizer = _open_pieces(pieces, tokenizer, implementation)
+    sources = SourceFiles(folder, has_digests=False) if is_temporary else None
+    importer = _Importer(model, ModelImportConfig(), sources, is_compact=is_temporary)
+    return importer.write(folder, tokenizer), tokenizer
+
+
+def _open_pieces(
+    pieces: Sequence[Piece], given: Tokenizer | None = None, implementation: str = "auto"
+) -> tuple[_External, Tokenizer | None]:
+    stored = find_model({piece.url: piece.url for piece in pieces})
+    if stored is None or stored.kind == "checkpoint":
+        raise InputError(
+            "no model in the input",
+            where="model",
+            expected=f"a folder with {CONFIG_NAME}, or one model *.gguf",
+            got=", ".join(sorted({piece.url.rpartition("/")[2] for piece in pieces})) or "no files",
+        )
+    if stored.kind == "huggingface":
+        tokenizer = given or load_own_tokenizer(stored)
+        return HfModel(stored.folder_url, implementation), tokenizer
+    stored.check_single()
+    model = GgufModel(stored.url)
+    return model, given or load_gguf_tokenizer(model.metadata, stored.files, where=stored.url)
+
+
+class _Importer:
+    """Writes the checkpoint of an external model; with ``sources``, it refers to the files where it can."""
+
+    def __init__(
+        self, model: _External, config: ModelImportConfig, sources: SourceFiles | None, *, is_compact: bool
+    ) -> None:
+        self._model = model
+        self._config = config
+        self._sources = sources
+        self._is_compact = is_compact
+        self._keeps_narrow = is_compact and config.dtype == "float32"
+        self._exact = exact_names_of(model.config)
+        self._in_place: dict[str, dict[str, Any]] = {}
+
+    def write(
+        self, folder: str, tokenizer: Tokenizer | None, meter: ProgressMeter | None = None
+    ) -> Checkpoint:
+        """Write the checkpoint, holding the tensors of one file at a time."""
+        state = self._describe(tokenizer)
+        weights = self._list_copies(_Progress(state, meter))
+        shards = _write_shards(
+            folder, weights, self._config.shard_bytes, is_compact=self._is_compact, widens=self._keeps_narrow
+        )
+        digests = self._sources.record() if self._sources and self._in_place else {}
+        checkpoint.write_index(folder, state, shards, in_place=self._in_place, sources=digests)
+        return checkpoint.open_folder(folder)
+
+    def _describe(self, tokenizer: Tokenizer | None) -> State:
+        model = self._model
+        extra: dict[str, Any] = {"config": {"seq_len": model.seq_len, "dtype": self._config.dtype}}
+        if tokenizer is not None:
+            extra["tokenizer_sha256"] = tokenizer.sha256
+            extra["vocabulary_sha256"] = tokenizer.vocabulary_sha256
+        if isinstance(model, HfModel) and model.is_multimodal:
+            extra[MULTIMODAL_KEY] = True
+        if isinstance(model, HfModel) and (origin := name_in_transformers(model.folder_url)):
+            extra[ORIGIN_KEY] = origin
+        return State(step=0, consumed_tokens=0, model=asdict(model.config), extra=extra)
+
+    def _list_copies(self, progress: "_Progress") -> Iterator[tuple[str, Tensor]]:
+        """Yield the weights that go into the checkpoint's own files."""
+        model, sources = self._model, self._sources
+        if isinstance(model, HfModel) and sources and sources.can_refer_to(model.folder_url):
+            tensors = self._leave_in_place(model, sources, progress)
+        else:
+            tensors = model.tensors()
+        for name, value in tensors:
+            is_kept = self._keeps_narrow and value.dtype == torch.bfloat16 and value.ndim >= 2
+            yield (
+                f"model.{name}",
+                value if is_kept else value.to(getattr(torch, self._choose_dtype(name, value))),
+            )
+            progress.add(value.numel())
+        progress.finish()
+
+    def _choose_dtype(self, name: str, value: Tensor) -> str:
+        if not value.is_floating_point():
+            return "int64"
+        return "float32" if name in self._exact else self._config.dtype
+
+    def _leave_in_place(
+        self, model: HfModel, sources: SourceFiles, progress: "_Progress"
+    ) -> Iterator[tuple[str, Tensor]]:
+        """Note where the files hold each weight, and yield those that they do not hold as they are."""
+        sources.watch(model.files.urls)
+        for name, views in model.views():
+            first = views[0]
+            if not all(view.place for view in views):
+                yield name, join_views(views)
+                continue
+            shape = list(first.values.shape)
+            boxes = []
+            for view in views:
+                box = {"offset": [0] * len(shape), "shape": shape, **view.place}
+                if view.expert is not None:
+                    box["offset"] = [view.expert, *box["offset"]]
+                    box["shape"] = [1, *shape]
+                    box["strides"] = [0, *box["strides"]]
+                boxes.append(box)
+                sources.use(box["file"])
+                progress.add(view.values.numel())
+            self._in_place[f"model.{name}"] = {
+                "dtype": self._choose_dtype(name, first.values),
+                "shape": shape if first.expert is None else [len(views), *shape],
+                "boxes": boxes,
+            }
+
+
+class _Progress:
+    """Reports how many parameters of a model are done."""
+
+    def __init__(self, state: State, meter: ProgressMeter | None) -> None:
+        self._state = state
+        self._meter = meter
+        self._done = 0
+
+    def add(self, count: int) -> None:
+        self._done += count
+        if self._meter is not None and self._meter.is_due():
+            total = TransformerConfig(**self._state.model).num_parameters
+            self._meter.update(
+                f"{self._done / 1e6:,.0f} of {total / 1e6:,.0f} million parameters", self._done, total
+            )
+
+    def finish(self) -> None:
+        if self._meter is not None:
+            self._meter.finish("writing the last file of the checkpoint")
+
+
+def publish_weights(
+    task: Task,
+    weights: Iterable[tuple[str, Tensor]],
+    state: State,
+    *,
+    shard_bytes: int,
+    is_compact: bool = False,
+) -> Checkpoint:
+    """Write whole tensors as the output ``checkpoint``, holding those of one file at a time."""
+    progress = _Progress(state, task.progress_meter())
+
+    def counted() -> Iterator[tuple[str, Tensor]]:
+        for name, tensor in weights:
+            yield name, tensor
+            progress.add(tensor.numel())
+        progress.finish()
+
+    folder = storage.join(task.progress_url, "imported")
+    written = write_checkpoint(folder, counted(), state, shard_bytes, is_compact=is_compact)
+    _adopt(task, written)
+    return written
+
+
+def _adopt(task: Task, written: Checkpoint) -> None:
+    for name, url in written.files.items():
+        task.adopt(url, f"checkpoint/{name}", sha256=written.sha256_of(name))
+
+
+def write_checkpoint(
+    folder: str,
+    weights: Iterable[tuple[str, Tensor]],
+    state: State,
+    shard_bytes: int,
+    *,
+    is_compact: bool = False,
+) -> Checkpoint:
+    """Write whole tensors as a checkpoint, holding those of one file at a time."""
+    checkpoint.write_index(folder, state, _write_shards(folder, weights, shard_bytes, is_compact=is_compact))
+    return checkpoint.open_folder(folder)
+
+
+def _write_shards(
+    folder: str,
+    weights: Iterable[tuple[str, Tensor]],
+    shard_bytes: int,
+    *,
+    is_compact: bool,
+    widens: bool = False,
+) -> list[dict[str, Any]]:
+    """Write the files of weights; with ``widens``, bfloat16 tensors count and are read as float32."""
+    storage.remove(storage.join(folder, checkpoint.INDEX_NAME))
+    groups = enumerate(_split_into_shards(weights, shard_bytes, widens=widens))
+    write = write_compact_shard if is_compact else checkpoint.write_shard
+    shards = [write(folder, number, boxes) for number, boxes in groups]
+    for entry in (entry for shard in shards for entry in shard["tensors"].values()):
+        if widens and entry["dtype"] == "bfloat16":
+            entry["dtype"] = "float32"
+    return shards
+
+
+def _split_into_shards(
+    weights: Iterable[tuple[str, Tensor]], limit: int, *, widens: bool
+) -> Iterator[dict[str, Box]]:
+    """The weights as boxes, in groups of at most ``limit`` bytes."""
+    boxes: dict[str, Box] = {}
+    num_bytes = 0
+    for name, weight in weights:
+        size = 2 * weight.nbytes if widens and weight.dtype == torch.bfloat16 else weight.nbytes
+        if boxes and num_bytes + size > limit:
+            yield boxes
+            boxes, num_bytes = {}, 0
+        boxes[name] = Box.whole(weight)
+        num_bytes += size
+    yield boxes

@@ -1,0 +1,102 @@
+"""Options and results of imports and exports, which plans read without torch."""
+
+from dataclasses import dataclass
+from typing import Literal
+
+from tokenmill.tokens.special import TOKENIZER_NAME
+from tokenmill.tokens.tokenizer import Tokenizer
+from tokenmill.values import added, changed
+
+__all__: list[str] = []
+
+CHANGE_KEY = "change_norm"
+"""Key in a checkpoint's ``extra``: ‖W − W₀‖ over all weights, W₀ being those before its last fine-tuning."""
+GGUF_NAME = "model.gguf"
+_MAX_ROUNDING_SHARE = 0.2
+"""Rounding error, as a share of the change, above which an export warns; its square is the share lost."""
+Dtype = Literal["float32", "bfloat16"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class ModelImportConfig:
+    """Config of ``run_import``."""
+
+    dtype: Dtype = "float32"
+    """Dtype of the checkpoint's weights; those that need more precision stay in float32. Weights that were
+    published in 16 bits take only that much on disk."""
+    shard_bytes: int = 2_000_000_000
+    """Bytes of weights per checkpoint file; this much is held in memory."""
+    implementation: Literal["auto", "tokenmill", "transformers"] = added("auto")
+    """The code that runs the model. auto: tokenmill's own for its families, else transformers."""
+    in_place: bool = added(False)
+    """Refer to the weights in the model's safetensors files, and copy only those that need a conversion. The
+    checkpoint can then be read only while those files are there and unchanged."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ModelExportConfig:
+    """Config of ``run_export``."""
+
+    dtype: Literal[
+        "auto",
+        "float32",
+        "bfloat16",
+        "q8_0",
+        "q5_0",
+        "q4_1",
+        "q4_0",
+        "q6_k",
+        "q5_k_m",
+        "q4_k_m",
+        "q3_k_m",
+        "nf4",
+        "gptq",
+    ] = changed("auto", was="bfloat16")
+    """Dtype of the weights. auto: bfloat16 if that rounds none of them, else float32. q8_0 to q3_k_m (8 to 3
+    bits) are for GGUF files; those with a k need llama.cpp's ``llama-quantize``. nf4 (bitsandbytes) and gptq
+    are for folders; gptq needs a checkpoint from the entry ``inference.quantization.gptq.run``."""
+    file_bytes: int = 5_000_000_000
+    """Maximum bytes of weights per file of a folder."""
+    format: Literal["folder", "gguf", "ollama"] = added("folder")
+    """A Hugging Face folder; one GGUF file for llama.cpp and tools built on it; or such a file with a
+    Modelfile for Ollama and a model card."""
+    gguf_card: bool = added(False)
+    """Write a model card with the format gguf too."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ExportedModel:
+    """Result of ``export_model``."""
+
+    names: tuple[str, ...]
+    """Of its files."""
+    dtype: str
+    """The one that was asked for, or chosen."""
+    rounding_share: float | None = None
+    """Norm of the rounding error over that of the last fine-tuning's change; None: not measured."""
+    note: str = ""
+    """Reason for the dtype, or its cost."""
+    warnings: tuple[str, ...] = ()
+    """Kinds of conversations for which Ollama builds another prompt than the chat template does."""
+    kept_answers: str = ""
+    """Result of a quantized GGUF file on the held-out questions; only the command measures it."""
+    keeps_all_answers: bool = False
+    """Whether that file answers them all as the fine-tuned model did."""
+
+    def describe_rounding(self) -> str:
+        """Return ``rounding_share`` as a sentence."""
+        share = self.rounding_share or 0.0
+        size = f"{share:.0%} of" if share < 2 else f"{share:,.0f} times"
+        return (
+            f"Rounding to {self.dtype} changes the weights by {size} what the last fine-tuning changed them."
+        )
+
+    @property
+    def loses_training(self) -> bool:
+        """Whether rounding may undo a noticeable part of the fine-tuning."""
+        return (self.rounding_share or 0.0) > _MAX_ROUNDING_SHARE
+
+
+def files_of(tokenizer: Tokenizer | None) -> dict[str, bytes]:
+    """Name -> content of the files that make up a tokenizer."""
+    return {} if tokenizer is None else {TOKENIZER_NAME: tokenizer.data, **tokenizer.companions()}
