@@ -85,7 +85,8 @@ class SourceReader:
                 where=path,
                 expected="the file as it was imported, on every node",
                 got=error.strerror or "",
-                fix="put it back or download it again, then resume; or give its new path with another --run-dir",
+                fix="put it back or download it again, then resume; "
+                "or give its new path with another --run-dir",
             ) from error
         if (stamp != trusted or not trusts_times) and storage.sha256_of(path) != self.digests[url]:
             raise _changed_error(path)

@@ -239,6 +239,21 @@ def test_a_failed_download_gives_its_cause_and_a_fix(command, run, hub, files, m
         assert "export HF_HUB_CACHE=FOLDER" in said
 
 
+def test_an_evaluation_fetches_its_commit_again_after_the_cache_was_cleared(run, hub, files):
+    hub.commit("team/small", files)
+    run("evaluate")
+    [folder] = Path("runs").glob("*/jobs")
+    [index] = folder.rglob("index.json")
+    assert all(url.startswith("hf://team/small@") for url in json.loads(index.read_text())["sources"])
+    shutil.rmtree("HF_HUB_CACHE")
+    hub.commit("team/small", files | {SHARDS[0]: b"a later commit"})
+    for job in folder.iterdir():
+        if job not in index.parents:
+            shutil.rmtree(job)
+    done = CliRunner().invoke(app, ["resume", str(folder.parent)])
+    assert done.exit_code == 0, done.output
+
+
 def test_an_interrupted_update_leaves_the_earlier_commit_in_use(run, hub, files):
     first = hub.commit("team/small", files)
     run("generate")

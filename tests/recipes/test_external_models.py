@@ -6,6 +6,7 @@ import pytest
 
 from tokenmill import recipes
 from tokenmill.errors import ConfigError, InputError
+from tokenmill.recipes.loading import find_recipe, load_edition
 
 IMPORT = "tokenmill.training.checkpointing.pretrained.run_import"
 
@@ -40,6 +41,20 @@ def test_a_model_is_imported_with_its_tokenizer(model: str, tokenizer: str) -> N
     read = jobs["evaluate"][1]
     assert read["checkpoint"] == "import-checkpoints.checkpoint"
     assert read["tokenizer"] == jobs["tables"][1]["tokenizer"] == "import-checkpoints.tokenizer"
+
+
+@pytest.mark.parametrize(
+    ("name", "given", "edition", "expected"),
+    [
+        ("evaluate", ["checkpoints=folder", "items=items.jsonl"], 6, True),
+        ("evaluate", ["checkpoints=folder", "items=items.jsonl"], 5, False),
+        ("sft", ["model=folder", "conversations=items.jsonl"], 6, False),
+    ],
+)
+@pytest.mark.usefixtures("files")
+def test_trainings_and_earlier_editions_keep_their_copy(name, given, edition, expected) -> None:
+    recipe = load_edition(find_recipe(name), [f"inputs.{text}" for text in given], edition)
+    assert recipe.jobs[0].config.get("in_place", False) == expected
 
 
 @pytest.mark.usefixtures("files")

@@ -173,10 +173,8 @@ def write_tokenizer(task: Task, tokenizer: Tokenizer) -> None:
 
 
 def _tokenizer(config: PrepareConfig, task: Task, given: Tokenizer | None = None) -> Tokenizer:
-    tokenizer, template = (
-        given or load_tokenizer(task.inputs("tokenizer"), is_lazy=True),
-        config.chat_template,
-    )
+    tokenizer = given or load_tokenizer(task.inputs("tokenizer"), is_lazy=True)
+    template = config.chat_template
     stops = [tokenizer.token(each) for each in tokenizer.special.stop_ids]
     if template == "chatml" and "<|im_end|>" not in stops:
         raise ConfigError(

@@ -192,7 +192,7 @@ def test_a_gguf_file_goes_out_and_comes_in(tmp_path: Path) -> None:
 
 def test_a_tokenizer_beside_a_gguf_file_is_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     held = SimpleNamespace(metadata={"tokenizer.ggml.model": "gpt2", "tokenizer.ggml.pre": "unknown"})
-    monkeypatch.setattr(pretrained, "GgufModel", lambda _: held)
+    monkeypatch.setattr(importing, "GgufModel", lambda _: held)
     (tmp_path / "a.gguf").write_text("x")
     own = train(["the cat sat"], vocab_size=300)
     (tmp_path / "tokenizer.json").write_bytes(own.data)

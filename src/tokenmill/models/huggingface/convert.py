@@ -463,7 +463,7 @@ def join_parameters(parts: tuple[TensorPart, ...], read: Callable[[str], Tensor]
 
 def _permute_heads(value: Tensor, order: Sequence[int] | None) -> Tensor:
     """Permute the rows within each head."""
-    if order is None:
+    if order is None or value.is_meta:  # to index a meta tensor would import sympy
         return value
     heads = value.view(-1, len(order), *value.shape[1:])
     return heads[:, list(order)].reshape(value.shape)
