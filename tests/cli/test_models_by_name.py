@@ -241,7 +241,9 @@ def test_a_failed_download_gives_its_cause_and_a_fix(command, run, hub, files, m
 
 def test_an_evaluation_fetches_its_commit_again_after_the_cache_was_cleared(run, hub, files):
     hub.commit("team/small", files)
-    run("evaluate")
+    Path("piqa.jsonl").write_text(json.dumps(PIQA[0]))
+    done = CliRunner().invoke(app, "run evaluate --model team/small --items piqa.jsonl --executor local")
+    assert done.exit_code == 0, done.output
     [folder] = Path("runs").glob("*/jobs")
     [index] = folder.rglob("index.json")
     assert all(url.startswith("hf://team/small@") for url in json.loads(index.read_text())["sources"])

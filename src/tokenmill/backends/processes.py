@@ -113,6 +113,8 @@ class ProcessesExecutor:
                 started.append(server.start(process_main, *_list_arguments(launch, index, server.pid, ids)))
         for index, ids in enumerate(gpus):
             self._gpus.reserve(ids, launch, functools.partial(self._is_running, launch.token, index))
+        if not any(gpus):
+            server.preload_later_jobs()
 
     def _list_running(self, token: str) -> set[int]:
         """Return the tasks of a launch that hold their cores and GPUs; a replacement counts as its first."""

@@ -331,9 +331,8 @@ def _convert(
     ]
     with tempfile.TemporaryDirectory(prefix="tokenmill-export-") as temporary:
         given = tokenizer_of(source, model, tokenizer) if tokenizer else None
-        opened, found = import_model(
-            pieces, temporary, given, split_options(model)[1].implementation or "auto", is_temporary=True
-        )
+        implementation = split_options(model)[1].implementation or "auto"
+        opened, found = import_model(pieces, temporary, given, implementation, is_temporary=True)
         if found is None:
             raise InputError(
                 "a model without its tokenizer",

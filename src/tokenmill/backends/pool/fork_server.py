@@ -13,19 +13,22 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
 from typing import Any
 
-from tokenmill import system
+from tokenmill import storage, system
 from tokenmill.backends.pool.preload import choose_family, find_fork_hazard, fork, preload
 from tokenmill.environment import set_defaults, variables
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.main_module import names_in_main, start_process
 from tokenmill.executors.worker import load_secrets
 from tokenmill.native.folders import use_node_caches
+from tokenmill.run_folder.files.paths import has_manifest
+from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of
 
 __all__: list[str] = []
 
@@ -113,6 +116,10 @@ class ForkServer:
         """Call a function in a fork; if the server has died, the process counts as killed."""
         return ForkedProcess(self, self._call(_start, function, arguments))
 
+    def preload_later_jobs(self) -> None:
+        """Let the server import the code of the run's later jobs until its next request."""
+        self._call(_end_launch)
+
     def collect(self, pid: int) -> int:
         """Return the exit code of a fork that has ended."""
         code: int | None = self._call(_collect, pid)
@@ -179,7 +186,7 @@ def _serve(connection: Connection, driver: int, job_url: str, defaults: Mapping[
         load_secrets(job_url)
     use_node_caches()
     try:
-        _answer(connection, driver)
+        _answer(connection, driver, _list_later_jobs(job_url))
         return
     except _InFork as request:
         function, arguments = request.args
@@ -188,12 +195,42 @@ def _serve(connection: Connection, driver: int, job_url: str, defaults: Mapping[
     function(*arguments)
 
 
-def _answer(connection: Connection, driver: int) -> None:
+def _list_later_jobs(job_url: str) -> Iterator[Job]:
+    """Yield a job for each entry that the server of a job will be asked for, if it serves models."""
+    with contextlib.suppress(TokenmillError, OSError):  # each job is preloaded again when it starts
+        first = JobFolder(job_url)
+        if not storage.is_local(job_url) or not _serves_models(first.job):
+            return
+        entries = {first.job.entry}
+        for folder in folders_of(first.run_url).values():
+            if (
+                not has_manifest(folder.url)
+                and folder.job.entry not in entries
+                and _serves_models(folder.job)
+            ):
+                entries.add(folder.job.entry)
+                yield folder.job
+
+
+def _serves_models(job: Job) -> bool:
+    return choose_family(job, has_gpus=bool(job.resources.gpus)) == "models"
+
+
+def _answer(connection: Connection, driver: int, later_jobs: Iterator[Job]) -> None:
+    is_idle = False
     with contextlib.suppress(EOFError, ConnectionError):
         while os.getppid() == driver:  # a fork of the driver would keep the connection open
             if connection.poll(0.5):
                 number, function, arguments = connection.recv()
                 connection.send((number, function(*arguments)))
+                is_idle = function is _end_launch
+            # The next launch asks again whether a fork is safe.
+            while is_idle and not connection.poll() and (job := next(later_jobs, None)):
+                preload(job, has_gpus=False)
+
+
+def _end_launch() -> None:
+    """Mark in the requests that all tasks of a launch are forked."""
 
 
 def _preload(job_url: str, has_gpus: bool) -> bool:

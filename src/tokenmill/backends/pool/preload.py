@@ -12,6 +12,7 @@ import logging
 import os
 import signal
 import sys
+import threading
 import warnings
 from collections.abc import Iterable, Iterator
 from typing import NoReturn
@@ -34,8 +35,8 @@ _SHARED_PACKAGES = frozenset(
 _FORK_SAFE_THREADS = ("jemalloc_bg_thd",)
 """Arrow's allocator has handlers for a fork, and works without its thread."""
 _GPU_DEVICES = ("/dev/nvidia", "/dev/kfd", "/dev/dxg")
-_RUN_NO_MODEL = ("import", "examples", "evaluation_part", "leaderboard")
-"""Roles of small jobs that have torch loaded, but use no device, rank or compiler of it."""
+_SMALL_ROLES = ("import", "examples", "evaluation_part", "analysis", "leaderboard")
+"""Roles of jobs that have torch loaded, but run no model unless they read a checkpoint."""
 _TRIAL_SECONDS = 300
 _log = logging.getLogger("tokenmill.worker")
 
@@ -65,13 +66,20 @@ def exit_task(job: Job, code: int) -> NoReturn:
     pages. Only custom code and models may rely on that, as for a file that is never closed.
     """
     is_data = choose_family(job, has_gpus=False) == "data" and "torch" not in sys.modules
-    if not (is_data or any(map(job.kind.is_built_in_for, _RUN_NO_MODEL))) or _name_custom_packages(job):
+    if not (is_data or _is_small(job)) or _name_custom_packages(job):
         sys.exit(code)
     atexit._run_exitfuncs()
     with contextlib.suppress(OSError):
         sys.stdout.flush()
         sys.stderr.flush()
     os._exit(code)
+
+
+def _is_small(job: Job) -> bool:
+    if "checkpoint" in job.inputs or not any(map(job.kind.is_built_in_for, _SMALL_ROLES)):
+        return False
+    # Only a full exit waits for a thread, such as that of a tracker.
+    return all(thread.daemon or thread is threading.main_thread() for thread in threading.enumerate())
 
 
 def _name_custom_packages(job: Job) -> set[str]:

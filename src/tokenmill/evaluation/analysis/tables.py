@@ -20,6 +20,7 @@ from tokenmill.evaluation.scoring import encode_choices, encode_span
 from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -53,6 +54,7 @@ class TablesConfig:
 
 @role("evaluation_part")
 @ports(lambda _: Ports(needs=("details",), takes=("tokenizer",), gives=("tables",)))
+@Preloads(("pyarrow.parquet", "pandas"))  # Arrow imports pandas, if it is installed, to make any array
 def run(config: TablesConfig, task: Task) -> None:
     """Write the details of one or more evaluations as tables. The job runs as one shard (``mode: whole``).
 
