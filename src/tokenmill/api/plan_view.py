@@ -23,6 +23,7 @@ from tokenmill.api.estimates import (
 from tokenmill.api.options import Output, print_warning
 from tokenmill.api.placement import PlacementOptions, site_of
 from tokenmill.api.tracking import with_tracking
+from tokenmill.api.tuning.row_checks import find_row_stops
 from tokenmill.api.used_weights import print_commits
 from tokenmill.errors import MissingExtraError
 from tokenmill.executors.adapter import ExecutorAdapter
@@ -171,13 +172,13 @@ def show_plan(
     limits = _list_limits(executor, slowdowns, shortages)
     estimates = estimate_imports(recipe, skipped) | predicted
     summary = summarize_plan(recipe, previews, estimates, executor, storage.absolute(run_dir))
-    stops = (*summary.stops, *_find_other_stops(recipe, run_dir, executor, shortages))
+    of_rows = [] if summary.is_refused else find_row_stops(recipe, run_dir, view.warn)
+    stops = (*summary.stops, *of_rows, *_find_other_stops(recipe, run_dir, executor, shortages))
     summary = replace(summary, stops=stops, warnings=(*summary.warnings, *view.take_warnings(), *slowdowns))
     refusal = find_partner_refusal(to_do, executor)
     if refusal and not summary.is_refused:
         summary = replace(summary, stops=(refusal.what, *stops), is_refused=True)
-    jobs = [{**asdict(preview), "shards_per_task": preview.shards_per_task} for preview in previews]
-    value: dict[str, Any] = {"core_hours": hours, "cost": cost, "limits": limits, "jobs": jobs}
+    value: dict[str, Any] = {"core_hours": hours, "cost": cost, "limits": limits, "jobs": _plain(previews)}
     value |= {"typical_core_hours": _typical_hours(previews), "outlooks": plain_estimates(predicted)}
     value |= _plain_budget_and_sweep(recipe) | {"summary": asdict(summary)}
     quiet = "\n".join(f"{preview.name} {preview.state}" for preview in previews)
@@ -214,6 +215,10 @@ def _list_warnings(recipe: Recipe, previews: Sequence[JobPreview], executor: Exe
 def _list_limits(executor: Executor, slowdowns: Sequence[str], shortages: Sequence[str]) -> list[str]:
     of_queue = ExecutorAdapter(executor).limits()
     return [*of_queue, *slowdowns, *(f"warning: {line}" for line in shortages)]
+
+
+def _plain(previews: Sequence[JobPreview]) -> list[dict[str, Any]]:
+    return [{**asdict(preview), "shards_per_task": preview.shards_per_task} for preview in previews]
 
 
 def _plain_budget_and_sweep(recipe: Recipe) -> dict[str, Any]:
