@@ -6,13 +6,13 @@ uses ``gigatoken``, many times faster, if it agrees with ``tokenizers`` on probe
 """
 
 import copy
+import functools
 import hashlib
 import json
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 from types import MappingProxyType
 from typing import Any, Literal
 
@@ -79,16 +79,16 @@ def _switch_off_options(backend: Any) -> str:
     return " and ".join(found)
 
 
-@lru_cache(maxsize=1)
-def _parse(kind: Any, data: bytes) -> tuple[Any, str, int]:
-    """Return a backend that must not be changed, its ignored options, and the size of its vocabulary.
+@functools.lru_cache(maxsize=1)
+def _parse(kind: Any, data: bytes) -> tuple[Any, str]:
+    """Return a backend that must not be changed, and its ignored options.
 
     The last one is kept, since several checks of a plan and several parts of a job load the same file.
     """
     backend = kind.from_str(data.decode())
     ignored = _switch_off_options(backend)
     backend.encode_special_tokens = True
-    return backend, ignored, max(backend.get_vocab(with_added_tokens=True).values()) + 1
+    return backend, ignored
 
 
 class Tokenizer:
@@ -111,7 +111,6 @@ class Tokenizer:
 
     Attributes:
         data: bytes of the ``tokenizer.json``.
-        vocab_size: one more than the largest id.
         end_id: id of the token that ends a document.
         special: further special tokens, and the chat template.
         ignored_options: the truncation and padding that the file holds, in words; empty if it has none.
@@ -131,7 +130,7 @@ class Tokenizer:
         self.data, self._files = data, files
         tokenizers = tokenizers_package()
         try:
-            self._tokenizer, self.ignored_options, self.vocab_size = _parse(tokenizers.Tokenizer, data)
+            self._tokenizer, self.ignored_options = _parse(tokenizers.Tokenizer, data)
         except Exception as error:  # tokenizers raises Exception itself
             refuse_pointer(data, where)
             raise FormatError("this is not a tokenizer.json", where=where, got=str(error)) from error
@@ -162,6 +161,11 @@ class Tokenizer:
     def load(cls, url: str, *, end_token: str = "") -> "Tokenizer":
         """Read a ``tokenizer.json``; raises what the constructor raises, and InputError for no file."""
         return cls(storage.read_bytes(url), where=url, end_token=end_token)
+
+    @functools.cached_property
+    def vocab_size(self) -> int:
+        """One more than the largest id."""
+        return int(max(self._tokenizer.get_vocab(with_added_tokens=True).values())) + 1
 
     @property
     def sha256(self) -> str:
@@ -230,9 +234,8 @@ class Tokenizer:
     def _count_lazy(self, texts: Sequence[str]) -> None:
         self._lazy_characters -= sum(map(len, texts))
         if self._lazy_characters <= 0:
-            checked = copy.copy(
-                self
-            )  # other threads must not use the encoder before it has passed the probes
+            # Other threads must not use the encoder before it has passed the probes.
+            checked = copy.copy(self)
             checked._load_fast()
             vars(self).update(vars(checked))
 

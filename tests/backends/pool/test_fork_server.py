@@ -5,10 +5,12 @@ import json
 import multiprocessing
 import os
 import subprocess
+from types import SimpleNamespace
 
 import pytest
 
 from tokenmill import system
+from tokenmill.backends.pool import fork_server
 from tokenmill.backends.pool.preload import choose_family
 from tokenmill.backends.processes import ProcessesExecutor
 from tokenmill.child_python import python_command
@@ -49,6 +51,22 @@ def test_tasks_are_spawned_if_the_server_has_a_thread(tmp_path, monkeypatch):
     assert {each["parent"] for each in run_two_jobs(tmp_path, ProcessesExecutor(1))} == {os.getpid()}
 
 
+def test_later_jobs_are_preloaded_only_after_all_forks_of_a_launch(monkeypatch):
+    events = []
+    requests = [(1, events.append, ["fork"]), (2, events.append, ["fork"]), (3, fork_server._end_launch, [])]
+
+    def receive():
+        if not requests:
+            raise EOFError
+        return requests.pop(0)
+
+    monkeypatch.setattr(fork_server, "preload", lambda job, has_gpus: events.append(job))
+    # Each request arrives only after a wait, so the server is idle between any two.
+    connection = SimpleNamespace(poll=lambda seconds=0: seconds > 0, recv=receive, send=lambda _: None)
+    fork_server._answer(connection, os.getppid(), iter(["later"]))
+    assert events == ["fork", "fork", "later"]
+
+
 def test_a_task_gets_its_gpus_before_torch_is_imported():
     job = Job(name="train", entry=TRAINER, layout="gang")
     assert [choose_family(job, has_gpus=each) for each in (False, True)] == ["models", ""]
@@ -61,6 +79,8 @@ def test_a_task_gets_its_gpus_before_torch_is_imported():
         (TRAINER, "torch"),
         ("tokenmill.data.pipeline.run", "numba"),
         ("tokenmill.data.stats.collect.run", "tokenizers"),
+        ("tokenmill.alignment.sft.run", "torch"),
+        ("tokenmill.evaluation.analysis.tables.run", "pyarrow.parquet"),
     ],
 )
 def test_the_built_in_entries_can_be_forked(entry, module):

@@ -178,11 +178,15 @@ class HfModel:
             biases = {name for name in self._names - table.keys() if name.endswith(".bias")}
             self._names -= {name for name in biases if not self._weights.read(name).any()}
         check_names(self._names, table, where=self.folder_url)
-        if self._left_out:
+        self.warn_of_left_out()
+        yield from _list_views(table, shapes, self._weights.read, self.files.locate, where=self.folder_url)
+
+    def warn_of_left_out(self) -> None:
+        """Name the parts of a multimodal model that are not read."""
+        if self.config.transformers is None and self._left_out:
             _log.warning(
                 "%s: only the text decoder is read, without %s", self.folder_url, " and ".join(self._left_out)
             )
-        yield from _list_views(table, shapes, self._weights.read, self.files.locate, where=self.folder_url)
 
     def _check_score(self) -> None:
         if (num_labels := len(self._weights.read(_SCORE))) != 1:
