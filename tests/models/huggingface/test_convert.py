@@ -423,21 +423,25 @@ def test_the_same_gradients(case: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.not_quick
-@pytest.mark.parametrize("case", CASES)
-def test_the_same_weights_in_place(case: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("case", "implementation"),
+    [*((case, "auto") for case in CASES), ("llama", "transformers"), ("mixtral", "transformers")],
+)
+def test_the_same_weights_in_place(case: str, implementation: str, tmp_path: Path) -> None:
     their_model(case).save_pretrained(tmp_path)
     pieces = [
         Piece(url=str(path), name=path.name, file_index=0, start=0, end=0, num_bytes=0)
         for path in tmp_path.iterdir()
     ]
-    opened, _ = import_model(pieces, str(tmp_path / "imported"), is_temporary=True)
-    for name, value in HfModel(str(tmp_path)).tensors():
+    opened, _ = import_model(pieces, str(tmp_path / "imported"), None, implementation, is_temporary=True)
+    for name, value in HfModel(str(tmp_path), implementation).tensors():
         assert torch.equal(opened.read(f"model.{name}"), value), name
         offset = tuple(size // 2 for size in value.shape)
         corner = value[tuple(slice(first, None) for first in offset)]
         assert torch.equal(opened.read(f"model.{name}", offset=offset), corner), name
     copied = safetensors.torch.load_file(tmp_path / "imported/shard-00000.safetensors")
-    assert all(value.ndim < 2 or ".attention." in name for name, value in copied.items())
+    if implementation == "auto":
+        assert all(value.ndim < 2 or ".attention." in name for name, value in copied.items())
 
 
 def test_large_models_are_divided_among_files(tmp_path: Path) -> None:
