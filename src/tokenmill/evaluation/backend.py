@@ -148,7 +148,7 @@ def open_backend(
         engine = replace(engine, device="cuda")
     engine = resolve_engine(engine, task.local_rank)
     task.report_phase("loading the model")
-    tokenizer = load_tokenizer(task.inputs("tokenizer"))
+    tokenizer = load_tokenizer(task.inputs("tokenizer"), is_lazy=True)
     with threads(engine.num_threads), _world(task, engine) as world:
         pieces = task.inputs("checkpoint")
         if world is None:
