@@ -20,11 +20,12 @@ from torch import Tensor
 
 from tokenmill.kernels.cpu import machine_code, pass_steps
 from tokenmill.kernels.cpu.atomics import add, load, replace, sched_yield
+from tokenmill.kernels.cpu.float_products import UNIT_ROWS, float_kernel
 from tokenmill.kernels.cpu.numba_ops import Floats, Places
 from tokenmill.kernels.cpu.panel_products import as_panels
 from tokenmill.kernels.cpu.panels import BLOCK_COLUMNS, PANEL_ROWS, PanelWeight
 from tokenmill.kernels.cpu.product_code import ProductKernel, product_kernel
-from tokenmill.kernels.cpu.tile_code import LANES, TILE_KEYS, TILE_ROWS
+from tokenmill.kernels.cpu.tile_code import TILE_KEYS
 from tokenmill.kernels.packed_products import PackedWeight
 from tokenmill.native import compiled_lean
 
@@ -74,12 +75,10 @@ class Program:
             and not weight.shape[1] % BLOCK_COLUMNS
         ):
             self._add_rounded(inputs, product_kernel(None), weight=weight, **fields)
-        else:  # the kernels of bfloat16 read whole vectors only
-            weight = (
-                weight if weight.dtype == torch.bfloat16 and not weight.shape[1] % LANES else weight.float()
-            )
-            kind = pass_steps.BFLOAT16 if weight.dtype == torch.bfloat16 else pass_steps.FLOAT32
-            self._add(_PRODUCT, inputs=inputs, weight=weight, kind=kind, row_bytes=weight[0].nbytes, **fields)
+        else:
+            weight = weight if weight.dtype == torch.bfloat16 else weight.float()
+            kernel = float_kernel(weight.element_size(), machine_code.host())
+            self._add(_PRODUCT, code=_address(kernel), inputs=inputs, weight=weight, **fields)
 
     def _add_rounded(self, inputs: Tensor, kernel: ProductKernel, **fields: Any) -> None:
         """Add a product, after the rounding of its inputs unless the last product has them."""
@@ -147,10 +146,7 @@ class Program:
             np.concatenate(seen) if seen else bounds,
             np.empty((0, 2, 0), np.float32) if turns is None else turns,
         )
-        size = max(
-            pass_steps.PANEL + (num_tokens + 1) * TILE_ROWS,
-            self._group * (max(lengths) + TILE_KEYS),
-        )
+        size = max(self._group, 1) * (max(lengths) + TILE_KEYS)
         scratch = torch.empty(num_threads, 1, size + -size % 16, dtype=torch.float32).numpy()  # it is aligned
         parts, counters = self._parts[num_tokens, num_threads], np.zeros(2, np.int64)
         if cache_only:
@@ -168,7 +164,7 @@ class Program:
         for number, step in enumerate(self._fields):
             units, count, is_product = num_tokens, 1, step["operation"] in (_PRODUCT, _INTEGER_PRODUCT)
             if is_product:
-                units = -(-step["size"] // (TILE_ROWS if step["operation"] == _PRODUCT else PANEL_ROWS))
+                units = -(-step["size"] // (UNIT_ROWS if step["operation"] == _PRODUCT else PANEL_ROWS))
                 count = num_tokens * step["size"] * step["width"] // (_PART_PRODUCTS * num_threads)
             elif step["operation"] == _ATTEND:
                 units, count = num_tokens * step["size"], _MAX_PARTS
@@ -204,10 +200,8 @@ def _do(
     step: Any, first: int, end: int, bounds: Places, slots: Places, turns: Floats, scratch: Floats
 ) -> None:
     num_tokens = len(bounds) - 1
-    if step.operation == _PRODUCT:
+    if step.operation in (_PRODUCT, _INTEGER_PRODUCT):
         pass_steps.multiply(step, first, end, num_tokens, scratch)
-    elif step.operation == _INTEGER_PRODUCT:
-        pass_steps.multiply_integers(step, first, end, num_tokens, scratch)
     elif step.operation == _ROUND:
         for token in range(first, end):
             pass_steps.round_inputs(step, token, scratch)

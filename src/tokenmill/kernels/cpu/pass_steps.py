@@ -15,88 +15,26 @@ from tokenmill.kernels.cpu.numba_ops import Floats, Places, exp_of_negative, rms
 from tokenmill.kernels.cpu.paged_attention import copy_row, rotate_row
 from tokenmill.kernels.cpu.product_code import OPERANDS
 from tokenmill.kernels.cpu.tile_code import (
-    AHEAD_BYTES,
-    LANES,
     TILE_DIMS,
     TILE_HEADS,
     TILE_KEYS,
-    TILE_ROWS,
-    bfloat16_tile_by_one,
     call_kernel,
     mix_heads,
     mix_values,
     prefetch,
     score_heads,
     score_keys,
-    tile_by_one,
-    tile_by_two,
-    unpack_bfloat16,
 )
 from tokenmill.native import compiled_lean, compiled_numeric
 
 __all__: list[str] = []
 
 _ATTENTION = ("new_keys", "new_values", "keys", "values", "group", "item_bytes")
-_INTEGERS = (*OPERANDS, "operation", "code", "kind", "row_bytes", *_ATTENTION)
+_INTEGERS = (*OPERANDS, "operation", "code", *_ATTENTION)
 STEP = np.dtype([*((name, np.int64) for name in _INTEGERS), ("eps", np.float64)], True)
-FLOAT32, BFLOAT16 = -1, -2
-"""Kinds of weights that are not packed."""
-MAX_COLUMNS = 768
-"""Columns of a tile, which stays in the L1 cache while it is multiplied by all inputs."""
-PANEL = TILE_ROWS * MAX_COLUMNS
 _MIXED_KEYS = 32
 """Values that stay in the L1 cache while all heads mix them."""
 _ZERO, _ONE = np.float32(0), np.float32(1)
-
-
-@compiled_lean
-def multiply(step: Any, first: int, end: int, num_tokens: int, scratch: Floats) -> None:
-    """Inputs [T, width] by tiles of a weight [size, width], plus a bias or the residual stream."""
-    outputs = matrix_at(step.outputs, num_tokens, step.size, scratch)
-    sums = matrix_at(scratch.ctypes.data + 4 * PANEL, num_tokens + 1, TILE_ROWS, scratch)
-    # few tokens wait for memory, which delivers six long runs of rows a fifth faster than one
-    gap = end - first if num_tokens <= 2 else 1
-    for tile in range(end - first):
-        row = first * TILE_ROWS + (tile if gap > 1 else tile * TILE_ROWS)
-        count = min(TILE_ROWS, -((row - step.size) // gap))
-        for place in range(sums.size):
-            scratch[0, PANEL + place] = _ZERO
-        for column in range(0, step.width, MAX_COLUMNS):
-            _add_tile(step, row, gap, count - 1, column, num_tokens, np.int64(scratch.ctypes.data))
-        for token in range(num_tokens):
-            added = matrix_at(step.added + token * step.added_stride + 4 * row, count, gap, scratch)
-            for place in range(count):
-                before = added[place, 0] if step.added else _ZERO
-                outputs[token, row + place * gap] = sums[token, place] + before
-
-
-@compiled_lean
-def _add_tile(step: Any, row: int, gap: int, last: int, column: int, num_tokens: int, panel: Any) -> None:
-    """Add products of a tile, its rows ``gap`` apart, to the sums behind the panel of unpacked rows."""
-    width, stride = min(MAX_COLUMNS, step.width - column), 4 * step.width
-    inputs, sums = step.inputs + 4 * column, panel + 4 * PANEL
-    tile = step.weight + row * stride + 4 * column, gap * stride, last
-    # rows are too short for the hardware prefetcher, so the next ones are prefetched explicitly
-    column_bytes = TILE_ROWS * step.row_bytes // step.width
-    ahead = step.weight + (row + TILE_ROWS) * step.row_bytes + column * column_bytes + AHEAD_BYTES
-    if gap > 1:
-        ahead = panel  # the hardware does prefetch long runs
-    if step.kind == BFLOAT16:
-        stored = step.weight + row * step.row_bytes + 2 * column, gap * step.row_bytes, last
-        if num_tokens == 1:
-            bfloat16_tile_by_one(stored, inputs, width, sums)
-            return
-        tile = panel, 4 * width, last
-        for place in range(last + 1):
-            unpack_bfloat16(stored[0] + place * stored[1], width, panel + place * tile[1])
-    pace = -(-LANES * column_bytes // max(num_tokens // 2, 1))
-    for pair in range(num_tokens // 2):
-        tile_by_two(
-            tile, (inputs, inputs + stride), width, sums, (ahead + width // LANES * pace * pair, pace)
-        )
-        inputs, sums = inputs + 2 * stride, sums + 8 * TILE_ROWS
-    if num_tokens % 2:
-        tile_by_one(tile, inputs, width, sums, ahead)
 
 
 @compiled_lean
@@ -106,8 +44,8 @@ def round_inputs(step: Any, token: int, like: Floats) -> None:
 
 
 @compiled_lean
-def multiply_integers(step: Any, first: int, end: int, num_tokens: int, scratch: Floats) -> None:
-    """As ``multiply``, by a kernel of ``product_code`` and the outputs of ``round_inputs``."""
+def multiply(step: Any, first: int, end: int, num_tokens: int, scratch: Floats) -> None:
+    """Inputs [T, width] by a weight [size, width], by a kernel of ``product_code`` or ``float_products``."""
     call_kernel(step, step.code, first, end, num_tokens)
 
 

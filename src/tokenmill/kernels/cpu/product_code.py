@@ -44,9 +44,9 @@ OPERANDS = ("weight", "size", "width", "inputs", "stride", "outputs", "added", "
 to them. Rounded inputs are ``stride`` bytes apart."""
 _ITEM_BYTES = {"bytes": 1, "words": 2, "floats": 4, "bfloat16": 2}
 _AHEAD_BYTES = 1024
-"""One token waits for memory, and fetches so far ahead."""
+"""One or two tokens wait for memory, and fetch so far ahead."""
 _STREAMS = 4
-"""Distant panels that one token reads at once: memory delivers several runs faster than one."""
+"""Distant panels that one token reads at once, and two tokens half as many: several runs come faster."""
 Operands = dict[str, Any]
 
 
@@ -187,12 +187,18 @@ def _multiply(
             code.loop((token, stop, count), lambda at, count=count: tile([panel], at, count))
             token, count = stop, count // 2
 
+    def in_streams(start: Any, count: int) -> Any:
+        """If there are ``count`` tokens, multiply distant panels at once; return the first panel left."""
+        streams = _STREAMS // count
+        applies = builder.icmp_signed("==", num_tokens, LONG(count))
+        gap = builder.select(applies, builder.udiv(builder.sub(end, start), LONG(streams)), LONG(0))
+        *starts, rest = (builder.add(start, builder.mul(gap, LONG(number))) for number in range(streams + 1))
+        code.loop((0, gap, 1), lambda at: tile([builder.add(each, at) for each in starts], LONG(0), count))
+        return rest
+
     if inputs in ("bytes", "words"):  # floats wait for the arithmetic
-        is_one = builder.icmp_signed("==", num_tokens, LONG(1))
-        gap = builder.select(is_one, builder.udiv(builder.sub(end, first), LONG(_STREAMS)), LONG(0))
-        starts = [builder.add(first, builder.mul(gap, LONG(number))) for number in range(_STREAMS + 1)]
-        code.loop((0, gap, 1), lambda at: tile([builder.add(each, at) for each in starts[:-1]], LONG(0), 1))
-        first = starts[-1]
+        for count in (1, 2):
+            first = in_streams(first, count)
     code.loop((first, end, 1), all_tokens)
 
 
@@ -249,7 +255,7 @@ class _PanelTile:
                 number, after = code.builder.add(code.builder.mul(span, LONG(num_blocks)), block), []
                 for place, record in enumerate(records):
                     stored = code.at(code.at(record, first), block, block_bytes)
-                    ahead = code.at(stored, panel_bytes if count > 1 else _AHEAD_BYTES)
+                    ahead = code.at(stored, panel_bytes if count > len(panels) else _AHEAD_BYTES)
                     code.prefetch(ahead, -(-form.record.itemsize // (64 * num_blocks)))
                     after += self._block(stored, scales[place], number, before[place * count :][:count])
                 return after

@@ -129,44 +129,6 @@ def dot_lanes(
     return sums
 
 
-def _rows(code: TileCode, address: Any, stride: Any, last: Any) -> list[Any]:
-    return [code.at(address, index, stride) for index in code.clamped(TILE_ROWS, last)]
-
-
-@instructions
-def tile_by_one(code: TileCode, tile: Any, inputs: Any, width: Any, sums: Any, ahead: Any) -> None:
-    """Add products of a tile (address, stride, last row) and one input to sums; fetch as much ahead."""
-    step = 4 * LANES * TILE_ROWS
-    code.add_lanes(
-        dot_lanes(code, _rows(code, *tile), [inputs], width, (ahead, step, step // _LINE_BYTES)), sums
-    )
-
-
-@instructions
-def tile_by_two(code: TileCode, tile: Any, inputs: Any, width: Any, sums: Any, ahead: Any) -> None:
-    """As ``tile_by_one``, for a pair of inputs; ``ahead`` is a prefetch address and its stride in bytes."""
-    code.add_lanes(dot_lanes(code, _rows(code, *tile), inputs, width, (*ahead, 1)), sums)
-
-
-@instructions
-def bfloat16_tile_by_one(code: TileCode, tile: Any, inputs: Any, width: Any, sums: Any) -> None:
-    """As ``tile_by_one``, for rows of bfloat16 whose width is a multiple of ``LANES``."""
-    rows, totals = _rows(code, *tile), code.sums(TILE_ROWS)
-    with cgutils.for_range(code.builder, code.builder.udiv(width, _LONG(LANES))) as loop:
-        numbers = code.load(code.at(inputs, loop.index, 4 * LANES))
-        for total, row in zip(totals, rows, strict=True):
-            code.add(total, code.load_bfloat16(code.at(row, loop.index, 2 * LANES)), numbers)
-    code.add_lanes(totals, sums)
-
-
-@instructions
-def unpack_bfloat16(code: TileCode, values: Any, width: Any, outputs: Any) -> None:
-    """Write values of bfloat16, a multiple of ``LANES``, as floats."""
-    with cgutils.for_range(code.builder, code.builder.udiv(width, _LONG(LANES))) as loop:
-        floats = code.load_bfloat16(code.at(values, loop.index, 2 * LANES))
-        code.store(code.at(outputs, loop.index, 4 * LANES), floats)
-
-
 def _slot(code: TileCode, memory: Any, slots: Any, index: Any) -> Any:
     return code.at(memory[0], code.load(code.at(slots, index, 8), _LONG), memory[1])
 
