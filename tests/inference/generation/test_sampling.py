@@ -2,6 +2,7 @@ import numpy as np
 import pytest
 
 from tokenmill.errors import ConfigError
+from tokenmill.inference.generation import sampling
 from tokenmill.inference.generation.sampling import SamplingConfig, choose, distribution, uniform
 
 LOGITS = np.log(np.array([0.1, 0.4, 0.05, 0.25, 0.2]))
@@ -84,3 +85,30 @@ def test_uniform_is_pinned() -> None:
 def test_values_without_meaning_are_refused(name: str, config: SamplingConfig) -> None:
     with pytest.raises(ConfigError, match=f"where: {name}"):
         config.check()
+
+
+def nucleus_by_full_sort(logits, config):
+    order = np.argsort(-logits, kind="stable")
+    weights = np.exp((logits[order].astype(np.float64) - logits.max()) / config.temperature)
+    shares = weights / weights.sum()
+    shares[(np.cumsum(shares) - shares >= config.top_p) | (weights < config.min_p)] = 0
+    return (shares / shares.sum())[np.argsort(order)]
+
+
+@pytest.mark.parametrize("dtype", [np.float32, np.float64])
+@pytest.mark.parametrize("temperature", [1e-60, 0.05, 0.7, 50.0, 1e60])
+def test_top_p_keeps_the_tokens_of_a_full_sort(temperature, dtype) -> None:
+    spread = 3 * np.random.default_rng(0).normal(size=1000).astype(dtype)
+    for logits in (spread, spread.round(), 0 * spread, 1e-6 * spread, np.where(spread > 2, spread, -np.inf)):
+        on_edge = min(distribution(logits, SamplingConfig(temperature=temperature)).max(), 0.99)
+        for top_p, min_p in ((1e-300, 0), (0.5, 0), (0.9505, 0), (0.95, 0.1), (1 - 1e-12, 0), (on_edge, 0)):
+            config = SamplingConfig(temperature=temperature, top_p=top_p, min_p=min_p)
+            np.testing.assert_allclose(
+                distribution(logits, config), nucleus_by_full_sort(logits, config), rtol=1e-14
+            )
+
+
+def test_top_p_does_not_sort_the_vocabulary(monkeypatch) -> None:
+    monkeypatch.delattr(sampling, "_top_k")
+    logits = 3 * np.random.default_rng(0).normal(size=50_000).astype(np.float32)
+    assert distribution(logits, SamplingConfig(temperature=0.7, top_p=0.95)).sum() == pytest.approx(1)

@@ -33,6 +33,14 @@ __all__ = [
 ]
 
 Array = npt.NDArray[np.float64]
+_MIN_EXPONENT = -60.0
+"""Weights below e to this power change no sum, and far smaller ones are slow to compute in float32."""
+_TAIL_ERROR = 2e-5
+"""Bound on the relative error of a sum of weights in float32; most of it is the rounding of exponents."""
+_SUM_ERROR = 1e-9
+"""Bound on the relative error of a running sum over a vocabulary in float64."""
+_FLOAT32_TEMPERATURES = (1e-30, 1e30)
+"""Temperatures between these can be rounded to float32."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -133,6 +141,22 @@ def greedy_token(logits: Array, where: str = "") -> int:
     return token
 
 
+def rough_probability(logits: Array, best: int) -> float:
+    """Return the probability of the greedy token at temperature 1, to about five digits.
+
+    >>> round(rough_probability(np.log([0.1, 0.3, 0.6]), 2), 4)
+    0.6
+    """
+    with np.errstate(over="ignore"):
+        return 1 / float(_rough_weights(logits - logits[best]).sum())
+
+
+def _rough_weights(exponents: Array) -> npt.NDArray[np.float32]:
+    """Return e to powers of at most 0 in float32, which is several times as fast as float64."""
+    weights: npt.NDArray[np.float32] = np.exp(exponents.clip(_MIN_EXPONENT, 0.0), dtype=np.float32)
+    return weights
+
+
 def distribution(logits: Array, config: SamplingConfig, where: str = "") -> Array:
     """Return float64 probabilities [V] after temperature, top-k, top-p and min-p; ties go to the lower id.
 
@@ -147,27 +171,61 @@ def distribution(logits: Array, config: SamplingConfig, where: str = "") -> Arra
     if config.temperature == 0:
         probabilities[best] = 1.0
         return probabilities
-    logits = logits.astype(np.float64)
-    with np.errstate(over="ignore"):  # a tiny temperature gives -inf, which is a weight of 0
-        weights: Array = np.exp((logits - logits[best]) / config.temperature)
     if not config.top_k and config.top_p == 1:
+        weights = _weights(logits, logits[best], config)
         if config.min_p:
             weights[weights < config.min_p] = 0.0
         weights /= weights.sum()
         return weights
-    order = _top_k(logits, config.top_k) if config.top_k else np.argsort(-logits, kind="stable")
-    kept = weights[order]
-    kept /= kept.sum()
-    if config.top_p < 1:
-        # A token stays while the ones before it have not reached p; so the first always stays.
-        stays = np.cumsum(kept) - kept < config.top_p
-        order = order[stays]
-        kept = kept[stays] / kept[stays].sum()
-    if config.min_p:
-        kept[weights[order] < config.min_p] = 0.0
-        kept /= kept.sum()
-    probabilities[order] = kept
+    ids = None if config.top_k else _find_nucleus(logits, logits[best], config)
+    if ids is None:
+        ids = _top_k(logits, config.top_k or len(logits))
+        if config.top_p < 1:
+            shares = _weights(logits[ids], logits[best], config)
+            shares /= shares.sum()
+            # A token stays while the ones before it have not reached p; so the first always stays.
+            ids = ids[np.cumsum(shares) - shares < config.top_p]
+    kept = _weights(logits[ids], logits[best], config)
+    kept[kept < config.min_p] = 0.0
+    probabilities[ids] = kept / kept.sum()
     return probabilities
+
+
+def _weights(logits: Array, largest: float, config: SamplingConfig) -> Array:
+    """Return unnormalised probabilities in float64; the largest logit gets 1."""
+    with np.errstate(over="ignore"):  # a tiny temperature gives -inf, which is a weight of 0
+        return np.exp((logits.astype(np.float64) - largest) / config.temperature)
+
+
+def _find_nucleus(logits: Array, largest: float, config: SamplingConfig) -> npt.NDArray[np.int64] | None:
+    """Return the ids that top-p keeps, without sorting the vocabulary; None if rounding could change them.
+
+    Tokens with a probability below (1 - p) / V have less than 1 - p together, so none of them is kept. Only
+    the sum of this tail matters, and float32 nearly always gives it precisely enough.
+    """
+    if not _FLOAT32_TEMPERATURES[0] < config.temperature < _FLOAT32_TEMPERATURES[1]:
+        return None
+    with np.errstate(over="ignore"):
+        exponents = np.subtract(logits, largest, dtype=np.promote_types(logits.dtype, np.float32))
+        exponents *= 1 / config.temperature
+    rough = _rough_weights(exponents)
+    floor = math.log((1 - config.top_p) * float(rough.sum()) / len(logits))
+    ids = np.flatnonzero(exponents >= min(floor, 0.0))
+    rough[ids] = 0.0
+    tail = float(rough.sum())
+    candidates = logits[ids]
+    descending = np.sort(candidates)[::-1]
+    reached = np.cumsum(_weights(descending, largest, config))
+    goal = config.top_p * (reached[-1] + tail)
+    error = _TAIL_ERROR * tail + _SUM_ERROR * goal
+    last, latest = reached.searchsorted([goal - error, goal + error])
+    if last != latest or last == len(ids):
+        return None
+    stays = candidates > descending[last]
+    ties = np.flatnonzero(candidates == descending[last])
+    stays[ties[: last + 1 - np.count_nonzero(stays)]] = True
+    nucleus: npt.NDArray[np.int64] = ids[stays]
+    return nucleus
 
 
 def _top_k(logits: Array, count: int) -> npt.NDArray[np.int64]:
