@@ -9,7 +9,7 @@ import pytest
 import torch
 from trained import TrainedModel
 
-from tokenmill.errors import InputError
+from tokenmill.errors import ConfigError, InputError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.generation.paged_model import PagedModel, SequenceInput
 from tokenmill.inference.loading import load_model, tokenizer_of
@@ -41,6 +41,35 @@ def test_a_checkpoint_with_its_tokenizer_beside_it_or_named(
     (tmp_path / "tokenizer").mkdir()
     (tmp_path / "tokenizer" / "tokenizer.json").write_bytes(Path(tokenizer).read_bytes())
     assert load_model(str(tmp_path / "checkpoint"), CONFIG).name == "checkpoint"
+
+
+@pytest.mark.parametrize(
+    ("stored", "options", "quantization", "weights"),
+    [
+        (torch.float32, {"dtype": "bfloat16"}, "auto", "int8"),
+        (torch.float32, {"weights": "int4"}, "auto", "int4"),
+        (torch.float32, {"weights": "int4"}, "none", ""),
+        (torch.float32, {"compile": True}, "auto", ""),
+        ("q4_0", {"dtype": "bfloat16"}, "auto", "packed"),
+        ("q4_0", {"packed_gguf": True}, "none", ""),
+        ("q4_0", {}, "nf4", "nf4"),
+    ],
+)
+def test_the_quantization_of_a_draft(stored, options, quantization, weights, tmp_path: Path) -> None:
+    made = train(["the cat sat on the mat"] * 9, options=TrainOptions(vocab_size=290))
+    model = Transformer(preset("test", 300))
+    file = tmp_path / "small.gguf"
+    words = vocabulary(made, 300, where="")
+    write_gguf(file, model.config, model.state_dict().__getitem__, seq_len=64, dtype=stored, vocabulary=words)
+    target = load_model(str(file), EngineConfig(device="cpu", **options))
+    engine = load_draft(str(file), 2, target, quantization=quantization).engine
+    assert ("packed" if engine.model.embed.quantised else engine.config.weights) == weights
+    for name, wrong, message in (
+        (str(file), "int3", "unknown quantization"),
+        ("ngram", "int8", "no draft model"),
+    ):
+        with pytest.raises(ConfigError, match=message):
+            load_draft(name, 2, target, quantization=wrong)
 
 
 def test_folders_of_hugging_face_and_gguf_files(tmp_path: Path) -> None:

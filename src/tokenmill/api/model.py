@@ -52,6 +52,7 @@ class LoadKeywords(TypedDict, total=False):
     threads: int
     draft: PathLike
     draft_tokens: int
+    draft_quantization: str
     typical_acceptance: bool
     allow_modules: str | Sequence[str]
 

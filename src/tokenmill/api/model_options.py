@@ -127,6 +127,14 @@ class ModelLoadOptions:
     draft_tokens: Annotated[
         int, typer.Option("--draft-tokens", min=1, help="Draft at most this many tokens per step.")
     ] = 4
+    draft_quantization: Annotated[
+        str,
+        typer.Option(
+            "--draft-quantization",
+            help="Quantize a draft model to int8, int4, nf4 or none. auto follows --quantization, "
+            "or else takes int8 on a CPU, where a quantized GGUF file stays as it is.",
+        ),
+    ] = "auto"
     typical_acceptance: Annotated[
         bool,
         typer.Option(
@@ -140,9 +148,15 @@ class ModelLoadOptions:
         """The draft for a model, if there is one."""
         from tokenmill.inference.speculative.drafts import load_draft
 
-        if not self.draft and not self.typical_acceptance:
+        if not self.draft and not self.typical_acceptance and self.draft_quantization == "auto":
             return None
-        return load_draft(self.draft, self.draft_tokens, model, is_typical=self.typical_acceptance)
+        return load_draft(
+            self.draft,
+            self.draft_tokens,
+            model,
+            is_typical=self.typical_acceptance,
+            quantization=self.draft_quantization,
+        )
 
     def load(self, place: str) -> "LoadedModel":
         """Load the whole model at ``place`` into this process and set the number of CPU threads."""

@@ -141,6 +141,22 @@ def _read_generation_config(url: str, names: set[str], tokenizer: Tokenizer) -> 
     return parse_companion(GENERATION_NAME, data, url)
 
 
+def inspect_model(place: str) -> tuple[TransformerConfig, bool]:
+    """Return a model's config and whether it is a quantized GGUF file, without reading its weights."""
+    url = folder_of(place, "checkpoint")
+    place, options = split_options(place)
+    refuse_adapter(url, place)
+    names = set(storage.list_names(url))
+    if INDEX_NAME in names:
+        return TransformerConfig(**open_folder(url).state.model), False
+    stored = _find_external(url, names, place)
+    if stored.kind == "huggingface":
+        return HfModel(url, options.implementation or "auto").config, False
+    model = GgufModel(stored.url)
+    # Weights that do not stay packed count with four bytes, and packed ones with about one at most.
+    return model.config, model.packed_bytes() < 2 * model.config.num_parameters
+
+
 def _find_external(url: str, names: set[str], place: str) -> StoredModel:
     """Return the external model at a URL, which is a GGUF file or a folder with files of these names."""
     is_file = url.endswith(".gguf") and CONFIG_NAME not in names

@@ -4,6 +4,7 @@ import itertools
 import random
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 import torch
@@ -105,6 +106,44 @@ def test_a_draft_changes_no_text(kind: str, temperature: float) -> None:
     assert together == alone
     assert batcher.num_guessed > 0 or temperature
     assert batcher.num_preempted > 0
+
+
+@pytest.mark.parametrize(("min_confidence", "num_passes"), [(0.0, 3), (1.0, 1)])
+def test_a_draft_makes_a_pass_for_each_token_until_it_is_unsure(
+    min_confidence: float, num_passes: int
+) -> None:
+    draft = ModelDraft(engine_of(), 3, min_confidence=min_confidence)
+    batcher = Batcher(engine_of(), draft=draft)
+    batcher.add(TextRequest(name="a", ids=(1, 2), max_new_tokens=20))
+    with mock.patch.object(draft._model, "forward", wraps=draft._model.forward) as forward:
+        for _ in range(3):
+            batcher.step()
+    assert forward.call_count == batcher.num_guessed == 3 * num_passes
+
+
+@pytest.mark.parametrize("num_prompt", range(PAGE_SIZE - 5, PAGE_SIZE))
+def test_a_draft_leaves_no_gap_in_a_page_that_others_share(num_prompt: int) -> None:
+    draft = ModelDraft(engine_of(), 2)
+    batcher = Batcher(engine_of(), draft=draft)
+    text = batcher.add(TextRequest(name="a", ids=tuple(range(num_prompt)), max_new_tokens=20))
+    while text.num_read < PAGE_SIZE:
+        batcher.step()
+    assert text.pages[0] == 0
+    own, target = (each._model.settled_memory()._layers[0][0][:PAGE_SIZE] for each in (draft, batcher))
+    torch.testing.assert_close(own, target)
+
+
+def test_a_sampled_text_does_not_depend_on_where_the_draft_stops() -> None:
+    texts, steps = set(), set()
+    for min_confidence in (0.0, 0.05, 1.0):
+        batcher = Batcher(
+            engine_of(), draft=ModelDraft(engine_of(noise=0.02), 4, min_confidence=min_confidence)
+        )
+        text = batcher.add(TextRequest(name="a", ids=(1, 2), max_new_tokens=24, sampling=DRAWN))
+        finish(batcher)
+        texts.add(tuple(text.ids))
+        steps.add(batcher.num_steps)
+    assert len(texts) == 1 < len(steps)
 
 
 class Oracle:

@@ -2,26 +2,33 @@
 
 import json
 import logging
+import weakref
 from array import array
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor
 from torch.nn import functional
 
 from tokenmill import storage
 from tokenmill.checkpoint import INDEX_NAME, Checkpoint, open_folder
 from tokenmill.errors import ConfigError, InputError
+from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
 from tokenmill.inference.generation.batching import Draft, ScheduledSequence, check_speculation
 from tokenmill.inference.generation.paged_model import PagedModel, SequenceInput, uses_gpu
-from tokenmill.inference.generation.sampling import distribution, draw
+from tokenmill.inference.generation.pages import PAGE_SIZE
+from tokenmill.inference.generation.sampling import Array, distribution, draw, greedy_token, rough_probability
+from tokenmill.inference.generation.sequences import SequenceState
 from tokenmill.inference.gpu.sampling import LogitsRow, sample_drafts
-from tokenmill.inference.loading import LoadedModel, folder_of, load_model
+from tokenmill.inference.loading import LoadedModel, folder_of, inspect_model, load_model
 from tokenmill.inference.speculative.medusa import PREFIX, MedusaDraft, load_heads
 from tokenmill.inference.speculative.speculation import DraftSample, DraftTokens
+from tokenmill.kernels.cpu.panel_products import has_panel_kernels
+from tokenmill.kernels.packed_products import KINDS
 from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__ = ["load_draft"]
@@ -30,10 +37,17 @@ NGRAM = "ngram"
 """Name of the draft that needs no model."""
 _NGRAM_TOKENS = (4, 3, 2)
 """Suffix lengths to search for earlier in the sequence, longest first."""
+_QUANTIZATIONS = ("auto", "none", *KINDS)
+_CPU_WEIGHTS = "int8"
+"""With four bits a small model agrees with its target less often, which cancels the gain of faster passes."""
+_MIN_CONFIDENCE = 0.6
+"""On a CPU, a further draft token is not worth its time if the ones before are less probable than this."""
 _log = logging.getLogger("tokenmill.inference")
 
 
-def load_draft(name: str, num_tokens: int, model: LoadedModel, *, is_typical: bool = False) -> Draft:
+def load_draft(
+    name: str, num_tokens: int, model: LoadedModel, *, is_typical: bool = False, quantization: str = "auto"
+) -> Draft:
     """Load the draft for a model.
 
     Args:
@@ -41,12 +55,16 @@ def load_draft(name: str, num_tokens: int, model: LoadedModel, *, is_typical: bo
         num_tokens: maximum draft tokens per step.
         model: the target model, whose engine options a draft model inherits.
         is_typical: as in ``DraftTokens``; for Medusa heads alone.
+        quantization: of a draft model: int8, int4, nf4, none, or auto. With auto a GGUF file stays packed on
+            a CPU, and another model gets the target's quantization, or else int8 on a CPU.
 
     Raises:
-        ConfigError: the smaller model has another vocabulary, or the heads belong to another model.
+        ConfigError: the smaller model has another vocabulary, the heads belong to another model, or the
+            quantization is unknown or has no draft model.
         InputError, FormatError: as ``load_model``.
     """
     heads = None if name in ("", NGRAM) else _heads_at(name)
+    _check_quantization(quantization, has_model=heads is None and name not in ("", NGRAM))
     if heads is not None:
         medusa = load_heads(heads, model.engine, where=name)
         return MedusaDraft(model.engine, medusa, num_tokens, is_typical=is_typical)
@@ -59,9 +77,42 @@ def load_draft(name: str, num_tokens: int, model: LoadedModel, *, is_typical: bo
         )
     if name == NGRAM:
         return NgramDraft(num_tokens)
-    draft = load_model(name, replace(model.engine.config, seq_len=0), known=model.tokenizer)
+    draft = load_model(name, _choose_config(name, model.engine.config, quantization), known=model.tokenizer)
     check_vocabulary(model.tokenizer, draft.tokenizer, where=name)
-    return ModelDraft(draft.engine, num_tokens)
+    return ModelDraft(draft.engine, num_tokens, min_confidence=_MIN_CONFIDENCE)
+
+
+def _check_quantization(quantization: str, *, has_model: bool) -> None:
+    if quantization not in _QUANTIZATIONS:
+        raise ConfigError(
+            "unknown quantization of a draft",
+            where="--draft-quantization",
+            expected=", ".join(_QUANTIZATIONS),
+            got=quantization,
+            fix="use --draft-quantization int8, or leave the option out",
+        )
+    if quantization != "auto" and not has_model:
+        raise ConfigError(
+            "there is no draft model to quantize",
+            where="--draft-quantization",
+            fix="use --draft SMALLER_MODEL, or leave out --draft-quantization",
+        )
+
+
+def _choose_config(name: str, target: EngineConfig, quantization: str) -> EngineConfig:
+    """Return the engine options of a draft model, given those of its target."""
+    config = replace(target, seq_len=0)
+    if quantization != "auto":
+        return replace(config, weights="" if quantization == "none" else quantization, packed_gguf=False)
+    # Quantized weights are faster only with the CPU's own kernels.
+    if config.device != "cpu" or config.dtype == "float64" or config.compile or not has_panel_kernels():
+        return config
+    sizes, is_packed = inspect_model(name)
+    if not sizes.is_quantisable:
+        return replace(config, weights="")
+    if is_packed:
+        return replace(config, dtype="float32", weights="", packed_gguf=True)
+    return replace(config, weights=config.weights or _CPU_WEIGHTS)
 
 
 def _heads_at(name: str) -> Checkpoint | None:
@@ -147,12 +198,18 @@ class ModelDraft:
     the same prefixes. Every token goes through rejection sampling against a draft sample, so the output does
     not depend on ``num_tokens``. Rejection sampling is exact for any draft distribution, so one stands in
     where the draft's logits are not finite: a diverged draft costs time, and fails no request.
+
+    On a CPU each pass proposes one token, and a sequence stops early when the product of its proposals'
+    probabilities falls below ``min_confidence``. That changes no output, just as ``num_tokens`` does not.
     """
 
-    def __init__(self, engine: Engine, num_tokens: int) -> None:
+    def __init__(self, engine: Engine, num_tokens: int, *, min_confidence: float = 0.0) -> None:
         check_speculation(engine)
         self.num_tokens = num_tokens
         self.engine = engine
+        self._min_confidence = min_confidence
+        # The position of each sequence's last draft token, if no pass has put it into the KV cache.
+        self._unread = weakref.WeakKeyDictionary[SequenceState, int]()
         self._vocab_size = 0
         self._has_warned = False
         self.switch_len = engine.model.config.switch_len
@@ -165,7 +222,8 @@ class ModelDraft:
     def guess(self, planned: Sequence[ScheduledSequence]) -> list[DraftTokens]:
         """Propose draft tokens for each sequence; those that need fewer leave the batch early."""
         drawn: list[list[DraftSample]] = [[] for _ in planned]
-        inputs = {index: each.model_input(DraftTokens()) for index, each in enumerate(planned)}
+        confidences = [1.0] * len(planned)
+        inputs = {index: self._first_input(each) for index, each in enumerate(planned)}
         while inputs:
             logits_rv, _ = self._model.forward([self._within_vocabulary(each) for each in inputs.values()])
             complete = [index for index in inputs if planned[index].is_complete]
@@ -174,19 +232,47 @@ class ModelDraft:
                 for row, index in enumerate(complete)
                 for text in [planned[index].text]
             ]
-            for index, sample in zip(complete, self._sample(rows, logits_rv), strict=True):
+            inputs = {}
+            for index, (sample, probability) in zip(complete, self._sample(rows, logits_rv), strict=True):
                 drawn[index].append(sample)
-            for index in [*inputs]:
-                each = planned[index]
-                samples = drawn[index]
-                if len(samples) > each.num_guesses or not each.is_complete:
-                    del inputs[index]
-                else:
-                    inputs[index] = _next_input(each, samples)
-        return [
-            DraftTokens(ids=tuple(sample.token for sample in samples[:-1]), drawn=tuple(samples))
-            for samples in drawn
-        ]
+                confidences[index] *= probability
+                if self._continues(planned[index], len(drawn[index]), confidences[index]):
+                    inputs[index] = _next_input(planned[index], drawn[index])
+        return [self._propose(each, samples) for each, samples in zip(planned, drawn, strict=True)]
+
+    def _first_input(self, planned: ScheduledSequence) -> SequenceInput:
+        """Return the target's input, after the last step's unread draft token if that was accepted."""
+        given = planned.model_input(DraftTokens())
+        start = given.start - 1
+        if self._unread.pop(planned.text, None) != start:
+            return given
+        return replace(given, start=start, ids=planned.text.part(start, planned.end))
+
+    def _count_guesses(self, planned: ScheduledSequence, num_samples: int) -> int:
+        """Count the samples that the target can take as input: all of them, or all but the last.
+
+        The last sample is not in the draft's KV cache yet. It is left out if the token after it needs a
+        sample too, if it fills a page, which other sequences may then share, or on a GPU, whose CUDA graphs
+        are for one token of each sequence.
+        """
+        fills_page = (planned.end + num_samples) % PAGE_SIZE == 0
+        if planned.text.request.sampling.temperature or fills_page or uses_gpu(self.engine):
+            return num_samples - 1
+        return num_samples
+
+    def _continues(self, planned: ScheduledSequence, num_samples: int, confidence: float) -> bool:
+        """Whether a sequence takes another pass; even an unsure draft gives one draft token."""
+        count = self._count_guesses(planned, num_samples)
+        return count < planned.num_guesses and (not count or confidence >= self._min_confidence)
+
+    def _propose(self, planned: ScheduledSequence, samples: Sequence[DraftSample]) -> DraftTokens:
+        if not samples:
+            return DraftTokens()
+        count = min(self._count_guesses(planned, len(samples)), planned.num_guesses)
+        if count == len(samples):
+            self._unread[planned.text] = planned.end + count - 1
+        drawn = tuple(samples) if planned.text.request.sampling.temperature else ()
+        return DraftTokens(ids=tuple(sample.token for sample in samples[:count]), drawn=drawn)
 
     def close(self) -> None:
         """Free the KV cache."""
@@ -202,17 +288,23 @@ class ModelDraft:
             return given
         return replace(given, ids=[token if token < size else 0 for token in given.ids])
 
-    def _sample(self, rows: Sequence[LogitsRow], logits_rv: Tensor) -> list[DraftSample]:
+    def _sample(self, rows: Sequence[LogitsRow], logits_rv: Tensor) -> list[tuple[DraftSample, float]]:
+        """Return a sample of each row, with the draft's probability of it; on a GPU that counts as 1."""
         missing = self._vocab_size - logits_rv.shape[1]  # models pad their vocabularies, each to its own size
         if missing:
             logits_rv = functional.pad(logits_rv, (0, missing), value=float("-inf"))
         if uses_gpu(self.engine):
-            return sample_drafts(logits_rv.nan_to_num(), rows)  # a check would wait for the GPU
-        return [self._sample_on_host(row, logits_rv[row.index]) for row in rows]
+            samples = sample_drafts(logits_rv.nan_to_num(), rows)  # a check would wait for the GPU
+            return [(sample, 1.0) for sample in samples]
+        logits = (logits_rv if logits_rv.dtype == torch.float32 else logits_rv.double()).cpu().numpy()
+        return [self._sample_on_host(row, logits[row.index]) for row in rows]
 
-    def _sample_on_host(self, row: LogitsRow, logits_v: Tensor) -> DraftSample:
+    def _sample_on_host(self, row: LogitsRow, logits_v: Array) -> tuple[DraftSample, float]:
         try:
-            probabilities = distribution(logits_v.cpu().double().numpy(), row.request.sampling)
+            if not row.request.sampling.temperature:
+                token = greedy_token(logits_v)
+                return DraftSample(token, None), rough_probability(logits_v, token)
+            probabilities = distribution(logits_v, row.request.sampling)
         except InputError:
             if not self._has_warned:
                 _log.warning(
@@ -220,7 +312,8 @@ class ModelDraft:
                 )
             self._has_warned = True
             probabilities = np.full(len(logits_v), 1 / len(logits_v))
-        return DraftSample(draw(probabilities, row.uniform("draft")), probabilities)
+        token = draw(probabilities, row.uniform("draft"))
+        return DraftSample(token, probabilities), float(probabilities[token])
 
 
 def _next_input(planned: ScheduledSequence, drawn: Sequence[DraftSample]) -> SequenceInput:
