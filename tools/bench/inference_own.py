@@ -1,19 +1,36 @@
 """tokenmill's side of tools/bench/inference."""
 
 import time
+from pathlib import Path
 from typing import Any
 
 import torch
 from bench.data_frame import Stopwatch
+from bench.inference_bandwidth import read_bandwidth
 
 from tokenmill.inference.configs import EngineConfig
+from tokenmill.inference.engine import DTYPES
 from tokenmill.inference.generation.batching import Batcher, TextRequest
 from tokenmill.inference.loading import load_model
 from tokenmill.inference.quantization.quantised import kept_bytes
-from tokenmill.run_folder.jobs.hardware import Hardware
-from tokenmill.training.planning.calibration import measure_hardware
+from tokenmill.models.gguf.writer import write_gguf
+from tokenmill.tokens.gguf_vocabulary import vocabulary
 
 NUM_PROMPT, NUM_NEW, NUM_TEXTS = 512, 64, 16
+
+
+def write_file(source: str, path: Path, form: Any) -> None:
+    """Write the model for llama.cpp."""
+    loaded = load_model(source, EngineConfig())
+    weights = dict(loaded.engine.model.named_parameters())
+    write_gguf(
+        path,
+        loaded.engine.model.config,
+        lambda name: weights[name].detach(),
+        seq_len=loaded.engine.seq_len,
+        dtype=DTYPES.get(form, form),
+        vocabulary=vocabulary(loaded.tokenizer, loaded.engine.vocab_size, where=source),
+    )
 
 
 def speeds(model: str, engine: dict[str, Any], threads: int) -> dict[str, float]:
@@ -43,9 +60,8 @@ def speeds(model: str, engine: dict[str, Any], threads: int) -> dict[str, float]
     metrics["prompt"] = NUM_PROMPT / watch.wall_seconds
     metrics["first_token_seconds"] = watch.wall_seconds
     figures = watch.figures(**metrics)  # before the measurement of the bandwidth takes its memory
-    bandwidth = measure_hardware(Hardware(name="this"), "float32", threads, is_gpu=False).memory_bandwidth
     decoder = loaded.engine.model
     # a pass reads the embedding only where it is the output layer too
     is_tied = "weights" not in engine and decoder.config.tied_embeddings
     num_bytes = kept_bytes(decoder) - (0 if is_tied else kept_bytes(decoder.embed))
-    return figures | {"bandwidth_share": metrics["one text"] * num_bytes / bandwidth}
+    return figures | {"bandwidth": read_bandwidth(threads), "pass_bytes": num_bytes}
