@@ -110,6 +110,7 @@ def _choose_config(name: str, target: EngineConfig, quantization: str) -> Engine
     sizes, is_packed = inspect_model(name)
     if not sizes.is_quantisable:
         return replace(config, weights="")
+    config = replace(config, cache_dtype="bfloat16")  # it rounds less than the weights do, and is read faster
     if is_packed:
         return replace(config, dtype="float32", weights="", packed_gguf=True)
     return replace(config, weights=config.weights or _CPU_WEIGHTS)
