@@ -1,40 +1,113 @@
-"""Numba kernels for the steps of a decoder's forward pass: matrix products, norms, attention.
+"""Norms, SwiGLU and attention of a forward pass as Numba kernels.
 
-A step is a record of addresses and sizes; ``pass_program`` makes and runs them. Each kernel here does the
-units ``first … end`` of a step. Activations are contiguous float32, and the KV cache is float32 or bfloat16.
-
-Shapes: T tokens, K columns and N rows of a weight, D head_dim, G heads that share keys.
+Deprecated: use ``tokenmill.kernels.cpu.pass_program``.
 """
 
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import numpy as np
 
-from tokenmill.kernels.cpu.atomics import matrix_at
+from tokenmill.kernels.cpu.atomics import cgutils, ir, matrix_at
 from tokenmill.kernels.cpu.numba_ops import Floats, Places, exp_of_negative, rms_norm, swiglu
 from tokenmill.kernels.cpu.paged_attention import copy_row, rotate_row
-from tokenmill.kernels.cpu.product_code import OPERANDS
-from tokenmill.kernels.cpu.tile_code import (
-    TILE_DIMS,
-    TILE_HEADS,
-    TILE_KEYS,
-    call_kernel,
-    mix_heads,
-    mix_values,
-    prefetch,
-    score_heads,
-    score_keys,
-)
+from tokenmill.kernels.cpu.tile_code import LANES, TileCode, call_kernel, dot_lanes, instructions
 from tokenmill.native import compiled_lean, compiled_numeric
 
 __all__: list[str] = []
 
-_ATTENTION = ("new_keys", "new_values", "keys", "values", "group", "item_bytes")
-_INTEGERS = (*OPERANDS, "operation", "code", *_ATTENTION)
-STEP = np.dtype([*((name, np.int64) for name in _INTEGERS), ("eps", np.float64)], True)
+TILE_KEYS = 8
+TILE_HEADS = 3
+"""Heads that share each load of a key or a value."""
+TILE_DIMS = 64
+"""Dims of values that are mixed at once."""
 _MIXED_KEYS = 32
 """Values that stay in the L1 cache while all heads mix them."""
 _ZERO, _ONE = np.float32(0), np.float32(1)
+_LINE_BYTES = 64
+_LONG = ir.IntType(64)
+
+
+def _slot(code: TileCode, memory: Any, slots: Any, index: Any) -> Any:
+    return code.at(memory[0], code.load(code.at(slots, index, 8), _LONG), memory[1])
+
+
+@instructions
+def score_keys(code: TileCode, keys: Any, slots: Any, last: Any, query: Any, width: Any, scores: Any) -> None:
+    """Add the products of a query and ``TILE_KEYS`` slots of the keys (address, stride) to scores."""
+    rows = [_slot(code, keys, slots, index) for index in code.clamped(TILE_KEYS, last)]
+    for item_bytes in _item_sizes(code, keys):
+        code.add_lanes(dot_lanes(code, rows, [query], width, None, item_bytes), scores)
+
+
+@instructions
+def mix_values(code: TileCode, values: Any, slots: Any, count: Any, shares: Any, mixed: Any) -> None:
+    """Add ``TILE_DIMS`` dims of some slots of the values (address, stride), by their shares, to a result."""
+    for item_bytes in _item_sizes(code, values):
+        _mix_vectors(
+            code, (*values[:2], item_bytes), slots, count, [(shares, mixed)], range(TILE_DIMS // LANES)
+        )
+
+
+@instructions
+def score_heads(
+    code: TileCode, keys: Any, slots: Any, last: Any, query: Any, width: Any, scores: Any
+) -> None:
+    """As ``score_keys``, for ``TILE_HEADS`` heads; query and scores are (address, stride)."""
+    for item_bytes in _item_sizes(code, keys):
+        for first in range(0, TILE_KEYS, 4):
+            rows = [_slot(code, keys, slots, index) for index in code.clamped(first + 4, last)[first:]]
+            sums = dot_lanes(code, rows, _heads(code, query), width, None, item_bytes)
+            for head, outputs in enumerate(_heads(code, scores)):
+                code.add_lanes(sums[4 * head : 4 * head + 4], code.at(outputs, first, 4))
+
+
+@instructions
+def mix_heads(code: TileCode, values: Any, slots: Any, count: Any, shares: Any, mixed: Any) -> None:
+    """As ``mix_values``, for ``TILE_HEADS`` heads; shares and result are (address, stride)."""
+    heads = list(zip(_heads(code, shares), _heads(code, mixed), strict=True))
+    for item_bytes in _item_sizes(code, values):
+        for first in range(0, TILE_DIMS // LANES, 4):
+            _mix_vectors(code, (*values[:2], item_bytes), slots, count, heads, range(first, first + 4))
+
+
+def _item_sizes(code: TileCode, memory: Any) -> Iterator[int]:
+    """Branch on the bytes of a cache's items: the third of its numbers, if it has one."""
+    if len(memory) == 2:
+        yield 4
+        return
+    for item_bytes in (4, 2):
+        with code.builder.if_then(code.builder.icmp_signed("==", memory[2], _LONG(item_bytes))):
+            yield item_bytes
+
+
+def _heads(code: TileCode, rows: Any) -> list[Any]:
+    return [code.at(rows[0], head, rows[1]) for head in range(TILE_HEADS)]
+
+
+def _mix_vectors(
+    code: TileCode, values: Any, slots: Any, count: Any, heads: Sequence[Any], vectors: range
+) -> None:
+    """Add some vectors of the values to each head's result; a head is a pair of shares and result."""
+    sums = {vector: code.sums(len(heads)) for vector in vectors}
+    with cgutils.for_range(code.builder, count) as loop:
+        row = _slot(code, values, slots, loop.index)
+        shares = [code.spread(code.at(each, loop.index, 4)) for each, _ in heads]
+        for vector in vectors:
+            value = code.load_cached(row, vector, values[2])
+            for total, share in zip(sums[vector], shares, strict=True):
+                code.add(total, share, value)
+    for vector in vectors:
+        for total, (_, mixed) in zip(sums[vector], heads, strict=True):
+            place = code.at(mixed, vector, 4 * LANES)
+            code.store(place, code.builder.fadd(code.load(place), code.builder.load(total)))
+
+
+@instructions
+def prefetch(code: TileCode, address: Any, num_bytes: Any) -> None:
+    """Begin to fetch memory into the cache; any address is allowed."""
+    with cgutils.for_range_slice(code.builder, _LONG(0), num_bytes, _LONG(_LINE_BYTES)) as (offset, _):
+        code.prefetch(code.at(address, offset), 1)
 
 
 @compiled_lean
@@ -44,8 +117,8 @@ def round_inputs(step: Any, token: int, like: Floats) -> None:
 
 
 @compiled_lean
-def multiply(step: Any, first: int, end: int, num_tokens: int, scratch: Floats) -> None:
-    """Inputs [T, width] by a weight [size, width], by a kernel of ``product_code`` or ``float_products``."""
+def multiply_integers(step: Any, first: int, end: int, num_tokens: int, scratch: Floats) -> None:
+    """As ``multiply``, by a kernel of ``product_code`` and the outputs of ``round_inputs``."""
     call_kernel(step, step.code, first, end, num_tokens)
 
 

@@ -1,0 +1,112 @@
+"""Products with float32 and bfloat16 weights as Numba kernels.
+
+Deprecated: use ``tokenmill.kernels.cpu.pass_program``.
+"""
+
+from typing import Any
+
+import numpy as np
+
+from tokenmill.kernels.cpu.atomics import cgutils, matrix_at
+from tokenmill.kernels.cpu.machine_code import LONG
+from tokenmill.kernels.cpu.numba_ops import Floats
+from tokenmill.kernels.cpu.tile_code import AHEAD_BYTES, LANES, TILE_ROWS, TileCode, dot_lanes, instructions
+from tokenmill.native import compiled_lean
+
+__all__: list[str] = []
+
+FLOAT32, BFLOAT16 = -1, -2
+"""Kinds of weights that are not packed."""
+MAX_COLUMNS = 768
+"""Columns of a tile, which stays in the L1 cache while it is multiplied by all inputs."""
+PANEL = TILE_ROWS * MAX_COLUMNS
+_LINE_BYTES = 64
+_ZERO = np.float32(0)
+
+
+def _rows(code: TileCode, address: Any, stride: Any, last: Any) -> list[Any]:
+    return [code.at(address, index, stride) for index in code.clamped(TILE_ROWS, last)]
+
+
+@instructions
+def tile_by_one(code: TileCode, tile: Any, inputs: Any, width: Any, sums: Any, ahead: Any) -> None:
+    """Add products of a tile (address, stride, last row) and one input to sums; fetch as much ahead."""
+    step = 4 * LANES * TILE_ROWS
+    code.add_lanes(
+        dot_lanes(code, _rows(code, *tile), [inputs], width, (ahead, step, step // _LINE_BYTES)), sums
+    )
+
+
+@instructions
+def tile_by_two(code: TileCode, tile: Any, inputs: Any, width: Any, sums: Any, ahead: Any) -> None:
+    """As ``tile_by_one``, for a pair of inputs; ``ahead`` is a prefetch address and its stride in bytes."""
+    code.add_lanes(dot_lanes(code, _rows(code, *tile), inputs, width, (*ahead, 1)), sums)
+
+
+@instructions
+def bfloat16_tile_by_one(code: TileCode, tile: Any, inputs: Any, width: Any, sums: Any) -> None:
+    """As ``tile_by_one``, for rows of bfloat16 whose width is a multiple of ``LANES``."""
+    rows, totals = _rows(code, *tile), code.sums(TILE_ROWS)
+    with cgutils.for_range(code.builder, code.builder.udiv(width, LONG(LANES))) as loop:
+        numbers = code.load(code.at(inputs, loop.index, 4 * LANES))
+        for total, row in zip(totals, rows, strict=True):
+            code.add(total, code.load_bfloat16(code.at(row, loop.index, 2 * LANES)), numbers)
+    code.add_lanes(totals, sums)
+
+
+@instructions
+def unpack_bfloat16(code: TileCode, values: Any, width: Any, outputs: Any) -> None:
+    """Write values of bfloat16, a multiple of ``LANES``, as floats."""
+    with cgutils.for_range(code.builder, code.builder.udiv(width, LONG(LANES))) as loop:
+        floats = code.load_bfloat16(code.at(values, loop.index, 2 * LANES))
+        code.store(code.at(outputs, loop.index, 4 * LANES), floats)
+
+
+@compiled_lean
+def multiply(step: Any, first: int, end: int, num_tokens: int, scratch: Floats) -> None:
+    """Inputs [T, width] by tiles of a weight [size, width], plus a bias or the residual stream."""
+    outputs = matrix_at(step.outputs, num_tokens, step.size, scratch)
+    sums = matrix_at(scratch.ctypes.data + 4 * PANEL, num_tokens + 1, TILE_ROWS, scratch)
+    # few tokens wait for memory, which delivers six long runs of rows a fifth faster than one
+    gap = end - first if num_tokens <= 2 else 1
+    for tile in range(end - first):
+        row = first * TILE_ROWS + (tile if gap > 1 else tile * TILE_ROWS)
+        count = min(TILE_ROWS, -((row - step.size) // gap))
+        for place in range(sums.size):
+            scratch[0, PANEL + place] = _ZERO
+        for column in range(0, step.width, MAX_COLUMNS):
+            _add_tile(step, row, gap, count - 1, column, num_tokens, np.int64(scratch.ctypes.data))
+        for token in range(num_tokens):
+            added = matrix_at(step.added + token * step.added_stride + 4 * row, count, gap, scratch)
+            for place in range(count):
+                before = added[place, 0] if step.added else _ZERO
+                outputs[token, row + place * gap] = sums[token, place] + before
+
+
+@compiled_lean
+def _add_tile(step: Any, row: int, gap: int, last: int, column: int, num_tokens: int, panel: Any) -> None:
+    """Add products of a tile, its rows ``gap`` apart, to the sums behind the panel of unpacked rows."""
+    width, stride = min(MAX_COLUMNS, step.width - column), 4 * step.width
+    inputs, sums = step.inputs + 4 * column, panel + 4 * PANEL
+    tile = step.weight + row * stride + 4 * column, gap * stride, last
+    # rows are too short for the hardware prefetcher, so the next ones are prefetched explicitly
+    column_bytes = TILE_ROWS * step.row_bytes // step.width
+    ahead = step.weight + (row + TILE_ROWS) * step.row_bytes + column * column_bytes + AHEAD_BYTES
+    if gap > 1:
+        ahead = panel  # the hardware does prefetch long runs
+    if step.kind == BFLOAT16:
+        stored = step.weight + row * step.row_bytes + 2 * column, gap * step.row_bytes, last
+        if num_tokens == 1:
+            bfloat16_tile_by_one(stored, inputs, width, sums)
+            return
+        tile = panel, 4 * width, last
+        for place in range(last + 1):
+            unpack_bfloat16(stored[0] + place * stored[1], width, panel + place * tile[1])
+    pace = -(-LANES * column_bytes // max(num_tokens // 2, 1))
+    for pair in range(num_tokens // 2):
+        tile_by_two(
+            tile, (inputs, inputs + stride), width, sums, (ahead + width // LANES * pace * pair, pace)
+        )
+        inputs, sums = inputs + 2 * stride, sums + 8 * TILE_ROWS
+    if num_tokens % 2:
+        tile_by_one(tile, inputs, width, sums, ahead)
