@@ -104,6 +104,10 @@ class _Sweep:
         self._step_columns = _LINE_BYTES // item_bytes if is_few else self._lanes
         step_bytes = _LINE_BYTES if is_few else UNIT_ROWS * self._lanes * item_bytes
         self._pace = self._divided_up(LONG(step_bytes), self._num_groups)
+        # The first group reads a whole run but fetches only its share, so the rest must have come before.
+        # A short run keeps the lead of the longest, or some lines would never be fetched.
+        run_bytes = builder.mul(code.least(given["width"], _RUN_COLUMNS), LONG(item_bytes))
+        self._lead = builder.sub(run_bytes, builder.udiv(run_bytes, self._num_groups))
 
     def _divided_up(self, count: Any, size: Any) -> Any:
         builder = self._code.builder
@@ -143,7 +147,7 @@ class _Sweep:
         rows = [self._item_at("weight", code.least(number, last), column) for number in numbers]
         share = builder.mul(builder.udiv(width, LONG(self._step_columns)), self._pace)
         if self._is_few:
-            lead = builder.sub(builder.mul(width, LONG(self._item_bytes)), share)
+            lead = self._lead
             streams = rows
         else:
             lead = builder.mul(column, LONG(UNIT_ROWS * self._item_bytes))
