@@ -40,7 +40,7 @@ _NGRAM_TOKENS = (4, 3, 2)
 _QUANTIZATIONS = ("auto", "none", *KINDS)
 _CPU_WEIGHTS = "int8"
 """With four bits a small model agrees with its target less often, which cancels the gain of faster passes."""
-_MIN_CONFIDENCE = 0.6
+_MIN_CONFIDENCE = 0.7
 """On a CPU, a further draft token is not worth its time if the ones before are less probable than this."""
 _log = logging.getLogger("tokenmill.inference")
 
