@@ -46,7 +46,7 @@ def test_a_checkpoint_with_its_tokenizer_beside_it_or_named(
 @pytest.mark.parametrize(
     ("stored", "options", "quantization", "weights"),
     [
-        (torch.float32, {"dtype": "bfloat16"}, "auto", "int8"),
+        (torch.float32, {"dtype": "bfloat16"}, "auto", "int6"),
         (torch.float32, {"weights": "int4"}, "auto", "int4"),
         (torch.float32, {"weights": "int4"}, "none", ""),
         (torch.float32, {"compile": True}, "auto", ""),

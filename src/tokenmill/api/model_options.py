@@ -132,7 +132,7 @@ class ModelLoadOptions:
         typer.Option(
             "--draft-quantization",
             help="Quantize a draft model to int8, int4, nf4 or none. auto follows --quantization, "
-            "or else takes int8 on a CPU, where a quantized GGUF file stays as it is.",
+            "or else takes 6 bits on a CPU, where a quantized GGUF file stays as it is.",
         ),
     ] = "auto"
     typical_acceptance: Annotated[

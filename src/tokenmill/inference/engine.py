@@ -38,6 +38,7 @@ from tokenmill.inference.stage import Stage, TargetScores, load_stage
 from tokenmill.inference.uploads import upload
 from tokenmill.kernels.checking.fast_paths import set_plain, turn_off, undo_turn_off
 from tokenmill.kernels.cpu.memory import keep_freed_memory
+from tokenmill.kernels.cpu.panel_products import INT6, has_panel_kernels
 from tokenmill.kernels.jit import set_triton
 from tokenmill.kernels.packed_products import KINDS
 from tokenmill.models.dtypes import dtype_name
@@ -414,7 +415,8 @@ def _trained_seq_len(state: State | None) -> int:
 def check_engine(config: EngineConfig) -> None:
     """Validate engine options; raises ConfigError."""
     devices.choose_dtype(config.dtype, torch.device("cpu"))
-    if config.weights and config.weights not in KINDS:
+    is_cpu_kind = config.weights == INT6 and config.device == "cpu" and has_panel_kernels()
+    if config.weights and config.weights not in KINDS and not is_cpu_kind:
         raise ConfigError("unknown weights", where="weights", expected=", ".join(KINDS), got=config.weights)
     if config.cache_dtype not in ("auto", "bfloat16"):
         raise ConfigError(

@@ -15,7 +15,7 @@ from tokenmill.models.transformer_config import TransformerConfig
 
 __all__: list[str] = []
 
-_BITS = {"float64": 64, "float32": 32, "bfloat16": 16, "int8": 8.5, "int4": 5, "nf4": 4.5}
+_BITS = {"float64": 64, "float32": 32, "bfloat16": 16, "int8": 8.5, "int6": 6.5, "int4": 5, "nf4": 4.5}
 """Bits of a weight, with the scales of its block."""
 _SMALLER = (
     ("bfloat16", ""),

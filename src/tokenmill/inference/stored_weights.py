@@ -19,6 +19,7 @@ from tokenmill.inference.quantization.quantised import (
     QuantisedEmbedding,
     QuantisedLinear,
     check_quantisable,
+    head_kind,
     quantise_layers,
 )
 from tokenmill.kernels.packed_products import BLOCK
@@ -193,7 +194,7 @@ def _pack(model: Transformer, name: str, read: BoxReader, kind: str) -> bool:
     quantised = QuantisedLinear(
         weight,
         layer.bias,
-        "int8" if path == "head" else kind,
+        head_kind(kind) if path == "head" else kind,
         summed=model.layout if isinstance(layer, RowLinear) else None,
         margins=margins,
     )

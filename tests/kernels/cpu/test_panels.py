@@ -10,7 +10,7 @@ from rounding import rounding_limit
 from x86_emulation import PROCESSORS, emulate
 
 from tokenmill.kernels.cpu.machine_code import Processor, assembly
-from tokenmill.kernels.cpu.panel_products import as_packed, as_panels, panel_product
+from tokenmill.kernels.cpu.panel_products import as_packed, as_panels, panel_product, round_to_int6
 from tokenmill.kernels.cpu.panels import PanelWeight, QuantisedRows, interleave
 from tokenmill.kernels.cpu.pass_program import Program
 from tokenmill.kernels.cpu.product_code import product_source
@@ -129,3 +129,14 @@ def test_a_processor_gets_its_instructions(processor, name, instruction):
     ]
     assert lines
     assert all(("%ymm" if processor == "alderlake" else "%zmm") in line for line in lines)
+
+
+def test_int6_rounds_finely_and_multiplies():
+    torch.manual_seed(0)
+    weight, inputs = torch.randn(1030, 100), torch.randn(2, 100)
+    weight[3] = 0
+    panels = round_to_int6(weight)
+    values = torch.from_numpy(panels.rows(np.arange(1030)).values())[:, :100]
+    assert (values - weight).norm() < 0.025 * weight.norm()
+    wanted = inputs @ values.t()
+    assert (outputs_of(inputs, panels, 1030) - wanted).norm() < 0.01 * wanted.norm()

@@ -6,7 +6,14 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from tokenmill.kernels.cpu.memory import release_freed_memory
-from tokenmill.kernels.cpu.panel_products import as_packed, as_panels, has_panel_kernels, panel_product
+from tokenmill.kernels.cpu.panel_products import (
+    INT6,
+    as_packed,
+    as_panels,
+    has_panel_kernels,
+    panel_product,
+    round_to_int6,
+)
 from tokenmill.kernels.cpu.panels import PanelWeight
 from tokenmill.kernels.packed_products import PackedWeight, pack, product
 from tokenmill.models.config_checks import check_quantisable
@@ -18,7 +25,7 @@ __all__ = ["QuantisedEmbedding", "QuantisedLinear", "check_quantisable", "kept_b
 
 
 class QuantisedLinear(nn.Module):
-    """Linear layer with a weight [N, K] quantised to ``kind``, one of ``packed_products.KINDS``.
+    """Linear layer with a weight [N, K] quantised to ``kind``, one of ``packed_products.KINDS`` or int6.
 
     Args:
         weight: it is kept as it is if it has been quantised before.
@@ -39,6 +46,8 @@ class QuantisedLinear(nn.Module):
         margins: tuple[int, int] = (0, 0),
     ) -> None:
         super().__init__()
+        if kind == INT6 and isinstance(weight, Tensor):
+            weight = round_to_int6(weight)
         self.stored: PackedWeight | PanelWeight = pack(weight, kind) if isinstance(weight, Tensor) else weight
         if isinstance(self.stored, PackedWeight) and self.stored.values.is_cpu and has_panel_kernels():
             self.stored = as_panels(self.stored)
@@ -101,17 +110,22 @@ def kept_bytes(model: nn.Module) -> int:
     return sum(sizes.values())
 
 
+def head_kind(kind: str) -> str:
+    """Return the quantization of a model's output layer, for which four bits are too few, as in llama.cpp."""
+    return kind if kind == INT6 else "int8"
+
+
 def quantise_layers(model: Transformer, kind: str) -> None:
     """Quantise a model's linear layers in place.
 
-    The output layer gets eight bits, as in llama.cpp; embedding, norms and biases are unchanged.
+    The output layer gets ``head_kind``; embedding, norms and biases are unchanged.
 
     Raises:
         ConfigError: the model cannot be quantised.
     """
     check_quantisable(model.config, kind)
     if model.chunk.has_head and not isinstance(dict(model.named_children()).get("head"), QuantisedLinear):
-        head = QuantisedLinear(model.head_weight, None, "int8")
+        head = QuantisedLinear(model.head_weight, None, head_kind(kind))
         setattr(model, "head", head)  # noqa: B010 - it is declared as a ColumnLinear
     for parent, name, layer in linear_layers(model.layers):
         summed = model.layout if isinstance(layer, RowLinear) else None

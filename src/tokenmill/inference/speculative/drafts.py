@@ -27,7 +27,7 @@ from tokenmill.inference.gpu.sampling import LogitsRow, sample_drafts
 from tokenmill.inference.loading import LoadedModel, folder_of, inspect_model, load_model
 from tokenmill.inference.speculative.medusa import PREFIX, MedusaDraft, load_heads
 from tokenmill.inference.speculative.speculation import DraftSample, DraftTokens
-from tokenmill.kernels.cpu.panel_products import has_panel_kernels
+from tokenmill.kernels.cpu.panel_products import INT6, has_panel_kernels
 from tokenmill.kernels.packed_products import KINDS
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -38,8 +38,6 @@ NGRAM = "ngram"
 _NGRAM_TOKENS = (4, 3, 2)
 """Suffix lengths to search for earlier in the sequence, longest first."""
 _QUANTIZATIONS = ("auto", "none", *KINDS)
-_CPU_WEIGHTS = "int8"
-"""With four bits a small model agrees with its target less often, which cancels the gain of faster passes."""
 _MIN_CONFIDENCE = 0.7
 """On a CPU, a further draft token is not worth its time if the ones before are less probable than this."""
 _log = logging.getLogger("tokenmill.inference")
@@ -56,7 +54,7 @@ def load_draft(
         model: the target model, whose engine options a draft model inherits.
         is_typical: as in ``DraftTokens``; for Medusa heads alone.
         quantization: of a draft model: int8, int4, nf4, none, or auto. With auto a GGUF file stays packed on
-            a CPU, and another model gets the target's quantization, or else int8 on a CPU.
+            a CPU, and another model gets the target's quantization, or else six bits on a CPU.
 
     Raises:
         ConfigError: the smaller model has another vocabulary, the heads belong to another model, or the
@@ -113,7 +111,8 @@ def _choose_config(name: str, target: EngineConfig, quantization: str) -> Engine
     config = replace(config, cache_dtype="bfloat16")  # it rounds less than the weights do, and is read faster
     if is_packed:
         return replace(config, dtype="float32", weights="", packed_gguf=True)
-    return replace(config, weights=config.weights or _CPU_WEIGHTS)
+    # With four bits a small model agrees with its target less often, which cancels the gain of faster passes.
+    return replace(config, weights=config.weights or INT6)
 
 
 def _heads_at(name: str) -> Checkpoint | None:

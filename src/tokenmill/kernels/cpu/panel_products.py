@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
+from torch.nn import functional
 
 from tokenmill.errors import MissingExtraError
 from tokenmill.kernels.checking.fast_paths import is_off
@@ -25,6 +26,9 @@ _FORMATS = {
     "int4": BlockFormat(bits=4, span=BLOCK, scale_bytes=4, has_lows=True),
     "nf4": BlockFormat(bits=4, span=BLOCK, scale_bytes=4, table=NF4),
 }
+INT6 = "int6"
+"""A quantization that exists only as panels, for draft models: the most bits that are multiplied as bytes."""
+_INT6_FORMAT = BlockFormat(bits=6, zero=32)
 _PART_ROWS = 64 * PANEL_ROWS
 """Rows that are interleaved at once."""
 _MAX_INPUTS = 64
@@ -56,8 +60,24 @@ def as_panels(packed: PackedWeight) -> PanelWeight:
     return weight
 
 
+def round_to_int6(weight: Tensor) -> PanelWeight:
+    """Round a weight [N, K] to six bits; the number of a block that is farthest from 0 gets the code 0."""
+    form = _INT6_FORMAT
+    panels = PanelWeight.empty(form, *weight.shape)
+    for first in range(0, len(weight), _PART_ROWS):
+        rows = weight[first : first + _PART_ROWS].detach().float()
+        blocks = functional.pad(rows, (0, -rows.shape[1] % form.span)).view(len(rows), -1, form.span)
+        low = blocks.amin(-1, keepdim=True)
+        high = blocks.amax(-1, keepdim=True)
+        scales = (high.where(high > -low, low) / -form.zero).half()
+        steps = (blocks / scales.float().where(scales != 0, 1.0)).round_()
+        codes = steps.add_(form.zero).clamp_(0, 2 * form.zero - 1).to(torch.uint8)
+        interleave(QuantisedRows(form, codes.flatten(1).numpy(), scales.numpy()), panels, first)
+    return panels
+
+
 def as_packed(weight: PanelWeight) -> PackedWeight:
-    """Inverse of ``as_panels``; raises ValueError for the formats of GGUF."""
+    """Inverse of ``as_panels``; raises ValueError for the formats of GGUF and for int6."""
     [kind] = [kind for kind, form in _FORMATS.items() if form == weight.format]
     rows = weight.rows(np.arange(weight.num_rows))
     codes = rows.codes.reshape(weight.num_rows, -1, BLOCK)
