@@ -263,7 +263,9 @@ class ModelDraft:
     def _continues(self, planned: ScheduledSequence, num_samples: int, confidence: float) -> bool:
         """Whether a sequence takes another pass; even an unsure draft gives one draft token."""
         count = self._count_guesses(planned, num_samples)
-        return count < planned.num_guesses and (not count or confidence >= self._min_confidence)
+        # The target multiplies tokens in pairs, so a token that completes a pair costs only the draft's pass.
+        needed = self._min_confidence if count % 2 else self._min_confidence / 2
+        return count < planned.num_guesses and (not count or confidence >= needed)
 
     def _propose(self, planned: ScheduledSequence, samples: Sequence[DraftSample]) -> DraftTokens:
         if not samples:
