@@ -40,8 +40,8 @@ def rows(checkouts: dict[str, Path], work: Path, model: Path, rounds: int) -> li
     work = work.resolve() / "jobs"
     model = model.resolve()
     items, conversations = write_inputs(work)
-    evaluate = ["run", "evaluate", "--model", str(model), "--items", str(items)]
-    sft = ["run", "sft", "--model", str(model), "--data", str(conversations)]
+    evaluate = ["run", "evaluate", f"--set=inputs.checkpoints={model}", f"--set=inputs.items={items}"]
+    sft = ["run", "sft", f"--set=inputs.model={model}", f"--set=inputs.conversations={conversations}"]
     results = {
         name: read_results(path, work / name, model, evaluate, sft) for name, path in checkouts.items()
     }
@@ -162,7 +162,7 @@ def read_results(
 ) -> dict[str, str]:
     """Return the log-probabilities, the losses, and the checksums of the tuned weights and of an export."""
     call(checkout, [*evaluate, "--run-dir", str(folder / "evaluate")])
-    call(checkout, [*sft, "--steps", "1", "--run-dir", str(folder / "sft")])
+    call(checkout, [*sft, "--set=jobs.sft.config.num_steps=1", "--run-dir", str(folder / "sft")])
     call(checkout, ["export", str(model), str(folder / "model.gguf"), "--dtype", "q4_0"])
     [details] = (folder / "evaluate/latest/evaluate/details").rglob("*.jsonl")
     [metrics] = (folder / "sft/latest/sft/metrics").glob("*.jsonl")

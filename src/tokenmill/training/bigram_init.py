@@ -136,7 +136,7 @@ def _multiply_both(first: tuple[Tensor, Tensor], second: tuple[Tensor, Tensor]) 
     if not first[0].is_cpu or torch.get_num_threads() > 1:
         return torch.mm(*first), torch.mm(*second)
     with ThreadPoolExecutor(1, initializer=torch.set_num_threads, initargs=(1,)) as pool:
-        other = pool.submit(torch.mm, *second)
+        other = pool.submit(lambda: torch.mm(*second))
         return torch.mm(*first), other.result()
 
 

@@ -19,14 +19,15 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from tokenmill.kernels.cpu import attention_code, machine_code, pass_steps, recurrent_code, row_code
+from tokenmill.kernels.cpu import attention_code, machine_code, recurrent_code, row_code
 from tokenmill.kernels.cpu.atomics import add, load, replace, sched_yield
+from tokenmill.kernels.cpu.float_products import UNIT_ROWS, float_kernel
 from tokenmill.kernels.cpu.numba_ops import Floats, Places
 from tokenmill.kernels.cpu.panel_products import as_panels
 from tokenmill.kernels.cpu.panels import BLOCK_COLUMNS, PANEL_ROWS, PanelWeight
 from tokenmill.kernels.cpu.product_code import ProductKernel, product_kernel
 from tokenmill.kernels.cpu.step_code import STEP, TOKEN_FIELDS, step_kernel
-from tokenmill.kernels.cpu.tile_code import LANES, TILE_ROWS, call_kernel
+from tokenmill.kernels.cpu.tile_code import call_kernel
 from tokenmill.kernels.packed_products import PackedWeight
 from tokenmill.native import compiled_lean
 
@@ -77,7 +78,7 @@ class Program:
         self._partial_bytes = 0  # of attention, for a token and a segment
         self._partials = torch.empty(0, dtype=torch.uint8)
         # compiled now, by a pass without steps: compiling forks, so no other thread may be in Numba
-        _work(self._steps, np.zeros((0, 4), np.int64), np.zeros(2, np.int64), 0, np.zeros((1, 1), np.float32))
+        _work(self._steps, np.zeros((0, 4), np.int64), np.zeros(2, np.int64), 0)
 
     def multiply(
         self,
@@ -101,12 +102,10 @@ class Program:
             and not weight.shape[1] % BLOCK_COLUMNS
         ):
             self._add_rounded(inputs, product_kernel(None), weight=weight, **fields)
-        else:  # the kernels of bfloat16 read whole vectors only
-            weight = (
-                weight if weight.dtype == torch.bfloat16 and not weight.shape[1] % LANES else weight.float()
-            )
-            kind = pass_steps.BFLOAT16 if weight.dtype == torch.bfloat16 else pass_steps.FLOAT32
-            self._add(_PRODUCT, inputs=inputs, weight=weight, kind=kind, row_bytes=weight[0].nbytes, **fields)
+        else:
+            weight = weight if weight.dtype == torch.bfloat16 else weight.float()
+            kernel = float_kernel(weight.element_size(), machine_code.host())
+            self._add(_PRODUCT, code=_address(kernel), inputs=inputs, weight=weight, **fields)
 
     def _add_rounded(self, inputs: Tensor, kernel: ProductKernel, **fields: Any) -> None:
         """Add a product, after the rounding of its inputs unless the last product has them."""
@@ -271,16 +270,14 @@ class Program:
         sizes = num_tokens, num_threads, tokens.get("max_segments", 1)
         if sizes not in self._parts:
             self._parts[sizes] = self._divided(*sizes)
-        size = pass_steps.PANEL + (num_tokens + 1) * TILE_ROWS
-        scratch = torch.empty(num_threads, 1, size + -size % 16, dtype=torch.float32).numpy()  # it is aligned
         end = self._num_caching if cache_only else len(self._steps)
         start = 0
         for pause, function in self._calls:
             if pause <= end:
-                self._share(self._parts[sizes], (start, pause), num_tokens, scratch)
+                self._share(self._parts[sizes], (start, pause), num_tokens, num_threads)
                 function(num_tokens)
                 start = pause
-        self._share(self._parts[sizes], (start, end), num_tokens, scratch)
+        self._share(self._parts[sizes], (start, end), num_tokens, num_threads)
 
     def _build_records(self) -> Any:
         steps = np.zeros(len(self._fields), STEP)
@@ -319,15 +316,15 @@ class Program:
             "turn_bytes": 4 * turns.shape[2],
         }
 
-    def _share(self, parts: Places, steps: tuple[int, int], num_tokens: int, scratch: Floats) -> None:
-        """Do the parts of a range of steps, in a thread for each row of the scratch memory."""
+    def _share(self, parts: Places, steps: tuple[int, int], num_tokens: int, num_threads: int) -> None:
+        """Do the parts of a range of steps; the caller is one of the threads."""
         first, end = parts[:, 0].searchsorted(steps)
         arguments = self._steps, parts[:end], np.array([first, first], np.int64), num_tokens
         try:
-            for own in scratch[1:]:
-                _threads(len(scratch) - 1).submit(_work, *arguments, own)
+            for _ in range(num_threads - 1):
+                _threads(num_threads - 1).submit(_work, *arguments)
         finally:  # even after Ctrl-C no thread may be left at work on the buffers
-            _work(*arguments, scratch[0])
+            _work(*arguments)
 
     def _divided(self, num_tokens: int, num_threads: int, max_segments: int) -> Places:
         """Parts [P, 4]: step, first unit, end, and the number of parts that must be done before."""
@@ -336,7 +333,7 @@ class Program:
         for number, step in enumerate(self._fields):
             units, count, is_product = num_tokens, 1, step["operation"] in (_PRODUCT, _INTEGER_PRODUCT)
             if is_product:
-                units = -(-step["size"] // (TILE_ROWS if step["operation"] == _PRODUCT else PANEL_ROWS))
+                units = -(-step["size"] // (UNIT_ROWS if step["operation"] == _PRODUCT else PANEL_ROWS))
                 count = num_tokens * step["size"] * step["width"] // (_PART_PRODUCTS * num_threads)
             elif step["operation"] == _ATTEND:
                 units, count = num_tokens * step["size"] * max_segments, _MAX_PARTS
@@ -355,7 +352,7 @@ class Program:
 
 
 @compiled_lean
-def _work(steps: Any, parts: Places, counters: Places, num_tokens: int, scratch: Floats) -> None:
+def _work(steps: Any, parts: Places, counters: Places, num_tokens: int) -> None:
     """Take parts until all are done."""
     num_polls = 0
     while True:
@@ -364,10 +361,7 @@ def _work(steps: Any, parts: Places, counters: Places, num_tokens: int, scratch:
             return
         if part < len(parts) and parts[part, 3] <= done and replace(counters, _TAKEN, part, part + 1):
             step = steps[parts[part, 0]]
-            if step.operation == _PRODUCT:
-                pass_steps.multiply(step, parts[part, 1], parts[part, 2], num_tokens, scratch)
-            else:
-                call_kernel(step, step.code, parts[part, 1], parts[part, 2], num_tokens)
+            call_kernel(step, step.code, parts[part, 1], parts[part, 2], num_tokens)
             add(counters, _DONE, 1)
             num_polls = 0
         num_polls += 1

@@ -1,26 +1,16 @@
-"""The Numba kernel for products with weights of float32 or bfloat16 in a decoder's forward pass.
+"""Products with float32 and bfloat16 weights as Numba kernels.
 
-A step is a record of addresses and sizes, see ``step_code``; ``pass_program`` makes and runs them. The kernel
-does the units ``first … end`` of a step. Activations are contiguous float32.
-
-Shapes: T tokens, K columns and N rows of a weight.
+Deprecated: use ``tokenmill.kernels.cpu.pass_program``.
 """
 
 from typing import Any
 
 import numpy as np
 
-from tokenmill.kernels.cpu.atomics import matrix_at
+from tokenmill.kernels.cpu.atomics import cgutils, matrix_at
+from tokenmill.kernels.cpu.machine_code import LONG
 from tokenmill.kernels.cpu.numba_ops import Floats
-from tokenmill.kernels.cpu.tile_code import (
-    AHEAD_BYTES,
-    LANES,
-    TILE_ROWS,
-    bfloat16_tile_by_one,
-    tile_by_one,
-    tile_by_two,
-    unpack_bfloat16,
-)
+from tokenmill.kernels.cpu.tile_code import AHEAD_BYTES, LANES, TILE_ROWS, TileCode, dot_lanes, instructions
 from tokenmill.native import compiled_lean
 
 __all__: list[str] = []
@@ -30,7 +20,46 @@ FLOAT32, BFLOAT16 = -1, -2
 MAX_COLUMNS = 768
 """Columns of a tile, which stays in the L1 cache while it is multiplied by all inputs."""
 PANEL = TILE_ROWS * MAX_COLUMNS
+_LINE_BYTES = 64
 _ZERO = np.float32(0)
+
+
+def _rows(code: TileCode, address: Any, stride: Any, last: Any) -> list[Any]:
+    return [code.at(address, index, stride) for index in code.clamped(TILE_ROWS, last)]
+
+
+@instructions
+def tile_by_one(code: TileCode, tile: Any, inputs: Any, width: Any, sums: Any, ahead: Any) -> None:
+    """Add products of a tile (address, stride, last row) and one input to sums; fetch as much ahead."""
+    step = 4 * LANES * TILE_ROWS
+    code.add_lanes(
+        dot_lanes(code, _rows(code, *tile), [inputs], width, (ahead, step, step // _LINE_BYTES)), sums
+    )
+
+
+@instructions
+def tile_by_two(code: TileCode, tile: Any, inputs: Any, width: Any, sums: Any, ahead: Any) -> None:
+    """As ``tile_by_one``, for a pair of inputs; ``ahead`` is a prefetch address and its stride in bytes."""
+    code.add_lanes(dot_lanes(code, _rows(code, *tile), inputs, width, (*ahead, 1)), sums)
+
+
+@instructions
+def bfloat16_tile_by_one(code: TileCode, tile: Any, inputs: Any, width: Any, sums: Any) -> None:
+    """As ``tile_by_one``, for rows of bfloat16 whose width is a multiple of ``LANES``."""
+    rows, totals = _rows(code, *tile), code.sums(TILE_ROWS)
+    with cgutils.for_range(code.builder, code.builder.udiv(width, LONG(LANES))) as loop:
+        numbers = code.load(code.at(inputs, loop.index, 4 * LANES))
+        for total, row in zip(totals, rows, strict=True):
+            code.add(total, code.load_bfloat16(code.at(row, loop.index, 2 * LANES)), numbers)
+    code.add_lanes(totals, sums)
+
+
+@instructions
+def unpack_bfloat16(code: TileCode, values: Any, width: Any, outputs: Any) -> None:
+    """Write values of bfloat16, a multiple of ``LANES``, as floats."""
+    with cgutils.for_range(code.builder, code.builder.udiv(width, LONG(LANES))) as loop:
+        floats = code.load_bfloat16(code.at(values, loop.index, 2 * LANES))
+        code.store(code.at(outputs, loop.index, 4 * LANES), floats)
 
 
 @compiled_lean
