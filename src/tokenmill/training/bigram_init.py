@@ -120,24 +120,34 @@ def _gradients(
     vectors = embedding[places]
     scales = vectors.square().mean(dim=1, keepdim=True).rsqrt()
     normed = vectors * scales
-    errors = bigrams.subtract((normed @ head.T).softmax(dim=-1), rows)
-    of_normed, of_head = _multiply_both((errors, head), (errors.T, normed * weights))
-    of_normed *= weights
+    weighted = normed * weights
+    errors = head.new_empty(len(rows), len(head))
+    of_normed = torch.empty_like(normed)
+    of_head = torch.empty_like(head)
+
+    def predict(part: slice) -> None:
+        probabilities = torch.softmax(normed[part] @ head.T, dim=-1, out=errors[part])
+        of_normed[part] = (bigrams.subtract(probabilities, rows[part]) @ head) * weights[part]
+
+    _in_halves(predict, normed)
+    _in_halves(lambda part: torch.mm(errors.T[part], weighted, out=of_head[part]), head)
     of_vectors = (of_normed - normed * (of_normed * normed).mean(dim=1, keepdim=True)) * scales
     of_embedding = torch.zeros_like(embedding).index_copy_(0, places, of_vectors)
     return {"embedding": of_embedding, "head": of_head}
 
 
-def _multiply_both(first: tuple[Tensor, Tensor], second: tuple[Tensor, Tensor]) -> tuple[Tensor, Tensor]:
-    """Return two matrix products. A rank with one thread borrows the core of a rank that waits for it.
+def _in_halves(work: Callable[[slice], object], rows: Tensor) -> None:
+    """Do some work on all rows. A rank with one thread borrows the core of a rank that waits for it.
 
-    Each product stays on one thread, since more threads would round it differently.
+    More threads of torch would divide the sums too, and so round them differently.
     """
-    if not first[0].is_cpu or torch.get_num_threads() > 1:
-        return torch.mm(*first), torch.mm(*second)
+    if not rows.is_cpu or torch.get_num_threads() > 1:
+        work(slice(None))
+        return
     with ThreadPoolExecutor(1, initializer=torch.set_num_threads, initargs=(1,)) as pool:
-        other = pool.submit(lambda: torch.mm(*second))
-        return torch.mm(*first), other.result()
+        other = pool.submit(work, slice(len(rows) // 2, None))
+        work(slice(len(rows) // 2))
+        other.result()
 
 
 @torch.no_grad()
