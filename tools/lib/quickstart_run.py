@@ -22,8 +22,8 @@ from tokenmill.sample_data.archives import load_sources, small
 
 RECIPE = "configs/recipes/quickstart.yaml"
 SOURCES = "configs/data/quickstart_sources.yaml"
-SMALL_BUDGET = "jobs.size.config.flops=3e12"
-"""The training without --full: about a minute on two cores."""
+SMALL_BUDGET = "jobs.size.config.flops=1.8e12"
+"""The training without --full: under a minute on two cores."""
 NEXT = """
 So small a model knows words and phrases, but no facts. Next, a larger one of your own documents:
   . .venv/bin/activate
