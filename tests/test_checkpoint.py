@@ -231,7 +231,7 @@ def test_another_version(tmp_path: Path) -> None:
     folder = save(tmp_path)
     index = json.loads((tmp_path / "index.json").read_bytes()) | {"format_version": 1}
     (tmp_path / "index.json").write_text(json.dumps(index))
-    with pytest.raises(VersionError, match=r"expected: 2\n  got: 1"):
+    with pytest.raises(VersionError, match=r"expected: 2 or 3\n  got: 1"):
         open_folder(folder)
 
 

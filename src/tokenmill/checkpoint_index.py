@@ -175,9 +175,8 @@ def read_index(url: str) -> dict[str, Any]:
     except (ValueError, KeyError, TypeError) as error:
         raise FormatError("the index of a checkpoint is damaged", where=url, got=str(error)) from error
     if version not in (FORMAT_VERSION, IN_PLACE_VERSION):
-        raise VersionError(
-            "checkpoint of another version", where=url, expected=str(FORMAT_VERSION), got=str(version)
-        )
+        known = f"{FORMAT_VERSION} or {IN_PLACE_VERSION}"
+        raise VersionError("checkpoint of another version", where=url, expected=known, got=str(version))
     expected = index.pop("sha256", "")
     missing = {"step", "consumed_tokens", "model", "extra", "files", "tensors"} - set(index)
     if missing:

@@ -23,6 +23,7 @@ from tokenmill.models.huggingface.family_table import FAMILIES
 from tokenmill.models.huggingface.variants import decoder_config
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
+from tokenmill.native.activity import on_activity
 from tokenmill.native.model_cache import cache_folder
 from tokenmill.tokens.gguf_vocabulary import vocabulary
 from tokenmill.tokens.tokenizer import Tokenizer, TrainOptions, train
@@ -128,6 +129,18 @@ def test_every_family_keeps_its_logits(tmp_path, name):
         for _ in range(2):
             loaded = load_model(str(folder), config, start=QUICK)
         assert torch.equal(logits_of(loaded), wanted)
+
+
+def test_only_the_files_that_make_a_model_outdate_its_entry(tmp_path):
+    place = write_model(tmp_path / "folder")
+    config = EngineConfig(device="cpu", weights="int8")
+    load_model(place, config, start=QUICK)
+    for name, is_outdated in (("server.log", False), ("config.json", True), ("model.safetensors", True)):
+        (tmp_path / "folder" / name).touch()
+        notes = []
+        with on_activity(notes.append):
+            load_model(place, config, start=QUICK)
+        assert any("quantizing" in note for note in notes) == is_outdated
 
 
 def test_a_draft_is_cached_too(tmp_path):

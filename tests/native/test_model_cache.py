@@ -75,6 +75,18 @@ def test_a_change_of_the_source_or_the_code_replaces_the_entry(tmp_path, monkeyp
     assert written(0, source).read() is None
 
 
+@pytest.mark.parametrize("is_readable", [True, False])
+def test_a_process_whose_code_was_replaced_stays_out_of_the_cache(tmp_path, monkeypatch, is_readable):
+    monkeypatch.setattr(model_cache, "PACKAGE", tmp_path)
+    monkeypatch.setattr(model_cache, "_digest_code", model_cache._digest_code.__wrapped__)
+    (tmp_path / "native").mkdir()
+    (tmp_path / "native/upgraded.py").symlink_to(tmp_path / "new")
+    if is_readable:
+        (tmp_path / "new").touch()
+    assert written().read() is None
+    assert not cache_folder().exists()
+
+
 def test_the_least_recently_used_entry_goes(monkeypatch):
     monkeypatch.setenv(LIMIT_VARIABLE, "25K")
     for number in (0, 1):

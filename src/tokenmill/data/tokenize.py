@@ -321,7 +321,7 @@ def load_document_tokenizer(task: Task, config: TokenizeConfig) -> Tokenizer:
 
 def _end_of_text(tokenizer: Tokenizer) -> str:
     """Return the special token that has a usual name for the end of a text; empty if the files name it."""
-    added_tokens = tokenizer.backend().get_added_tokens_decoder()
+    added_tokens = tokenizer.added_tokens()
     ids = {token.content: token_id for token_id, token in added_tokens.items() if token.special}
     usual = [name for name in END_TOKENS if name in ids]
     return "" if not usual or tokenizer.end_id in map(ids.get, usual) else usual[0]

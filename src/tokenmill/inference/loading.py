@@ -46,6 +46,7 @@ from tokenmill.models.stored import StoredModel, find_model
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.native.activity import report_activity
+from tokenmill.object_store.model_files import LAYOUTS
 from tokenmill.object_store.names import RUN_JSON
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
@@ -126,8 +127,8 @@ def load_model(
     explicit = _tokenizer_at(folder_of(tokenizer, "tokenizer")) if tokenizer else None
     tuning = {}
     if INDEX_NAME in names:
-        entries = _find_entries([url] if config.weights else [], config, start)
         checkpoint = open_folder(url)
+        entries = _find_entries([*checkpoint.files.values()] if config.weights else [], config, start)
         tuning = checkpoint.state.extra.get(TUNING_KEY, {})
         engine = checkpoint_engine(checkpoint, config, world, where=place, entries=entries)
         if known is not None and known.sha256 == checkpoint.state.extra.get("tokenizer_sha256"):
@@ -135,8 +136,8 @@ def load_model(
         loaded = explicit or _tokenizer_of_training(url, place)
         engine.check_tokenizer(loaded)
     elif (stored := _find_external(url, names, place)).kind == "huggingface":
-        entries = _find_entries([url] if config.weights else [], config, start)
         folder = HfModel(url, options.implementation or "auto")
+        entries = _find_entries(_list_model_files(folder, names) if config.weights else [], config, start)
         engine = _external_engine(folder, config, world, place, entries, start)
         loaded = explicit or _tokenizer_at(url, is_lazy=start.is_quick)
     else:
@@ -153,6 +154,12 @@ def load_model(
         tuning=tuning,
         start=start,
     )
+
+
+def _list_model_files(model: HfModel, names: set[str]) -> list[str]:
+    """Return the files that decide the weights; their folder may also hold logs or further checkpoints."""
+    descriptions = names & {CONFIG_NAME, *(index for index, _ in LAYOUTS)}
+    return [*model.files.urls, *(storage.join(model.folder_url, name) for name in descriptions)]
 
 
 def _find_entries(urls: Sequence[str], config: EngineConfig, start: StartOptions) -> ModelEntries:

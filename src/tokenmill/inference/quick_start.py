@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -31,10 +30,10 @@ class StartOptions:
 
 
 class ModelEntries:
-    """The cache's entries for a model; make them before you open its files.
+    """The cache's entries for a model; make them before you read its weights.
 
     Args:
-        urls: the model's files or folders. If there are none, or remote ones, nothing is cached.
+        urls: the model's files. If there are none, or remote ones, nothing is cached.
         variant: the options on which the packed weights depend.
     """
 
@@ -42,7 +41,7 @@ class ModelEntries:
         self._weights: CacheEntry | None = None
         self._tokenizer: CacheEntry | None = None
         if urls and all(map(storage.is_local, urls)):
-            files = [file for url in urls for file in _list_files(storage.local_path(url))]
+            files = [storage.local_path(url) for url in urls]
             self._weights = CacheEntry("weights", (variant, str(torch.__version__)), _WEIGHTS_CODE, files)
             self._tokenizer = CacheEntry("tokenizer", None, ("tokens", "models"), files)
 
@@ -71,10 +70,6 @@ class ModelEntries:
         files = convert()
         self._tokenizer.write(None, {name: np.frombuffer(data, np.uint8) for name, data in files.items()})
         return files
-
-
-def _list_files(path: Path) -> list[Path]:
-    return [each for each in path.rglob("*") if each.is_file()] if path.is_dir() else [path]
 
 
 def _list_weights(model: Transformer) -> Iterator[tuple[str, Tensor | PanelWeight]]:

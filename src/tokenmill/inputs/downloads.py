@@ -14,6 +14,7 @@ from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.jobs.ports import MODEL_INPUTS
+from tokenmill.run_folder.lineage import is_import_in_place
 
 __all__ = ["NAMED_INPUTS", "TOKENIZER_INPUTS", "describe_models", "download_models"]
 
@@ -36,9 +37,7 @@ def download_models(recipe: Recipe, run_dir: str) -> None:
     nodes = lay_out(recipe, run_url)
     waiting = {name for name, node in nodes.items() if not has_manifest(node.folder.url)}
     parents = [nodes[parent].job for name in waiting for parent in nodes[name].parents]
-    waiting.update(
-        job.name for job in parents if job.kind.is_built_in_for("import") and job.config.get("in_place")
-    )
+    waiting.update(job.name for job in parents if is_import_in_place(job))
     needed = [(text, key not in TOKENIZER_INPUTS) for job, key, text in readers if job in waiting]
     for text, has_weights in dict.fromkeys(needed):
         url = _at_commit_of(text, read_pin(run_url, text))

@@ -163,9 +163,7 @@ def has_16_bit_weights(model: StoredModel) -> bool:
     """Return whether a ``config.json`` says that 16 bits hold the weights; dequantized ones may need more."""
     if model.kind != "huggingface":
         return False
-    content = read_hf_config(model.url)
-    text = content.get("text_config")
-    values = content | text if isinstance(text, dict) else content
+    values = _read_flat_config(model)
     dtype = values.get("dtype") or values.get("torch_dtype")  # transformers has renamed the key
     return dtype in ("bfloat16", "float16") and not values.get("quantization_config")
 
@@ -174,12 +172,14 @@ def has_mappable_weights(model: StoredModel) -> bool:
     """Return whether a model is in unquantized safetensors files, on a disk or on the Hub."""
     if model.kind != "huggingface" or not (storage.is_local(model.url) or storage.is_hub(model.url)):
         return False
+    is_quantized = _read_flat_config(model).get("quantization_config")
+    return not is_quantized and any(name.endswith(".safetensors") for name in model.files)
+
+
+def _read_flat_config(model: StoredModel) -> dict[str, Any]:
     content = read_hf_config(model.url)
     text = content.get("text_config")
-    values = content | text if isinstance(text, dict) else content
-    return any(name.endswith(".safetensors") for name in model.files) and not values.get(
-        "quantization_config"
-    )
+    return content | text if isinstance(text, dict) else content
 
 
 def needs_transformers(content: Mapping[str, Any], where: str, implementation: str) -> bool:

@@ -45,6 +45,7 @@ _SETTLED_SECONDS = 2
 """Some file systems count whole seconds, so a younger file could change again and keep its times."""
 _CLAIM_SECONDS = 900
 """After so long without a write, another process may try to write the entry."""
+_IMPORT_TIME = time.time()
 
 
 def cache_folder() -> Path:
@@ -76,8 +77,9 @@ class CacheEntry:
         if not self._sources and not can_write(self._folder):
             self._folder = node_folder() / "models"  # only code, since this folder may be in memory
         self._path = self._folder / f"{kind}-{name}.bin"
-        self._states = _stat_sources(self._sources)
-        self._stamp = _hash((_VERSION, name, self._states, [_digest_code(folder) for folder in code]))
+        digests = [_digest_code(folder) for folder in code]
+        self._states = _stat_sources(self._sources) if all(digests) else None
+        self._stamp = _hash((_VERSION, name, self._states, digests))
 
     def read(self) -> tuple[Any, dict[str, Bytes]] | None:
         """Return what was written; None if the entry is missing, damaged, foreign or outdated."""
@@ -148,12 +150,26 @@ def _stat_sources(paths: Sequence[Path]) -> list[tuple[int, ...]] | None:
 
 @functools.cache
 def _digest_code(folder: str) -> str:
+    """Return the digest of a folder's modules; empty if this process may run other code than they hold.
+
+    After an upgrade, an open notebook would otherwise store its old results for the new release.
+    """
     digest = hashlib.sha256()
     for parent, folders, names in os.walk(PACKAGE / folder):
         folders[:] = sorted(set(folders) - {"__pycache__"})
         for name in sorted(name for name in names if name.endswith(".py") and not name.startswith(".")):
-            digest.update(Path(parent, name).read_bytes())
+            if (source := _read_unchanged(Path(parent, name))) is None:
+                return ""
+            digest.update(source)
     return digest.hexdigest()
+
+
+def _read_unchanged(path: Path) -> bytes | None:
+    try:
+        source = path.read_bytes()
+        return source if path.stat().st_ctime <= _IMPORT_TIME else None
+    except OSError:
+        return None
 
 
 def _hash(value: object) -> str:

@@ -23,6 +23,7 @@ from tokenmill.run_folder.files.paths import (
     parse_job_path,
 )
 from tokenmill.run_folder.files.places import Relocator, describe_place, read_run_id, resolve_links
+from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.quota.release import references_of
 from tokenmill.run_folder.reading import list_sibling_folders
@@ -37,6 +38,11 @@ _log = logging.getLogger("tokenmill.driver")
 def is_pretraining(folder: JobFolder) -> bool:
     """Return whether a job pretrains: by its role, or by the start that a wrapped trainer records."""
     return folder.job.kind.role == "pretraining" or bool(read_starts(folder.url))
+
+
+def is_import_in_place(job: Job) -> bool:
+    """Return whether the readers of a job's checkpoint also need the files of its input ``model``."""
+    return bool(job.config.get("in_place")) and job.kind.is_built_in_for("import")
 
 
 def is_training(folder: JobFolder) -> bool:

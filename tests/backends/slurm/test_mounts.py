@@ -75,6 +75,24 @@ def test_all_that_a_run_names_is_mounted_in_a_dry_run_as_in_a_real_one(root: Pat
     assert below(root, host_view(APPTAINER, Site(name="s"), str(root / "a/run")).mounts) == expected
 
 
+@pytest.mark.parametrize("in_place", [True, False])
+def test_a_model_that_another_run_has_left_in_place_is_mounted(root: Path, in_place: bool) -> None:
+    touch(root / "c/model/model.safetensors")
+    entry = "tokenmill.training.checkpointing.pretrained.run_import"
+    job = Job(name="import", entry=entry, inputs={"model": "model"}, config={"in_place": in_place})
+    earlier = Recipe(name="r", inputs={"model": (f"{root}/c/model",)}, jobs=(job,))
+    nodes = lay_out(earlier, f"{root}/b/other")
+    write_run(earlier, f"{root}/b/other", nodes)
+    name = f"{root}/b/other:import.checkpoint"
+    recipe = Recipe(
+        name="r",
+        inputs={"model": (name,)},
+        results={name: Result(folder=nodes["import"].folder.url, identity="0" * 64, port="checkpoint")},
+        jobs=(Job(name="j", entry="x.y", inputs={"checkpoint": "model"}),),
+    )
+    assert ("c/model" in mounted(root, recipe)) == in_place
+
+
 def test_the_files_of_a_paths_file_are_mounted(root: Path) -> None:
     files = [touch(root / "b" / name / "0.warc") for name in ("one", "two")]
     (root / "crawl.paths").write_text("\n".join(files))

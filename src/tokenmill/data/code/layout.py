@@ -87,7 +87,7 @@ class RepositoryLayout:
 @functools.lru_cache(maxsize=1)
 def list_added_tokens(tokenizer: Tokenizer) -> Mapping[str, tuple[int, bool]]:
     """Return the id of each added token, and whether it is special, so that no text encodes to it."""
-    tokens = tokenizer.backend().get_added_tokens_decoder()
+    tokens = tokenizer.added_tokens()
     return {token.content: (number, token.special) for number, token in sorted(tokens.items())}
 
 

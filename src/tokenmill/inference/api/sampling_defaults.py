@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.inference.api.bodies import Options
 from tokenmill.inference.api.reading import read_body, without_nulls
 from tokenmill.tokens.special import GENERATION_NAME
 
@@ -56,6 +55,8 @@ def read_sampling_defaults(config: Mapping[str, Any]) -> SamplingDefaults:
     >>> read_sampling_defaults({"do_sample": True, "top_k": 20, "min_p": 0.1})
     SamplingDefaults(values={'top_k': 20, 'temperature': 1.0}, ignored={'min_p': 0.1})
     """
+    from tokenmill.inference.api.bodies import Options  # deferred: ``generate`` needs none of the API
+
     given = without_nulls(config)
     values: dict[str, float] = {}
     ignored = {key: given[key] for key, neutral in _UNSUPPORTED.items() if given.get(key, neutral) != neutral}

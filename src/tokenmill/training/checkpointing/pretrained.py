@@ -47,15 +47,13 @@ def run_import(config: ModelImportConfig, task: Task) -> None:
         InputError: the input is not a model, or a file is missing.
         FormatError: the model is damaged or of an unknown family.
     """
-    from tokenmill.training.checkpointing.importing import (
-        import_input,
-    )  # it imports torch, which plans do not need
+    from tokenmill.training.checkpointing.importing import import_input  # plans need no torch
 
     import_input(config, task)
 
 
 def _check_export(config: ModelExportConfig, request: EstimateRequest) -> Findings:
-    from tokenmill.training.checkpointing.exportable import check_export  # it imports torch too
+    from tokenmill.training.checkpointing.exportable import check_export  # it imports torch
 
     return check_export(config, request)
 
@@ -74,8 +72,6 @@ def run_export(config: ModelExportConfig, task: Task) -> None:
         InputError: there is no checkpoint.
         FormatError: it is damaged, or no model family supports its options.
     """
-    from tokenmill.training.checkpointing.exporting import (
-        export_input,
-    )  # it imports torch, which plans do not need
+    from tokenmill.training.checkpointing.exporting import export_input  # plans need no torch
 
     export_input(config, task)

@@ -27,11 +27,13 @@ from tokenmill.listing import crawl, samples
 from tokenmill.listing.locations import list_input, read_pin
 from tokenmill.listing.options import split_options
 from tokenmill.run_folder import secrets
-from tokenmill.run_folder.files.paths import split_job_url
+from tokenmill.run_folder.files.paths import is_job, split_job_url
 from tokenmill.run_folder.files.versions import code_digest
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.sources import Source
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.lineage import is_import_in_place
 from tokenmill.run_folder.reading import folders_of
 
 __all__ = ["host_view", "mounts_of"]
@@ -93,6 +95,7 @@ def _of_source(source: Source, run_url: str) -> Iterator[str]:
     for part in (source, *source.parts):
         if part.folder and storage.is_local(part.folder):
             yield storage.absolute(split_job_url(part.folder).run_url)
+            yield from _of_import(JobFolder(part.folder))
         for text in part.paths:
             # A mirror may be a folder, and a sample is one.
             if not storage.is_local(text) and not text.startswith((crawl.SCHEME, samples.SCHEME)):
@@ -103,6 +106,12 @@ def _of_source(source: Source, run_url: str) -> Iterator[str]:
             for path in (file.url.removeprefix("file://") for file in files if storage.is_local(file.url)):
                 is_covered = fixed and path.startswith(f"{fixed}/") and not _SYSTEM.fullmatch(fixed)
                 yield os.path.dirname(path) if is_covered and not os.path.islink(path) else path
+
+
+def _of_import(folder: JobFolder) -> Iterator[str]:
+    """Yield the paths of a model that a job, which may be of another run, has left in place."""
+    if is_job(folder.url) and is_import_in_place(folder.job):
+        yield from _of_source(folder.sources["model"], folder.run_url)
 
 
 def _fixed_part(path: str) -> str:
