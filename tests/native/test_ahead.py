@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from dataclasses import replace
+from unittest.mock import Mock
 
 import numba
 import pytest
@@ -17,7 +18,7 @@ from tokenmill.backends.local import LocalExecutor
 from tokenmill.cli import app
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.kernel_needs import COMPILING_MESSAGE, list_kernel_needs
-from tokenmill.native import ahead, compiling
+from tokenmill.native import ahead, claims, compiling
 from tokenmill.native.signature_lines import kernel_and_types, signature_of
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Task
 
@@ -103,7 +104,7 @@ print(claims.claim(Path("a")))
 """
     said = subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, text=True)
     assert said.splitlines() == ["[0, 1, 2, 3, 4]", "True False False", "True"]
-    assert sorted(os.listdir(tmp_path)) == [*"01234", "ahead.lock"]
+    assert sorted(os.listdir(tmp_path)) == [*"01234", "compiling.lock"]
 
 
 def test_a_task_reports_that_it_waits_for_a_kernel(tmp_path, monkeypatch):
@@ -132,3 +133,13 @@ def test_a_command_announces_compiling_unless_an_inner_block_does():
     with compiling.on_unannounced_compile(lambda: said.append("alone")):
         compiling.wait_for_other(lambda: None)
     assert said == ["inner", "alone"]
+
+
+def test_models_wait_for_the_kernels_of_data_that_another_process_compiles(tmp_path, monkeypatch):
+    events = []
+    kernel = Mock(**{"_cache.claim.return_value": False, "_cache.locate.return_value": tmp_path / "a"})
+    monkeypatch.setattr(ahead, "import_kernels", lambda lines: events.extend(lines) or {"": (kernel, ())})
+    monkeypatch.setattr(claims, "wait_for_claim", lambda path: events.append("waits"))
+    of_model = ahead.sections()[ahead.GENERATING][0]
+    assert ahead.compile_kernels([of_model, "of data"], print) == 0
+    assert events == ["of data", "waits", of_model, "waits"]

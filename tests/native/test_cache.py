@@ -109,3 +109,24 @@ def test_stored_kernels_of_one_name_stay_apart_and_load_without_the_compiler(tmp
     (tmp_path / "outer.py").write_text(LOADED)
     assert say(tmp_path).startswith("1 2 [1 2]\nnegative")
     assert say(tmp_path) == "1 2 [1 2]\nnegative False"
+
+
+RECURSIVE = """
+from tokenmill.native import compiled
+
+@compiled
+def is_even(number):
+    return True if number == 0 else is_odd(number - 1)
+
+@compiled
+def is_odd(number):
+    return False if number == 0 else is_even(number - 1)
+
+print(is_even(8), is_odd(8))
+"""
+
+
+@pytest.mark.not_quick
+def test_kernels_may_call_each_other(tmp_path: Path) -> None:
+    (tmp_path / "outer.py").write_text(RECURSIVE)
+    assert say(tmp_path) == "True False"

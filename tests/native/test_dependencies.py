@@ -136,3 +136,14 @@ def test_replaced_and_unused_files_are_removed(tmp_path):
     stale.remove_replaced(versions[0])
     stale.remove_unused(tmp_path / "v2")
     assert set(tmp_path.rglob("*.nbc")) == {*versions[: stale.MAX_VERSIONS], other_processor, of_numba}
+
+
+def test_an_argument_with_code_is_not_known_by_its_address():
+    @numba.experimental.jitclass([])
+    class Empty:
+        def __init__(self):
+            pass
+
+    for kind in (numba.typeof(numba.njit(lambda: 1)), Empty.class_type.instance_type):
+        with pytest.raises(dependencies.UnknownDependencyError):
+            dependencies.describe_type(kind)

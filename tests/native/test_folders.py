@@ -100,3 +100,9 @@ def test_gpu_kernels_stay_on_the_node_unless_the_user_names_a_folder() -> None:
     assert os.environ["CUDA_CACHE_PATH"] == "/mine"
     assert os.environ["TRITON_CACHE_DIR"] == str(folders.node_folder() / "triton")
     assert os.environ["TORCHINDUCTOR_CACHE_DIR"] == str(folders.node_folder() / "inductor")
+
+
+@pytest.mark.parametrize(("name", "is_read"), [("kernels", True), ("other", False)])
+def test_children_of_a_task_in_a_container_read_the_image(name, is_read, tmp_path, monkeypatch):
+    monkeypatch.setenv("NUMBA_CACHE_DIR", str(folders.user_cache() / name))
+    assert (tmp_path / "__pycache__" in folders.kernel_folders("v", tmp_path).searched) == is_read

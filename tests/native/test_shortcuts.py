@@ -2,6 +2,7 @@
 
 import pkgutil
 import sys
+from unittest.mock import MagicMock
 
 import numba
 import numpy as np
@@ -38,7 +39,7 @@ def builtins(a, b):
         (np.int8(-1), np.uint8(255)),
         (np.uint8(200), np.uint64(2**63 + 1)),
         (np.int64(2**62 + 1), np.uint64(2**62)),
-        (True, -1.5),
+        (np.int8(1), -1.5),
     ],
 )
 def test_builtins_have_the_values_and_types_of_numba(values):
@@ -152,3 +153,16 @@ def test_a_changed_numba_compiles_plainly_with_a_warning(name, monkeypatch, verd
     assert quick(lambda value: inner(value) * 2)(7) == 5
     assert caplog.text.count("is missing or has changed") == 1
     verdicts.clear()
+
+
+def test_a_callee_does_not_keep_the_arithmetic_of_its_first_caller():
+    divide = quick(lambda above, below: above / below)
+    assert quick(lambda below: divide(1.0, below), error_model="numpy")(0.0) == np.inf
+    with pytest.raises(ZeroDivisionError):
+        quick(lambda below: divide(1.0, below))(0.0)
+
+
+def test_libraries_of_the_oldest_numba_are_linked():
+    callee, library = (MagicMock(spec=["_final_module"]) for _ in range(2))
+    linking._link(callee, library)
+    library._final_module.link_in.assert_called_once()

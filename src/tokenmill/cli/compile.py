@@ -67,7 +67,7 @@ def _list_needs(name: str) -> list[object]:
 def _check_stored(kernel: Any, types: tuple[Any, ...]) -> None:
     if kernel._cache.read(types, kernel.targetctx):
         return
-    kernel.compile(types)  # this waits for another process that compiles it, or raises the error of a child
+    kernel.compile(types)  # this raises the error of a child that failed
     if not kernel._cache.read(types, kernel.targetctx):
         raise StorageError(
             f"the kernel {kernel.__name__} could not be stored",

@@ -44,7 +44,7 @@ NOT_CALLED = "not-called"
 _CHOOSING_OPTIONS = ("extractor", "only_html", "variant", "keep_structure", "keep_prose", "sparse", "index")
 """Options by which a job or a block calls other kernels, the weightiest first."""
 _MAX_CHILDREN = 8
-"""A child takes about 250 MB."""
+"""A child takes about 350 MB."""
 _PROGRESS_SECONDS = 10
 
 
@@ -76,9 +76,8 @@ def needs_compiling(recipe: object) -> bool:
     lines = signatures(name_sections(recipe))
     if not lines or variable("NUMBA_DISABLE_JIT") == "1" or not importlib.util.find_spec("numba"):
         return False
-    if not {line.partition("(")[0] for line in lines} <= {
-        path.name.partition("-")[0] for path in list_files()
-    }:
+    stored = {path.name.partition("-")[0] for path in list_files()}
+    if any(line.partition("(")[0] not in stored for line in lines):
         return True
     # An exact check would import Numba for the types and the CPU, and torch for the kernels of models.
     return not is_stored(line.partition("(")[0] for line in lines if not _is_of_models(line))
@@ -152,7 +151,7 @@ def _is_of_models(line: str) -> bool:
 
 
 def main(names: Sequence[str]) -> None:
-    """Compile the missing kernels of some sections, but for those that another process has taken on."""
+    """Compile the missing kernels of some sections, or wait for those that another process has taken on."""
     with contextlib.suppress(BrokenPipeError):  # the run has ended
         compile_kernels(signatures(names), functools.partial(print, flush=True))
 
@@ -164,22 +163,29 @@ def compile_kernels(lines: Sequence[str], report: Callable[[str], object]) -> in
     for is_of_models, group in itertools.groupby(sorted(lines, key=_is_of_models), _is_of_models):
         found = import_kernels(group).values()
         taken = [(kernel, types) for kernel, types in found if kernel._cache.claim(types, kernel.targetctx)]
-        if not taken:
-            continue
-        title = f"compiling kernels for {'models' if is_of_models else 'data'}"
-        report(f"{title}, once for this machine: {len(taken)} to compile; later runs start faster")
-        reported = time.monotonic()
+        if taken:
+            _compile_claimed(taken, f"compiling kernels for {'models' if is_of_models else 'data'}", report)
         count += len(taken)
-        first, _ = taken[0]
-        first._cache.start_compiler(first.targetctx)
-        calls = [functools.partial(kernel.compile, types) for kernel, types in taken]
-        for done, index in enumerate(_call_all(calls), 1):
-            kernel, types = taken[index]
-            claims.release(kernel._cache.locate(types, kernel.targetctx))
-            if done < len(taken) and time.monotonic() - reported > _PROGRESS_SECONDS:
-                report(f"{title}: {len(taken) - done} of {len(taken)} left")
-                reported = time.monotonic()
+        paths = [kernel._cache.locate(types, kernel.targetctx) for kernel, types in found]
+        for path in paths:  # a child that failed has left its claim
+            claims.release(path)
+        for path in paths:  # later kernels would take the cores from another process that compiles these
+            claims.wait_for_claim(path)
     return count
+
+
+def _compile_claimed(taken: Sequence[tuple[Any, Any]], title: str, report: Callable[[str], object]) -> None:
+    report(f"{title}, once for this machine: {len(taken)} to compile; later runs start faster")
+    reported = time.monotonic()
+    first, _ = taken[0]
+    first._cache.start_compiler(first.targetctx)
+    calls = [functools.partial(kernel.compile, types) for kernel, types in taken]
+    for done, index in enumerate(_call_all(calls), 1):
+        kernel, types = taken[index]
+        claims.release(kernel._cache.locate(types, kernel.targetctx))
+        if done < len(taken) and time.monotonic() - reported > _PROGRESS_SECONDS:
+            report(f"{title}: {len(taken) - done} of {len(taken)} left")
+            reported = time.monotonic()
 
 
 def import_kernels(lines: Iterable[str]) -> dict[str, tuple[Any, tuple[Any, ...]]]:

@@ -38,7 +38,9 @@ _COMPILER = hash_text(
 """Digest of the source that decides how Numba compiles."""
 _SETTINGS = ("BOUNDSCHECK", "OPT", "LOOP_VECTORIZE", "SLP_VECTORIZE", "DEBUGINFO_DEFAULT", "USING_SVML")
 """Without these, NUMBA_BOUNDSCHECK=1 would load unchecked code, and leave slow code to later runs."""
-_RUNTIME_PREFIXES = ("NRT_", "nrt_", "_nrt_", ".numba.unresolved")
+_RUNTIME_PREFIXES = ("NRT_", "nrt_", "_nrt_")
+_RECURSION_PREFIX = ".numba.unresolved"
+"""Of the pointers by which recursive kernels call each other; Numba leaves them null in loaded code."""
 _preloaded: dict[str, bytes] = {}
 """The files that ``preload_kernels`` has read, by their names."""
 _log = logging.getLogger("tokenmill.native")
@@ -120,8 +122,11 @@ class KernelFiles:
         has_addresses = data.library.has_dynamic_globals or data.lifted  # of this process
         if has_addresses or not name:
             return
+        symbols = _list_symbols(data.library)
+        if any(symbol.startswith(_RECURSION_PREFIX) for symbol in symbols):
+            return
         parts = [_detach(part, self._numba) for part in data._reduce()]
-        payload = self._numba.core.serialize.dumps((_list_symbols(data.library), parts))
+        payload = self._numba.core.serialize.dumps((symbols, parts))
         for folder in self._folders.writable:
             with contextlib.suppress(OSError):
                 _write(folder / name, hashlib.sha256(payload).digest() + payload)

@@ -43,9 +43,14 @@ def wait_for_claim(path: Path) -> None:
 
 
 def _lock(path: Path, operation: int) -> bool:
-    offset = int.from_bytes(hashlib.sha256(path.name.encode()).digest()[:7])
+    return lock_name(path.parent, path.name, operation)
+
+
+def lock_name(folder: Path, name: str, operation: int) -> bool:
+    """Apply an operation of ``lockf`` to the byte of a name; False if another process holds it."""
+    offset = int.from_bytes(hashlib.sha256(name.encode()).digest()[:7])
     with contextlib.suppress(OSError):
-        file = _open_locks(path.parent)
+        file = _open_locks(folder)
         try:
             fcntl.lockf(file, operation, 1, offset)
         except (BlockingIOError, PermissionError):  # POSIX allows either
@@ -56,4 +61,4 @@ def _lock(path: Path, operation: int) -> bool:
 @functools.cache  # never closed: that would release all locks of the process
 def _open_locks(folder: Path) -> int:
     folder.mkdir(parents=True, exist_ok=True)
-    return os.open(folder / "ahead.lock", os.O_RDWR | os.O_CREAT, 0o666)
+    return os.open(folder / "compiling.lock", os.O_RDWR | os.O_CREAT, 0o666)

@@ -1,6 +1,6 @@
 """Compiles each kernel once per node, in a child process.
 
-Compiling takes seconds and about 250 MB, which a process never releases. So a child compiles an uncached
+Compiling takes seconds and about 350 MB, which a process never releases. So a child compiles an uncached
 kernel, writes it to disk and exits. Processes that need the same kernel wait for it; different kernels
 compile in parallel. Where fork is unsafe, the process that needs a kernel compiles it itself.
 """
@@ -9,21 +9,19 @@ import contextlib
 import fcntl
 import functools
 import gc
-import hashlib
 import os
 import signal
 import threading
 import warnings
 from collections.abc import Callable, Iterator
-from io import TextIOWrapper
 from pathlib import Path
 from typing import Any
 
 from tokenmill import system
+from tokenmill.native import claims
 
 __all__ = ["ForkingCache", "on_first_compile"]
 
-_LOCK = "compiling.lock"
 _OBJECTS_PER_COLLECTION = 500_000
 """Most objects of the compiler live until its kernel is done, so frequent collections would find nothing."""
 _is_child = threading.Event()
@@ -132,23 +130,12 @@ class ForkingCache:
             self._lock(fcntl.LOCK_UN, sig)
 
     def _lock(self, operation: int, sig: Any) -> None:
-        """Lock or unlock a kernel; without file locking, two children may compile the same one.
-
-        The lock covers one byte, at an offset hashed from name and signature, and is released at exit.
-        """
+        """Lock or unlock a kernel; without file locking, two children may compile the same one."""
         name = f"{self.kernel.__module__}.{self.kernel.__qualname__}{sig}"
-        offset = int.from_bytes(hashlib.sha256(name.encode()).digest()[:7])
-        with contextlib.suppress(OSError):
-            fcntl.lockf(_lock_file(Path(self._cache.cache_path)), operation, 1, offset)
+        claims.lock_name(Path(self._cache.cache_path), name, operation)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._cache, name)
-
-
-@functools.cache  # never closed: that would release all locks of the process
-def _lock_file(folder: Path) -> TextIOWrapper:
-    folder.mkdir(parents=True, exist_ok=True)
-    return (folder / _LOCK).open("w")
 
 
 def start_child(work: Callable[[], object]) -> int:

@@ -101,6 +101,8 @@ def describe_type(kind: Any) -> object:
     """Describe a type of Numba, whose text lacks the fields of a named tuple and the values of an enum."""
     if not _is_library(type(kind).__module__):
         raise UnknownDependencyError(f"the type {kind} comes from an extension of Numba")
+    if hasattr(type(kind), "dispatcher") or hasattr(kind, "class_type"):  # their texts have only an address
+        raise UnknownDependencyError("an argument is a kernel or the instance of a jitclass")
     python_class = getattr(kind, "instance_class", None)
     parts = [*getattr(kind, "types", ()), *([kind.dtype] if getattr(kind, "dtype", kind) != kind else [])]
     described = python_class and _Reader().read(python_class)

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tokenmill import system
-from tokenmill.environment import set_defaults, user_variable, variable
+from tokenmill.environment import set_defaults, variable
 
 __all__ = [
     "PACKAGE",
@@ -75,8 +75,9 @@ def kernel_folders(digest: str, package: Path) -> KernelFolders:
         # what is written into a copy would be lost to the next run
         own = [] if is_copy() else [package / "__pycache__"]
         own.append(user_cache() / "kernels" / digest)
-    # A task in a container sets the variable itself, and still takes the kernels of its image.
-    packages = () if user_variable("NUMBA_CACHE_DIR") else (package, *_installations())
+    # A task in a container names the user's cache. It and its children still take the kernels of the image.
+    is_apart = chosen and Path(chosen) != user_cache() / "kernels"
+    packages = () if is_apart else (package, *_installations())
     others = [folder / "__pycache__" for folder in packages]
     searched = dict.fromkeys([*own, *others, on_node])
     return KernelFolders(searched=tuple(searched), writable=(*filter(can_write, own), on_node))

@@ -98,7 +98,8 @@ def _link(callee: Any, library: Any) -> list[str]:
             function.linkage = "linkonce_odr"
             names.append(function.name)
     library._final_module.link_in(module)
-    library._reload_init.update(callee._reload_init)
+    if hasattr(library, "_reload_init"):  # Numba 0.62 has none
+        library._reload_init.update(callee._reload_init)
     return names
 
 

@@ -27,6 +27,12 @@ def remember(original: Method, *arguments: Any) -> Any:
     return _known[key]
 
 
+def read_arithmetic() -> object:
+    """Return how the function that is being compiled divides by zero and rounds."""
+    flags = numba_core("targetconfig").ConfigStack.top_or_none()
+    return flags and (flags.error_model, repr(flags.fastmath or None))
+
+
 def get_call_type(original: Method, function: Any, context: Any, types: Any, named: Any) -> Any:
     """Resolve a call once; Numba tries dozens of templates for each ``+``, in each round of inference."""
     flags = numba_core("targetconfig").ConfigStack.top_or_none()
@@ -34,8 +40,7 @@ def get_call_type(original: Method, function: Any, context: Any, types: Any, nam
         return original(function, context, types, named)
     if signature := find_signature(context, function.typing_key, types):
         return signature
-    inherited = (flags.nrt, flags.error_model, repr(flags.fastmath))
-    key = (id(function), context, tuple(types), inherited)
+    key = (id(function), context, tuple(types), flags.nrt, read_arithmetic())
     if key not in _known:
         signature = original(function, context, types, named)
         _known[key] = function, signature, function._impl_keys[signature.args]

@@ -57,13 +57,14 @@ def take_shortcuts(kernel: Any, make_callee: Callable[[], Any]) -> None:
         return
 
     @functools.cache
-    def callee() -> Any:
+    def callee(_arithmetic: object) -> Any:
+        # A callee inherits its caller's arithmetic. Numba would keep that of whichever was compiled first.
         made = make_callee()
         made._compiling_counter = kernel._compiling_counter  # by which Numba recognises recursion
         return made
 
     def ask(name: str, original: Method, *arguments: Any) -> Any:
-        method = getattr(callee(), name) if _is_active.is_set() else original
+        method = getattr(callee(lowering.read_arithmetic()), name) if _is_active.is_set() else original
         return method(*arguments)
 
     compiler.compile = functools.partial(_compile, compiler.compile)
