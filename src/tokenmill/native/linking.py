@@ -22,14 +22,23 @@ _standalone: weakref.WeakSet[Any] = weakref.WeakSet()
 """Libraries that are finished on their own, mostly since Numba looks up their symbols."""
 
 
+class MutualRecursionError(Exception):
+    """Kernels call each other, so they must be compiled without the replacements."""
+
+
 @functools.cache
 def numba_core(name: str) -> Any:
     """Return a module of ``numba.core``, which is imported only when a kernel is compiled."""
     return importlib.import_module(f"numba.core.{name}")
 
 
+def refuse_recursion(_original: Method, *_arguments: Any) -> None:
+    """Give up: Numba derives the symbol of a caller from the callee's options, which differ here."""
+    raise MutualRecursionError
+
+
 def note_addresses(original: Method, context: Any, *arguments: Any, **named: Any) -> Any:
-    """Note that the function at hand is called by Python, uses its objects, or calls by address."""
+    """Note that the function at hand is called by Python, or uses its objects."""
     _standalone.add(context.active_code_library)
     return original(context, *arguments, **named)
 

@@ -19,7 +19,7 @@ from tokenmill.native.linking import Method
 __all__: list[str] = []
 
 _IN_CORE: dict[str, Method] = {
-    "base.BaseContext.call_unresolved": linking.note_addresses,
+    "base.BaseContext.call_unresolved": linking.refuse_recursion,
     "codegen.CPUCodeLibrary._optimize_functions": linking.simplify,
     "codegen.CPUCodeLibrary.add_linking_library": linking.add_callee,
     "codegen.CPUCodeLibrary.finalize": linking.finalize,
@@ -85,7 +85,10 @@ def _compile(original: Method, *signature: Any) -> Any:
         TypeError,
         linking.numba_core("errors").LoweringError,
     )
-    with contextlib.suppress(*changed), _replaced():
+    try:
+        with contextlib.suppress(*changed), _replaced():
+            return original(*signature)
+    except linking.MutualRecursionError:
         return original(*signature)
     result = original(*signature)  # raises again if the fault is the kernel's
     warn_of_fallback("numba.core.compiler")
