@@ -108,7 +108,7 @@ def test_processes_at_once_compile_once(tmp_path: Path) -> None:
     ]
     found = {process.communicate()[0].strip() for process in running}
     assert found <= {"20 0 1 0", "20 1 1 0"}  # who comes late needs no child
-    assert (tmp_path / "kernels.py.log").read_text().split() == ["inner", "outer"]
+    assert (tmp_path / "kernels.py.log").read_text().split() == ["outer"]  # a callee has no file
 
 
 def test_an_error_is_reported_by_the_process_itself(tmp_path: Path) -> None:
