@@ -19,7 +19,7 @@ from tokenmill.native.linking import Method
 __all__: list[str] = []
 
 _IN_CORE: dict[str, Method] = {
-    "base.BaseContext.call_unresolved": linking.note_addresses,
+    "base.BaseContext.call_unresolved": linking.refuse_recursion,
     "codegen.CPUCodeLibrary._optimize_functions": linking.simplify,
     "codegen.CPUCodeLibrary.add_linking_library": linking.add_callee,
     "codegen.CPUCodeLibrary.finalize": linking.finalize,
@@ -57,13 +57,14 @@ def take_shortcuts(kernel: Any, make_callee: Callable[[], Any]) -> None:
         return
 
     @functools.cache
-    def callee() -> Any:
+    def callee(_arithmetic: object) -> Any:
+        # A callee inherits its caller's arithmetic. Numba would keep that of whichever was compiled first.
         made = make_callee()
         made._compiling_counter = kernel._compiling_counter  # by which Numba recognises recursion
         return made
 
     def ask(name: str, original: Method, *arguments: Any) -> Any:
-        method = getattr(callee(), name) if _is_active.is_set() else original
+        method = getattr(callee(lowering.read_arithmetic()), name) if _is_active.is_set() else original
         return method(*arguments)
 
     compiler.compile = functools.partial(_compile, compiler.compile)
@@ -84,7 +85,10 @@ def _compile(original: Method, *signature: Any) -> Any:
         TypeError,
         linking.numba_core("errors").LoweringError,
     )
-    with contextlib.suppress(*changed), _replaced():
+    try:
+        with contextlib.suppress(*changed), _replaced():
+            return original(*signature)
+    except linking.MutualRecursionError:
         return original(*signature)
     result = original(*signature)  # raises again if the fault is the kernel's
     warn_of_fallback("numba.core.compiler")
