@@ -155,6 +155,14 @@ def test_a_changed_numba_compiles_plainly_with_a_warning(name, monkeypatch, verd
     verdicts.clear()
 
 
+def test_a_newer_numba_is_left_as_it_is(monkeypatch, caplog):
+    monkeypatch.setattr(shortcuts, "NEWEST_TESTED", (0, 1))
+    monkeypatch.setattr(shortcuts, "_replaced", lambda: pytest.fail("internals were replaced"))
+    inner = quick(lambda value: min(value, 2.5))
+    assert quick(lambda value: inner(value) * 2)(7) == 5
+    assert caplog.text.count("pip install 'numba==0.1.*'") == 1
+
+
 def test_a_callee_does_not_keep_the_arithmetic_of_its_first_caller():
     divide = quick(lambda above, below: above / below)
     assert quick(lambda below: divide(1.0, below), error_model="numpy")(0.0) == np.inf

@@ -7,7 +7,9 @@ kernels holds Numba's compiler lock, so other code is compiled as always. So is 
 import contextlib
 import functools
 import inspect
+import logging
 import pkgutil
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -42,6 +44,8 @@ _IN_CORE: dict[str, Method] = {
 REPLACEMENTS = {f"numba.core.{name}": new for name, new in _IN_CORE.items()}
 _CALL_METHODS = ("get_call_template", "get_overload")
 """The methods of a dispatcher by which Numba types and links a call of it."""
+NEWEST_TESTED = (0, 68)
+"""A later Numba may keep these names and change their meaning, which would abort or compile wrongly."""
 _is_active = threading.Event()
 
 
@@ -74,7 +78,7 @@ def take_shortcuts(kernel: Any, make_callee: Callable[[], Any]) -> None:
 
 
 def _compile(original: Method, *signature: Any) -> Any:
-    if _is_active.is_set() or not all(map(has_internal, REPLACEMENTS)):
+    if _is_active.is_set() or not _is_tested(NEWEST_TESTED) or not all(map(has_internal, REPLACEMENTS)):
         return original(*signature)
     linking.numba_core("registry").cpu_target.target_context.refresh()  # it builds the runtime, for all code
     # The replacements also use attributes and arguments, of which only an attempt shows that they exist.
@@ -93,6 +97,19 @@ def _compile(original: Method, *signature: Any) -> Any:
     result = original(*signature)  # raises again if the fault is the kernel's
     warn_of_fallback("numba.core.compiler")
     return result
+
+
+@functools.cache
+def _is_tested(newest: tuple[int, int]) -> bool:
+    numba = sys.modules["numba"]
+    if numba.version_info.short <= newest:
+        return True
+    logging.getLogger("tokenmill.native").warning(
+        "warning: kernels compile slowly with Numba %s, which is newer than tokenmill knows; "
+        "to compile faster: pip install 'numba==%d.%d.*'",
+        *(numba.__version__, *newest),
+    )
+    return False
 
 
 @contextlib.contextmanager
