@@ -26,7 +26,7 @@ NEEDS_MORE |= dict.fromkeys(
         f"tokenmill.kernels.cpu.{n}"
         for n in (
             *("atomics", "numba_ops", "paged_attention", "machine_code", "product_code"),
-            *("pass_program", "float_products", "tile_code"),
+            *("pass_program", "float_products"),
             *("step_code", "row_code", "attention_code", "recurrent_code"),
         )
     ),

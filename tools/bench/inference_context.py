@@ -18,7 +18,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 from bench.data_frame import Bench, Stopwatch
-from lib.program import Row, format_row, new_row
+from lib.program import Row, new_row
 
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import threads
@@ -72,13 +72,12 @@ def _row(file: Path, peer: Path, dtype: str, options: argparse.Namespace) -> Row
 
 
 def compare(work: str, ours: Decoded, theirs: Decoded, *, at_most: float, aim: float) -> Row:
-    """Print and return a row, which fails if the logits disagree."""
+    """Return a row, which fails if the logits disagree."""
     ratio = ours.seconds / theirs.seconds
     correlation = float(np.corrcoef(ours.logits, theirs.logits)[0, 1])
     row = new_row(work, 1000 * ours.seconds, "ms", 2, ratio=ratio, at_most=at_most, aim=aim)
     row |= {"peer": round(1000 * theirs.seconds, 2), "ratio": round(ratio, 2)}
     row |= {"ok": row["ok"] and correlation >= MIN_CORRELATION, "logit_correlation": round(correlation, 5)}
-    print(f"{format_row(row)}; logits correlate by {correlation:.4f}", flush=True)
     return row
 
 

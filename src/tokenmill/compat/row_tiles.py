@@ -8,8 +8,8 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from tokenmill.compat.numba_packed import BLOCK, HALF, INT4, INT8
+from tokenmill.compat.tile_code import AHEAD_BYTES, LANES, TILE_ROWS, TileCode, dot_lanes, instructions
 from tokenmill.kernels.cpu.atomics import cgutils, ir
-from tokenmill.kernels.cpu.tile_code import AHEAD_BYTES, LANES, TILE_ROWS, TileCode, dot_lanes, instructions
 
 __all__ = [
     "integer_row_by_eight",

@@ -136,3 +136,20 @@ def test_functions_equal_those_of_torch(name, reference):
     torch.testing.assert_close(
         outputs, reference(inputs.double()).float(), rtol=5e-7, atol=5e-7, equal_nan=True
     )
+
+
+def test_a_cache_of_bfloat16_keeps_the_nan_of_a_gpu():
+    nans = torch.full((1, 6), 0x7FFFFFFF, dtype=torch.int32).view(torch.float32)
+    program, outputs = Program(), torch.empty(1, 6)
+    program.attend([torch.ones(1, 6), torch.ones(1, 6), nans], torch.zeros(2, 1, 1, 6).bfloat16(), outputs)
+    program.run(1, [np.arange(1)], np.ones((1, 2, 3), np.float32))
+    assert outputs.isnan().all()
+
+
+def test_passes_of_ever_new_sizes_take_no_more_memory():
+    program, rows = Program(), torch.zeros(100, 1)
+    program.apply("scale", torch.ones(100, 1), rows, added=rows)
+    for num_tokens in [*range(1, 101)] * 2:
+        program.run(num_tokens)
+    assert rows.flatten().tolist() == [*range(200, 0, -2)]
+    assert len(program._parts) < 50

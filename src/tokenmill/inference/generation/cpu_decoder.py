@@ -132,9 +132,10 @@ class CpuDecoder:
 
     def logits(self, states_rh: Tensor) -> Tensor:
         """Logits [R, V] of hidden states."""
-        logits_rv = np.empty((len(states_rh), self._logits.shape[1]), np.float32)
+        states = states_rh.float().numpy()
+        logits_rv = np.empty((len(states), self._logits.shape[1]), np.float32)
         for start in range(0, len(logits_rv), MAX_TOKENS):
-            rows = states_rh[start : start + MAX_TOKENS].float().numpy()
+            rows = states[start : start + MAX_TOKENS]
             self._normed[: len(rows)] = rows
             self._steps.head.run(len(rows))
             logits_rv[start : start + MAX_TOKENS] = self._logits[: len(rows)]

@@ -92,7 +92,7 @@ class ModelSteps:
         self.logits = self._buffer("logits", config.vocab_size)
         self.turns = Turns(config)
         # A float32 model may keep matrices in bfloat16, and its inputs must then stay exact.
-        may_round = next(model.parameters()).dtype == torch.bfloat16
+        may_round = self._dtype == torch.bfloat16
         self.blocks = Program(may_round_to_bfloat16=may_round)
         self.head = Program(may_round_to_bfloat16=may_round)
         self._embeddings = [(_table(model.embed), config.embedding_factor, self._stream.numpy())]

@@ -35,6 +35,8 @@ __all__ = [
 Array = npt.NDArray[np.float64]
 _MIN_EXPONENT = -60.0
 """Weights below e to this power change no sum, and far smaller ones are slow to compute in float32."""
+_REMOTE_NATS = 10.0
+"""Most tokens lie further below the best one, and where a model is sure they have little weight together."""
 _TAIL_ERROR = 2e-5
 """Bound on the relative error of a sum of weights in float32; most of it is the rounding of exponents."""
 _SUM_ERROR = 1e-9
@@ -142,19 +144,13 @@ def greedy_token(logits: Array, where: str = "") -> int:
 
 
 def rough_probability(logits: Array, best: int) -> float:
-    """Return the probability of the greedy token at temperature 1, to about five digits.
+    """Return the probability of the greedy token at temperature 1, among the tokens that are not remote.
 
     >>> round(rough_probability(np.log([0.1, 0.3, 0.6]), 2), 4)
     0.6
     """
-    with np.errstate(over="ignore"):
-        return 1 / float(_rough_weights(logits - logits[best]).sum())
-
-
-def _rough_weights(exponents: Array) -> npt.NDArray[np.float32]:
-    """Return e to powers of at most 0 in float32, which is several times as fast as float64."""
-    weights: npt.NDArray[np.float32] = np.exp(exponents.clip(_MIN_EXPONENT, 0.0), dtype=np.float32)
-    return weights
+    largest = logits[best]
+    return 1 / float(np.exp(logits[logits >= largest - _REMOTE_NATS] - largest).sum())
 
 
 def distribution(logits: Array, config: SamplingConfig, where: str = "") -> Array:
@@ -208,7 +204,7 @@ def _find_nucleus(logits: Array, largest: float, config: SamplingConfig) -> npt.
     with np.errstate(over="ignore"):
         exponents = np.subtract(logits, largest, dtype=np.promote_types(logits.dtype, np.float32))
         exponents *= 1 / config.temperature
-    rough = _rough_weights(exponents)
+    rough = np.exp(exponents.clip(_MIN_EXPONENT, 0.0), dtype=np.float32)
     floor = math.log((1 - config.top_p) * float(rough.sum()) / len(logits))
     ids = np.flatnonzero(exponents >= min(floor, 0.0))
     rough[ids] = 0.0

@@ -2,7 +2,7 @@
 
 one thread        one_thread ─▶ numba_ops; paged_attention
 quantized matmul  panel_products ─▶ product_code ─▶ machine_code; panels is the layout of the weights
-a forward pass    pass_program ─▶ float_products, product_code, tile_code; atomics synchronises its threads
+a forward pass    pass_program ─▶ float_products, product_code; atomics synchronises its threads
 its other steps   attention_code, row_code, recurrent_code ─▶ step_code ─▶ machine_code
 allocator         memory
 """

@@ -1,4 +1,4 @@
-"""Atomic operations on int64 arrays in Numba kernels, to synchronise threads without the interpreter."""
+"""Atomic operations and raw addresses in Numba kernels, so that threads work without the interpreter."""
 
 import time
 from collections.abc import Callable
@@ -106,6 +106,19 @@ def matrix_at(context: Any, address: Any, num_rows: Any, num_columns: Any, like:
         return made._getvalue()
 
     return like(types.int64, types.int64, types.int64, like), generate
+
+
+@intrinsic
+def call_kernel(context: Any, step: Any, address: Any, first: Any, end: Any, num_tokens: Any) -> Any:
+    """Call a function of ``product_code`` or ``step_code`` with a record that begins with its operands."""
+
+    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+        number = ir.IntType(64)
+        function = builder.inttoptr(arguments[1], ir.FunctionType(ir.VoidType(), [number] * 4).as_pointer())
+        builder.call(function, [builder.ptrtoint(arguments[0], number), *arguments[2:]])
+        return context.get_dummy_value()
+
+    return types.void(step, *[types.int64] * 4), generate
 
 
 def _item(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:

@@ -167,6 +167,15 @@ class Code:
         bits = builder.shl(builder.sext(self.load(pointer, vector(WORD, LANES)), INTS), INTS(13))
         return builder.fmul(builder.bitcast(builder.and_(bits, INTS(0x8FFFE000)), FLOATS), FLOATS(2.0**112))
 
+    def round_to_bfloat16(self, floats: Any) -> Any:
+        """Return the bits of the nearest bfloat16, an even one on a tie; a quiet NaN stays one."""
+        builder = self.builder
+        integers = vector(INT, floats.type.count)
+        bits = builder.bitcast(floats, integers)
+        half = builder.add(builder.and_(builder.lshr(bits, integers(16)), integers(1)), integers(0x7FFF))
+        rounded = builder.select(builder.fcmp_unordered("uno", floats, floats), bits, builder.add(bits, half))
+        return builder.trunc(builder.lshr(rounded, integers(16)), vector(WORD, integers.count))
+
     def look_up(self, table: Sequence[float], places: Any) -> Any:
         """For each lane one of 16 floats."""
         builder = self.builder

@@ -20,14 +20,13 @@ import torch
 from torch import Tensor
 
 from tokenmill.kernels.cpu import attention_code, machine_code, recurrent_code, row_code
-from tokenmill.kernels.cpu.atomics import add, load, replace, sched_yield
+from tokenmill.kernels.cpu.atomics import add, call_kernel, load, replace, sched_yield
 from tokenmill.kernels.cpu.float_products import UNIT_ROWS, float_kernel
 from tokenmill.kernels.cpu.numba_ops import Floats, Places
 from tokenmill.kernels.cpu.panel_products import as_panels
 from tokenmill.kernels.cpu.panels import BLOCK_COLUMNS, PANEL_ROWS, PanelWeight
 from tokenmill.kernels.cpu.product_code import ProductKernel, product_kernel
 from tokenmill.kernels.cpu.step_code import STEP, TOKEN_FIELDS, step_kernel
-from tokenmill.kernels.cpu.tile_code import call_kernel
 from tokenmill.kernels.packed_products import PackedWeight
 from tokenmill.native import compiled_lean
 
@@ -41,6 +40,8 @@ _PART_PRODUCTS = 1 << 20
 """Multiplications in a part of a large step."""
 _MAX_PARTS = 16
 """Parts of a step for each thread."""
+_MAX_DIVISIONS = 32
+"""Divisions into parts that are kept. A server meets hundreds, of megabytes each with many threads."""
 _NO_WINDOW = 1 << 40
 
 
@@ -269,6 +270,8 @@ class Program:
         self._tokens[:] = [each if isinstance(each, int) else each.ctypes.data for each in given]
         sizes = num_tokens, num_threads, tokens.get("max_segments", 1)
         if sizes not in self._parts:
+            if len(self._parts) == _MAX_DIVISIONS:
+                del self._parts[next(iter(self._parts))]
             self._parts[sizes] = self._divided(*sizes)
         end = self._num_caching if cache_only else len(self._steps)
         start = 0
@@ -328,7 +331,8 @@ class Program:
 
     def _divided(self, num_tokens: int, num_threads: int, max_segments: int) -> Places:
         """Parts [P, 4]: step, first unit, end, and the number of parts that must be done before."""
-        parts: list[tuple[int, int, int, int]] = []
+        steps = []
+        num_parts = 0
         needs, shared = 0, None
         for number, step in enumerate(self._fields):
             units, count, is_product = num_tokens, 1, step["operation"] in (_PRODUCT, _INTEGER_PRODUCT)
@@ -344,11 +348,15 @@ class Program:
             elif step["operation"] == _SCAN:
                 units = step["size"]
             if not is_product or step["inputs"] is not shared:  # products of one input need not wait
-                needs = len(parts)
+                needs = num_parts
             shared = step["inputs"] if is_product else None
             count = min(units, num_threads * min(max(count, 1), _MAX_PARTS))
-            parts += [(number, units * n // count, units * (n + 1) // count, needs) for n in range(count)]
-        return np.array(parts, np.int64).reshape(-1, 4)
+            steps.append((count, number, units, num_parts, needs))
+            num_parts += count
+        table = np.array(steps, np.int64).reshape(-1, 5).T
+        counts, numbers, sizes, firsts, waits = table.repeat(table[0], axis=1)
+        starts = sizes * (np.arange(num_parts) - firsts)
+        return np.stack([numbers, starts // counts, (starts + sizes) // counts, waits], axis=1)
 
 
 @compiled_lean

@@ -139,10 +139,8 @@ def _round_block(code: Code, values: Any, target: Any, inputs: str) -> None:
     if inputs == "floats":
         code.store(target, values)
         return
-    if inputs == "bfloat16":  # to the nearest, and to an even one on a tie
-        half = builder.add(builder.and_(builder.lshr(bits, integers(16)), integers(1)), integers(0x7FFF))
-        rounded = builder.select(builder.fcmp_unordered("uno", values, values), bits, builder.add(bits, half))
-        code.store(target, builder.trunc(builder.lshr(rounded, integers(16)), vector(WORD, count)))
+    if inputs == "bfloat16":
+        code.store(target, code.round_to_bfloat16(values))
         return
     item, limit = (BYTE, 127.0) if inputs == "bytes" else (WORD, 32767.0)
     largest = code.call(f"llvm.vector.reduce.smax.v{count}i32", INT, builder.and_(bits, integers(0x7FFFFFFF)))

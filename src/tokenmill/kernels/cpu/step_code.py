@@ -172,14 +172,7 @@ class Value:
 
     def store(self, floats: "Value", item_bytes: int = 4) -> None:
         """Write floats to this address, as they are or as the nearest bfloat16, an even one on a tie."""
-        builder = self.code.builder
-        stored = floats.held
-        if item_bytes == 2:
-            integers = vector(INT, stored.type.count)
-            bits = builder.bitcast(stored, integers)
-            is_odd = builder.and_(builder.lshr(bits, integers(16)), integers(1))
-            bits = builder.add(builder.add(bits, integers(0x7FFF)), is_odd)
-            stored = builder.trunc(builder.lshr(bits, integers(16)), vector(WORD, integers.count))
+        stored = floats.held if item_bytes == 4 else self.code.round_to_bfloat16(floats.held)
         self.code.store(self._pointer(stored.type), stored)
 
     def prefetch(self, num_bytes: int) -> None:

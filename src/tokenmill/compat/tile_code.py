@@ -4,6 +4,8 @@ A tile is a few rows of a weight times a few inputs, with all sums in registers.
 added up in one order, whatever the tile's shape: so a token's result does not depend
 on the other tokens of a pass, to the last bit. All arguments are integers: addresses, sizes, and strides in
 bytes.
+
+Deprecated: use ``tokenmill.kernels.cpu.pass_program``.
 """
 
 import inspect
@@ -121,15 +123,3 @@ def dot_lanes(
     with cgutils.for_range(builder, width, start=builder.mul(num_steps, _LONG(LANES))) as loop:
         add_all(loop.index, is_single=True)
     return sums
-
-
-@intrinsic
-def call_kernel(context: Any, step: Any, address: Any, first: Any, end: Any, num_tokens: Any) -> Any:
-    """Call a function of ``product_code`` or ``step_code`` with a record that begins with its operands."""
-
-    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
-        function = builder.inttoptr(arguments[1], ir.FunctionType(ir.VoidType(), [_LONG] * 4).as_pointer())
-        builder.call(function, [builder.ptrtoint(arguments[0], _LONG), *arguments[2:]])
-        return context.get_dummy_value()
-
-    return types.void(step, *[types.int64] * 4), generate
