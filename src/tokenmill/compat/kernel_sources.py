@@ -1,4 +1,7 @@
-"""Digests of the sources with kernels. A kernel is now stored by its dependencies, which needs neither."""
+"""Digests of the sources with kernels. A kernel is now stored by its dependencies, which needs neither.
+
+Deprecated: use ``tokenmill.native.cache``.
+"""
 
 import contextlib
 import functools
