@@ -160,7 +160,7 @@ def test_a_newer_numba_is_left_as_it_is(monkeypatch, caplog):
     monkeypatch.setattr(shortcuts, "_replaced", lambda: pytest.fail("internals were replaced"))
     inner = quick(lambda value: min(value, 2.5))
     assert quick(lambda value: inner(value) * 2)(7) == 5
-    assert caplog.text.count("pip install 'numba==0.1.*'") == 1
+    assert caplog.text.count("'numba==0.1.*'") == 1
 
 
 def test_a_callee_does_not_keep_the_arithmetic_of_its_first_caller():

@@ -14,6 +14,7 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from tokenmill.installer import install_hint
 from tokenmill.internals import has_internal, warn_of_fallback
 from tokenmill.native import linking, lowering, operations
 from tokenmill.native.linking import Method
@@ -105,9 +106,9 @@ def _is_tested(newest: tuple[int, int]) -> bool:
     if numba.version_info.short <= newest:
         return True
     logging.getLogger("tokenmill.native").warning(
-        "warning: kernels compile slowly with Numba %s, which is newer than tokenmill knows; "
-        "to compile faster: pip install 'numba==%d.%d.*'",
-        *(numba.__version__, *newest),
+        "warning: kernels compile slowly with Numba %s, which is newer than tokenmill knows; to avoid that: %s",
+        numba.__version__,
+        install_hint("numba=={}.{}.*".format(*newest)),
     )
     return False
 
