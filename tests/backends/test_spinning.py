@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tokenmill.backends.processes import ProcessesExecutor
+from tokenmill.backends.processes import ProcessesExecutor, _choose_defaults
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
 
@@ -22,3 +22,10 @@ def test_the_spin_count_is_set_before_torch(tmp_path, monkeypatch, policy, threa
     job = Job(name="a", entry="spin_count.run", config=config, layout="gang", resources=resources)
     run_recipe(Recipe(name="spin", inputs={}, jobs=(job,)), str(tmp_path / "run"), ProcessesExecutor(1))
     assert json.loads(path.read_text()) == [count, False]
+
+
+def test_the_jobs_of_a_tuning_have_the_same_variables_and_so_one_fork_server(monkeypatch):
+    monkeypatch.delenv("OMP_WAIT_POLICY", raising=False)
+    first = Job(name="a", entry="tokenmill.training.checkpointing.pretrained.run_import")
+    last = Job(name="b", entry="tokenmill.alignment.sft.run", layout="gang", resources=Resources(threads=2))
+    assert _choose_defaults(first) == _choose_defaults(last) != {}

@@ -20,7 +20,7 @@ from multiprocessing.process import BaseProcess
 
 from tokenmill import storage
 from tokenmill.backends.pool.fork_server import ForkedProcess, ForkServers
-from tokenmill.backends.pool.preload import exit_task
+from tokenmill.backends.pool.preload import choose_family, exit_task
 from tokenmill.backends.pool.workers import WorkerPool, locate_output
 from tokenmill.backends.stopping import record_killed, wait_for_stop
 from tokenmill.environment import set_defaults, variable
@@ -252,9 +252,11 @@ def _choose_defaults(job: Job) -> dict[str, str]:
     """Return variables that let a job's threads sleep soon while they wait; OpenMP reads them at its import.
 
     A thread that spins takes the core from the one that it waits for, once any other program is busy.
+    Jobs of models get the variables even with one thread, so that one fork server imports torch for them all.
     """
     has_threads = job.resources.threads or job.config.get("num_threads", 1) != 1
-    if has_threads and not variable("OMP_WAIT_POLICY"):
+    is_of_models = choose_family(job, has_gpus=bool(job.resources.gpus)) == "models"
+    if (has_threads or is_of_models) and not variable("OMP_WAIT_POLICY"):
         return {"GOMP_SPINCOUNT": str(_SPIN_COUNT)}
     return {}
 

@@ -8,7 +8,8 @@ With ``sharding: {each: checkpoint, over: items}`` each checkpoint gets its own 
 file in ``results/``. See ``results`` for the formats, and ``journal`` for resuming an interrupted attempt.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import InputError
@@ -56,11 +57,17 @@ def ports_of_evaluation(config: EvaluateConfig) -> Ports:
     )
 
 
+def _list_kernel_modules(config: Mapping[str, Any]) -> tuple[str, ...]:
+    if config.get("endpoint") or config.get("engine", {}).get("num_threads", 1) != 1:
+        return ()
+    return ("numba", "tokenmill.kernels.cpu.numba_ops")
+
+
 @role("evaluation")
 @checker(check_model_inputs)
 @ports(ports_of_evaluation)
 @workload(lambda _: Workload(max_shard_bytes=2_000_000))
-@Preloads(("tokenmill.evaluation.evaluator",))
+@Preloads(("tokenmill.evaluation.evaluator",), list_modules=_list_kernel_modules)
 def run(config: EvaluateConfig, task: Task) -> None:
     """Evaluate a model on items, problems and held-out text.
 

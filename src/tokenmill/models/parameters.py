@@ -181,8 +181,9 @@ def check_finite(weight: Tensor, *, where: str) -> Tensor:
     if weight.numel() == 1 and where.endswith(("_min", "_max")) and not weight.isnan():
         return weight  # the encoders of Gemma 4 store the limits of a clamp, which may be infinite
     values = weight.float() if weight.element_size() == 1 else weight  # float8 has no reductions
-    # Unlike a mask from isfinite, the extremes need no memory; a NaN anywhere becomes both of them.
-    if all(math.isfinite(extreme) for extreme in torch.aminmax(values)):
+    # Unlike a mask from isfinite, these need no memory. The sum is many times faster than the extremes,
+    # which decide if it has overflowed; a NaN anywhere becomes both of them.
+    if math.isfinite(values.sum()) or all(math.isfinite(extreme) for extreme in torch.aminmax(values)):
         return weight
     raise InputError(
         "a tensor of the model has weights that are not finite",

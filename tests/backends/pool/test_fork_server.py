@@ -80,6 +80,7 @@ def test_a_task_gets_its_gpus_before_torch_is_imported():
         ("tokenmill.data.pipeline.run", "numba"),
         ("tokenmill.data.stats.collect.run", "tokenizers"),
         ("tokenmill.alignment.sft.run", "torch"),
+        ("tokenmill.evaluation.runner.run", "numba"),
         ("tokenmill.evaluation.analysis.tables.run", "pyarrow.parquet"),
     ],
 )

@@ -121,8 +121,9 @@ def preload(job: Job, *, has_gpus: bool, with_tables: bool = False) -> None:
             return
         function, _ = values.load_entry(job.entry)
         declared = getattr(function, "preloads", Preloads())
-        _import_all([*declared.modules, *declared.list_modules(job.config)])
-        if family == "data":  # most jobs of models call no kernel
+        modules = [*declared.modules, *declared.list_modules(job.config)]
+        _import_all(modules)
+        if family == "data" or "numba" in modules:  # most jobs of models call no kernel
             preload_kernels()
         if with_tables:
             declared.load_tables(job.config)
