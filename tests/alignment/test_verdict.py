@@ -12,6 +12,7 @@ import scipy.stats
 import tokenizers
 import torch
 from alignment_ranks import gradients
+from late_probes import collect_evidence
 from lib.alignment_jobs import METHODS, metrics_of, run_job, run_task, task_of, write_rows
 from lib.ranks import pool, succeeded
 from tokenizers import models
@@ -31,6 +32,7 @@ from tokenmill.alignment.verdict.wording import (
     describe_result,
 )
 from tokenmill.errors import ConfigError
+from tokenmill.inference.generation.cpu_decoder import CpuDecoder
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.operations.curves.figures import line_points
@@ -314,6 +316,51 @@ def test_the_best_step_is_the_result_across_a_stop(options, noise, tmp_path):
     points = line_points(CurveReader(JobFolder(task.job_url)).poll(), "heldout_loss")
     assert [step for step, _ in points] == [0, *curve]
     assert metrics_of(resumed)[0]["before"] == metrics_of(whole)[0]["before"]
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize(
+    ("method", "options", "is_late"),
+    [
+        ("sft", {"keep_best": True}, True),
+        ("sft", {"dtype": "bfloat16"}, True),
+        ("sft", {"lora": {"rank": 4}}, True),
+        ("sft", {"lora": {"rank": 4, "modules_to_save": ["embed"]}}, False),
+        ("qlora", {}, True),
+        ("dpo", {}, True),
+        ("grpo", {}, True),
+    ],
+)
+def test_the_base_model_gives_the_same_probes_after_the_training(method, options, is_late, small, tmp_path):
+    module, kind, config = METHODS[method]
+    early, late = collect_evidence(None, module, config | CONSTANT | options, tmp_path, small[kind])
+    assert early["evidence"].first.general != early["evidence"].final.general
+    assert late == early | {"is_late": is_late}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "layout", [{"sharding": "parameters"}, {"sharding": "optimizer"}, {"pp": 2}, {"tp": 2}]
+)
+def test_two_ranks_give_the_same_probes_after_the_training(layout, noise, tmp_path):
+    config = CONSTANT | {"parallel": layout}
+    mesh = ParallelConfig(**layout).mesh(2)
+    early, late = succeeded(pool(2).run(collect_evidence, "sft", config, tmp_path, noise, mesh=mesh))[0]
+    assert late == early | {"is_late": True}
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("options", [{}, {"lora": {"rank": 4}}], ids=["full", "lora"])
+def test_the_cpu_decoder_gives_the_same_answers_and_changes_no_weight(options, noise, tmp_path, monkeypatch):
+    config = CONSTANT | options | {"num_steps": 2, "check_general_ability": False}
+    with mock.patch.object(CpuDecoder, "states", autospec=True, side_effect=CpuDecoder.states) as states:
+        plain = opened(run_job("sft", config, tmp_path / "plain", **noise))
+        assert not states.called
+        monkeypatch.setattr(probes, "_MIN_DECODER_PARAMETERS", 0)
+        fast = opened(run_job("sft", config, tmp_path / "fast", **noise))
+        assert states.called
+    assert fast.state.extra["tuning"]["examples"] == plain.state.extra["tuning"]["examples"] != []
+    torch.testing.assert_close(fast.tensors(), plain.tensors(), rtol=0, atol=0)
 
 
 def test_rows_learned_by_heart_are_called_overfitting(noise, tmp_path):

@@ -65,6 +65,12 @@ def test_a_recipe_gets_the_kernels_of_its_options_in_its_order():
         assert found.index(first) < found.index(second)
 
 
+@pytest.mark.parametrize("name", ["sft", "dpo"])
+def test_a_tuning_needs_the_decoder_for_its_verdict(name):
+    jobs = recipes.load_recipe(name, need_inputs=False).jobs
+    assert ahead.GENERATING in list_kernel_needs(job for job in jobs if job.name == name)
+
+
 @pytest.mark.not_quick
 def test_only_jobs_on_a_cpu_need_the_kernels_of_models():
     jobs = recipes.load_recipe("quickstart", need_inputs=False).jobs

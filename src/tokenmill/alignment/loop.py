@@ -162,25 +162,25 @@ class Offline:
         self.scores = Scores(values=values, metric=metric, weights=weights, questions=number_questions(batch))
         return metrics | {"examples": len(batch)}
 
-    def probe(self) -> Probes:
+    def probe(self, model: ExampleModel) -> Probes:
         """As ``Assessed.probe``."""
-        if self._model.role.head != "tokens":
+        if model.role.head != "tokens":
             return Probes()
         batch = self._heldout.spread(self._config.heldout_examples)
         found = Probes()
         if self._heldout.kind == "conversations" and (swapped := probes.swap_questions(batch)):
-            scores = probes.score_likelihood(self._model, swapped)
+            scores = probes.score_likelihood(model, swapped)
             found = Probes(swapped=replace(scores, questions=number_questions(batch)))
         questions = probes.choose_questions(batch, self._config.num_shown_answers)
         if not questions:
             return found
-        if obstacle := probes.find_sampling_obstacle(self._session, self._model, len(questions)):
+        if obstacle := probes.find_sampling_obstacle(self._session, model, len(questions)):
             return replace(found, remark=f"No answers are shown, since {obstacle}.")
         try:
             system_prompt = self._heldout.origin.get("system_prompt", "")
-            answers = probes.answer_questions(self._model, questions, self._session.tokenizer, system_prompt)
+            answers = probes.answer_questions(model, questions, self._session.tokenizer, system_prompt)
         except Exception as error:  # a model may learn, and yet not generate; that must not cost the result
-            layout = self._model.layout
+            layout = model.layout
             is_divided = layout.model.size > 1 or self._session.options.parallel.sharding == "parameters"
             if is_divided and layout.everyone.size > 1 and not isinstance(error, ConfigError):
                 raise  # other ranks may wait for this one

@@ -15,6 +15,7 @@ _SECTIONS = {
         ("generation", "batch_generation", "server", "sampler", "reinforcement", "pairs", "comparison"),
         "generating-on-cpu",
     ),
+    **dict.fromkeys(("sft", "dpo"), "generating-on-cpu"),  # for the answers in the verdict
     **dict.fromkeys(("evaluation", "checkpoint_evaluation"), "scoring-on-one-core"),
 }
 """The section of ``native/signatures.txt`` for the roles that run a model."""

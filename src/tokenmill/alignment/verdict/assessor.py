@@ -1,13 +1,15 @@
 """The course of a training on its held-out rows: the best step, when to stop, and the verdict's evidence."""
 
+import contextlib
 import math
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Protocol, runtime_checkable
 
 from tokenmill.alignment.configs import TuningConfig
 from tokenmill.alignment.examples import Examples
+from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.session import Session
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.verdict import best
@@ -15,6 +17,7 @@ from tokenmill.alignment.verdict.probes import list_general_examples, score_like
 from tokenmill.alignment.verdict.scores import LOWER_IS_BETTER, Scores
 from tokenmill.alignment.verdict.wording import Probes, TuningEvidence
 from tokenmill.errors import ConfigError
+from tokenmill.kernels.cpu.memory import release_freed_memory
 
 __all__: list[str] = []
 
@@ -47,7 +50,7 @@ class Assessed(Protocol):
     subject: Subject
     scores: Scores | None
 
-    def probe(self) -> Probes:
+    def probe(self, model: ExampleModel, /) -> Probes:
         """Measure what only the first and the final model are asked, other than the general texts."""
 
 
@@ -72,6 +75,7 @@ class Assessor:
         self._config = method.subject.config
         self._measurements: dict[int, Scores] = {}
         self._first: Probes | None = None
+        self._is_first_postponed = False
         self._best_step = 0
         self._num_since_best = 0
         self._saved_best_steps: list[int] = []
@@ -100,7 +104,8 @@ class Assessor:
         """Take over the method's last evaluation, while the model still has the weights of that one."""
         scores = self._session.on_first(lambda: self._method.scores)
         if step == 0:
-            self._first = self._probe(scores)
+            self._is_first_postponed = self._can_postpone_probes()
+            self._first = None if self._is_first_postponed else self._probe(self._updater.model, scores)
         if scores is None:
             return
         if step and (not self._best_step or scores.rank() < self._measurements[self._best_step].rank()):
@@ -119,6 +124,9 @@ class Assessor:
         result_step = self._best_step if self._config.keep_best else last_step
         if result_step != last_step:
             best.load_best(self._session.task, self._updater, result_step)
+        if self._is_first_postponed:
+            with self._open_base_model() as base:
+                self._first = self._probe(base, self._measurements.get(0))
         return TuningEvidence(
             job=self._session.task.job.name,
             measurements=self._measurements,
@@ -128,17 +136,50 @@ class Assessor:
             num_steps=self._num_steps,
             has_training_improved=self._has_training_improved(records),
             first=self._first,
-            final=self._probe(self._measurements.get(result_step)),
+            final=self._probe(self._updater.model, self._measurements.get(result_step)),
             num_train_rows=len(self._method.subject.train),
             num_heldout_rows=len(self._method.subject.heldout),
             has_eval_data=self._method.subject.heldout.origin.get("has_eval_data", False),
         )
 
-    def _probe(self, scores: Scores | None) -> Probes:
+    def _can_postpone_probes(self) -> bool:
+        """Return whether the base model is probed after the training, so that the first step comes sooner.
+
+        A GPU probes quickly, and a custom job may have changed the weights that it has loaded.
+        """
         config, model = self._config, self._updater.model
+        has_probes = config.heldout_examples and model.role.head == "tokens"
+        if not has_probes or model.device.type != "cpu" or not self._session.task.job.kind.is_built_in:
+            return False
+        if model.role.lora:
+            return not model.role.lora.modules_to_save
+        # A mere shard of the gradients would not make room for the whole base model.
+        return self._session.options.parallel.sharding != "gradients"
+
+    @contextlib.contextmanager
+    def _open_base_model(self) -> Iterator[ExampleModel]:
+        """Yield the model as it was before the training; a copy takes the memory of the gradients."""
+        model = self._updater.model
+        if model.role.lora:
+            with model.without_adapters():
+                yield model
+            return
+        model.finish_update()
+        for buckets in model.buckets:
+            buckets.release()
+        release_freed_memory()
+        role = replace(model.role, learns=False)
+        base = ExampleModel(model.source, self._session.world, self._session.options, role)
+        yield base
+        base.offload()
+        for buckets in model.buckets:
+            buckets.start_step()  # ranks exchange weights through that memory
+
+    def _probe(self, model: ExampleModel, scores: Scores | None) -> Probes:
+        config = self._config
         if not config.heldout_examples:
             return Probes()
-        probes = self._method.probe()
+        probes = self._method.probe(model)
         if scores is not None and scores.answers:
             probes = replace(probes, answers=scores.answers)
         if not config.check_general_ability or model.role.head != "tokens":
@@ -173,6 +214,7 @@ class Assessor:
         return {
             "measurements": {str(step): asdict(each) for step, each in self._measurements.items()},
             "first": self._first and asdict(self._first),
+            "is_first_postponed": self._is_first_postponed,
             "best_step": self._best_step,
             "num_since_best": self._num_since_best,
             "saved_best_steps": self._saved_best_steps,
@@ -184,6 +226,7 @@ class Assessor:
         if first := state["first"]:
             scores = {name: first[name] and Scores(**first[name]) for name in ("general", "swapped")}
             self._first = Probes(**first | scores)
+        self._is_first_postponed = state.get("is_first_postponed", False)
         self._best_step = state["best_step"]
         self._num_since_best = state["num_since_best"]
         self._saved_best_steps = state["saved_best_steps"]
