@@ -162,8 +162,9 @@ class Offline:
         self.scores = Scores(values=values, metric=metric, weights=weights, questions=number_questions(batch))
         return metrics | {"examples": len(batch)}
 
-    def probe(self, model: ExampleModel) -> Probes:
+    def probe(self, model: ExampleModel | None = None) -> Probes:
         """As ``Assessed.probe``."""
+        model = model or self._model
         if model.role.head != "tokens":
             return Probes()
         batch = self._heldout.spread(self._config.heldout_examples)

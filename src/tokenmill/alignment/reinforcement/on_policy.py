@@ -207,7 +207,7 @@ class OnPolicy:
             for each in samples_of(examples, self._session.tokenizer)
         ]
 
-    def probe(self, _model: ExampleModel) -> Probes:
+    def probe(self, _model: ExampleModel | None = None) -> Probes:
         """As ``Assessed.probe``; the answers are those of ``evaluate``."""
         if self.subject.can_measure:
             return Probes()

@@ -50,8 +50,11 @@ class Assessed(Protocol):
     subject: Subject
     scores: Scores | None
 
-    def probe(self, model: ExampleModel, /) -> Probes:
-        """Measure what only the first and the final model are asked, other than the general texts."""
+    def probe(self, model: ExampleModel | None = None, /) -> Probes:
+        """Measure what only the first and the final model are asked, other than the general texts.
+
+        Only built-in jobs pass a ``model``, which then takes the place of the one that learns.
+        """
 
 
 class Assessor:
@@ -179,7 +182,7 @@ class Assessor:
         config = self._config
         if not config.heldout_examples:
             return Probes()
-        probes = self._method.probe(model)
+        probes = self._method.probe() if model is self._updater.model else self._method.probe(model)
         if scores is not None and scores.answers:
             probes = replace(probes, answers=scores.answers)
         if not config.check_general_ability or model.role.head != "tokens":
