@@ -106,7 +106,7 @@ def _is_tested(newest: tuple[int, int]) -> bool:
     if numba.version_info.short <= newest:
         return True
     logging.getLogger("tokenmill.native").warning(
-        "warning: kernels compile slowly with Numba %s, which is newer than tokenmill knows; to avoid that: %s",
+        "warning: kernels compile slowly with the untested Numba %s; to avoid that: %s",
         numba.__version__,
         install_hint("numba=={}.{}.*".format(*newest)),
     )
