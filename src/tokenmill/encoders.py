@@ -334,6 +334,8 @@ def _load(folder: Path, where: str, new_head: bool) -> tuple[Any, Any]:
         )
     if len(tokenizer) <= len(tokenizer.all_special_ids):  # transformers makes an empty one without files
         raise InputError("the model has no tokenizer", where=where, fix="copy its tokenizer.json there")
+    for value in (*model.parameters(), *model.buffers()):
+        value.data = value.data.clone()  # transformers maps them from files, which may be overwritten
     return tokenizer, model
 
 

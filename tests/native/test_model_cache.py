@@ -42,7 +42,7 @@ def written(*key):
 def test_arrays_are_aligned_private_and_outlive_their_file(monkeypatch, is_local):
     monkeypatch.setattr("tokenmill.system.is_local_disk", lambda _: is_local)
     values, arrays = written().read()
-    assert entry()._path.stat().st_mode & 0o077 == 0
+    assert entry()._path.stat().st_mode & 0o777 == 0o400
     entry()._path.unlink()
     assert (values, arrays["data"].tobytes(), arrays["data"].ctypes.data % 64) == ([1], DATA.tobytes(), 0)
 
@@ -52,6 +52,7 @@ def test_a_damaged_or_foreign_file_is_made_again():
     good = path.read_bytes()
     flipped = [good[:at] + bytes([good[at] ^ 128]) + good[at + 1 :] for at in (0, 5000, 10_000, -30, -5, -2)]
     for bad in (b"", good[:-1], good[64:], bytes(len(good)), written(1)._path.read_bytes(), *flipped):
+        path.unlink()
         path.write_bytes(bad)
         assert entry().read() is None
         assert written().read()

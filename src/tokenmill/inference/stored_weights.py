@@ -143,8 +143,7 @@ def fill_keeping_bfloat16(model: Transformer, tensors: Iterable[tuple[str, Tenso
     plain = []
     for name, weight in tensors:
         if name in matrices and weight.dtype == torch.bfloat16:
-            # A copy is aligned, and stays valid if the file is overwritten under a running server.
-            _set_matrix(model, name, weight.clone(memory_format=torch.contiguous_format))
+            _set_matrix(model, name, weight)
         else:
             plain.append((name, weight.float() if weight.is_floating_point() else weight))
     return _fill_rest(model, plain)

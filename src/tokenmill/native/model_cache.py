@@ -217,8 +217,9 @@ def _claim(partial: Path) -> BinaryIO:
     for path, status in _list_files(partial.parent, "*.partial"):
         if time.time() - status.st_mtime > _CLAIM_SECONDS:
             path.unlink(missing_ok=True)
-    # Only the user may read it, since the model may be private.
-    return os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb")
+    # Only the user may read it, since the model may be private. Nobody may write it, since a process that
+    # has mapped a file is killed by SIGBUS if that file is truncated.
+    return os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o400), "wb")
 
 
 def _reserve(file: BinaryIO, num_bytes: int) -> None:

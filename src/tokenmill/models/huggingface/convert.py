@@ -154,14 +154,17 @@ class HfModel:
     def tensors(self) -> Iterator[tuple[str, Tensor]]:
         """Name -> weight in the dtype of the file, one after another.
 
+        Each is a copy, so a model stays the same if its files are overwritten while it runs.
+
         Raises:
             FormatError: tensors are missing or unexpected, or have the wrong shape.
         """
         for name, views in self.views():
-            yield name, join_views(views)
+            value = join_views(views)
+            yield name, value.clone() if value is views[0].values else value
 
     def views(self) -> Iterator[tuple[str, list[StoredView]]]:
-        """As ``tensors``, without the copies that transpose a weight or stack its experts."""
+        """As ``tensors``, without a copy; a model must not keep them, since they change with the files."""
         if self.config.transformers is not None:
             for name, value in read_tensors(self.config, self._weights, self.folder_url):
                 yield name, [StoredView(value, None, self.files.locate(value))]
