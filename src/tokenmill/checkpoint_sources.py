@@ -85,8 +85,8 @@ class SourceReader:
                 where=path,
                 expected="the file as it was imported, on every node",
                 got=error.strerror or "",
-                fix="put it back or download it again, then resume; "
-                "or give its new path with another --run-dir",
+                fix="put it back or download it again; "
+                "or give the model's new path, to this command or a new run",
             ) from error
         if (stamp != trusted or not trusts_times) and storage.sha256_of(path) != self.digests[url]:
             raise _changed_error(path)
@@ -122,5 +122,5 @@ def _changed_error(where: str) -> IdentityError:
         where=where,
         expected="the file as it was imported",
         got="one that was written since",
-        fix="put the earlier file back, then resume; for the new model, begin again with another --run-dir",
+        fix="put the earlier file back; or give the new model's path, to this command or a new run",
     )

@@ -214,3 +214,4 @@ def test_a_long_export_shows_its_progress(made, tmp_path, monkeypatch, name):
     monkeypatch.setattr("tokenmill.telemetry.STATUS_SECONDS", 0.0)
     printed = invoke("export", made / "full", tmp_path / name)
     assert re.search(r"[1-9][\d,]* of [\d,]+ parameters exported, .* left", printed)
+    assert re.findall(r"(\w+) [\d,]+ parameters exported", printed)[-1] == "all"

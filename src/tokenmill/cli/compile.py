@@ -10,6 +10,7 @@ from tokenmill.api.options import print_warning
 from tokenmill.cli.command import Output, app, command
 from tokenmill.errors import ConfigError, StorageError
 from tokenmill.executors.kernel_needs import list_kernel_needs
+from tokenmill.html import units
 from tokenmill.native import ahead, optional
 from tokenmill.native.cache import own_folders
 from tokenmill.native.compiling import on_first_compile
@@ -25,16 +26,17 @@ def compile_recipes(
         list[str] | None,
         typer.Argument(
             metavar="[RECIPE]...",
-            help="Recipes, or the commands generate, chat and serve. Default: all of them.",
+            help="Recipes, or the commands generate, chat, serve and evaluate. Default: all of them.",
         ),
     ] = None,
     *,
     output: Output,
 ) -> None:
-    """Compile the CPU kernels now, so that the first run on a machine or in an image does not wait.
+    """Compile the CPU kernels now, so that the first run on a machine or in an image waits less.
 
     The kernels are for this kind of processor. Another kind compiles its own at their first use, so run the
-    command once on each kind of node.
+    command once on each kind of node. Each model still compiles code of its own for a few seconds at its
+    first start.
     """
     needs = [_list_needs(name) for name in names] if names else list(ahead.sections())
     lines = ahead.signatures(ahead.name_sections(needs))
@@ -47,12 +49,16 @@ def compile_recipes(
     for kernel, types in found.values():
         _check_stored(kernel, types)
     if len(found) < len(lines):
-        print_warning(f"{len(lines) - len(found)} kernels are left out, since their packages are missing")
+        print_warning(
+            f"{units.counted(len(lines) - len(found), 'kernel')} left out, since packages are missing"
+        )
     processor = numba.config.CPU_NAME or optional("llvmlite.binding", "compiling kernels").get_host_cpu_name()
     folder = str(own_folders().writable[0])
-    text = f"{len(found)} kernels are ready for the processor {processor}"
+    text = f"{units.counted(len(found), 'kernel')} ready for the processor {processor}"
     if count:
-        text += f"; {count} are new in {folder}"
+        text += f"; {count} new in {folder}"
+    if not names or {*names} & {*_MODEL_COMMANDS, "evaluate"}:
+        text += "\neach model still compiles code of its own for a few seconds at its first start"
     result = {"num_kernels": len(found), "num_compiled": count, "processor": processor, "folder": folder}
     output.show(result, lambda: print(text))
 

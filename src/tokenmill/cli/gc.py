@@ -163,9 +163,9 @@ def _show_with_caches(
         elif use.num_bytes:
             lines.append(f"cached {what} take {use.describe()}; to free that: tokenmill gc --cache")
     caches = {} if output.quiet else disk.measure_caches()
-    lines += [
-        f"cache, with downloads that gc leaves alone: {use.describe()} in {at}" for at, use in caches.items()
-    ]
+    lines += [f"cache in total: {use.describe()} in {at}" for at, use in caches.items()]
+    if caches:
+        lines.append("a total includes what --cache frees there, and downloads, which gc leaves alone")
 
     def print_all() -> None:
         print_runs()

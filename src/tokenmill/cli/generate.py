@@ -187,7 +187,8 @@ def _print_accepted(batcher: "Batcher", options: ModelLoadOptions) -> None:
     """Print the draft's accepted tokens per step, if there is a draft."""
     if options.draft and batcher.num_steps:
         accepted = batcher.num_guessed / batcher.num_steps
-        print(f"draft: {accepted:.2f} accepted tokens a step, {1 + accepted:.2f} in all", file=sys.stderr)
+        text = f"draft: {accepted:.2f} accepted tokens a step, so a step gives {1 + accepted:.2f} tokens"
+        print(text, file=sys.stderr)
 
 
 def _build_chat(prompt: str | Conversation, system: str) -> Conversation:

@@ -4,6 +4,7 @@ from typing import Annotated
 
 import typer
 
+from tokenmill.api.options import print_warning
 from tokenmill.api.passes.commands import verify_run
 from tokenmill.api.passes.runner import PassOptions, PassPlace
 from tokenmill.api.placement import PlacementOptions
@@ -51,6 +52,10 @@ def verify(
             "unreadable files may be intact, so --repair leaves them: check permissions and storage. "
             "To have one made again, remove it and repair"
         )
+    if problems := value["source_problems"]:
+        found += f", {units.counted(len(problems), 'imported file')} unusable outside the run"
+        fix = "put each back as it was to use the imported model again; --repair cannot restore it"
+        print_warning("\n".join([*(f"warning: {problem}" for problem in problems), fix]))
     messages.append(
         f"{units.counted(value['num_files'], 'file')}, {units.size(value['num_bytes'])}, {found}{released}"
     )

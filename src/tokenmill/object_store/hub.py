@@ -258,7 +258,7 @@ class HubStore:
         elif refusal.status in (401, 404):  # the Hub does not reveal private repositories
             what, fix = f"no such {kind}, or a private one", f"check {page}; for a private one {_LOGIN}"
         else:
-            what, fix = "the Hub refuses a request", f"check that the token may read {page}; {again}"
+            what, fix = "the request is refused", f"check that the token may read {page}; {again}"
         got = f"{refusal.status} {message or refusal.reason}"
         tag: ErrorTag = "no_such_revision" if code == "RevisionNotFound" else ""
         return InputError(what, where=refusal.url, got=got, fix=fix, tag=tag)

@@ -12,12 +12,15 @@ import safetensors
 import torch
 
 from tokenmill import checkpoint, storage
+from tokenmill.api.passes.imported_files import list_source_problems
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.checkpoint_sources import STAMPS_NAME
 from tokenmill.errors import IdentityError, InputError
+from tokenmill.executors.control.driver import run_recipe
 from tokenmill.models.huggingface.convert import HfModel, hf_files
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
-from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Task
+from tokenmill.run_folder.jobs.job import Job, Piece, Recipe, Shard, Sharding, Task
 from tokenmill.tokens.tokenizer import train
 from tokenmill.training.checkpointing import importing
 from tokenmill.training.checkpointing.pretrained import ModelImportConfig, run_import
@@ -92,6 +95,18 @@ def test_a_changed_source_is_refused_by_old_and_new_readers_until_it_is_put_back
     source.write_bytes(original)
     assert torch.equal(read(folder)["embed.weight"], before)
     assert (imported(source, "again") / "index.json").read_bytes() == (folder / "index.json").read_bytes()
+
+
+def test_verify_names_a_changed_or_missing_source(source, tmp_path):
+    entry, whole = f"{run_import.__module__}.run_import", Sharding(mode="whole")
+    job = Job(name="job", entry=entry, config={"in_place": True}, inputs={"model": "model"}, sharding=whole)
+    run = str(tmp_path / "run")
+    run_recipe(Recipe(name="a", inputs={"model": (str(source.parent),)}, jobs=(job,)), run, LocalExecutor())
+    assert not list_source_problems(run)
+    for change, words in ((overwrite, "has changed"), (Path.unlink, "is missing")):
+        change(source)
+        [problem] = list_source_problems(run)
+        assert problem.endswith(f"{words}: {source}")
 
 
 def test_a_change_during_the_import_is_refused(source, monkeypatch):

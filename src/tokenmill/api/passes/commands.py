@@ -14,6 +14,7 @@ from tokenmill.api.arguments import (
     check_keywords,
 )
 from tokenmill.api.options import output_of_function
+from tokenmill.api.passes.imported_files import list_source_problems
 from tokenmill.api.passes.runner import PassOptions, PassPlace
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.api.removal.entries import RemovalEntries
@@ -71,11 +72,12 @@ def verify_run(place: PassPlace, job: str, *, repair: bool) -> dict[str, Any]:
     on_progress = verify_progress(silent=place.output.quiet or place.output.json)
     with place.open("verify", job) as runner:
         result = verify.verify(run_dir, job, on_progress, runner)
+    problems = list_source_problems(run_dir, job)
     withdrawn: list[str] = []
     if repair and not all(damage.is_unreadable for damage in result.damages):
         withdrawn = verify.repair(run_dir, result.damages, place.make_idle_executor())
         withdrawn.append(f"`tokenmill resume {shlex.quote(run_dir)}` makes it again")
-    return {"run": run_dir, **asdict(result), "withdrawn": withdrawn}
+    return {"run": run_dir, **asdict(result), "withdrawn": withdrawn, "source_problems": problems}
 
 
 def summarize_training(

@@ -131,6 +131,8 @@ def export_model(
             storage.write_atomic(storage.join(folder, name), content)
             names.append(name)
         done = ExportedModel(names=tuple(names), dtype=dtype)
+    if meter is not None:
+        meter.finish(f"all {sizes.num_parameters:,} parameters exported")
     if config.dtype == "auto":
         done = replace(done, note=_FLOAT32_NOTE.format(option=option) if dtype == "float32" else "")
     else:
