@@ -275,7 +275,7 @@ def test_doubtful_uses_of_a_template_are_logged(
     template = "{{ messages[0].content }}<think>"
     files = {"tokenizer_config.json": json.dumps({"chat_template": template}).encode()}
     chat = Tokenizer(load_tokenizer(trained_model.tokenizer).data, files=files)
-    monkeypatch.setattr("tokenmill.evaluation.backend.load_tokenizer", lambda _: chat)
+    monkeypatch.setattr("tokenmill.evaluation.backend.load_tokenizer", lambda _, **__: chat)
     row = {"id": "1", "task": "t", "query": "the", "choices": [" cat", " dog"], "gold": 0}
     task, logged = task_of(trained_model, tmp_path, row), list[str]()
     monkeypatch.setattr(task.log, "warning", lambda text, *values: logged.append(text % values))

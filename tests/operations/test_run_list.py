@@ -90,4 +90,5 @@ def test_an_evaluation_reports_from_its_first_answer_on(tmp_path, trained_model,
     }
     inputs["items"] = str(tmp_path / "items.jsonl")
     run_job(tmp_path, job_spec("tokenmill.evaluation.runner.run", {name: name for name in inputs}), **inputs)
-    assert reported[:2] == [("1 of 4 answered, now quiz", 0.25), ("2 of 4 answered, now quiz", 0.5)]
+    assert reported[:2] == [("loading the model", None), ("evaluating", None)]
+    assert reported[2:4] == [("1 of 4 answered, now quiz", 0.25), ("2 of 4 answered, now quiz", 0.5)]
