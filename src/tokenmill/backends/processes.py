@@ -15,11 +15,12 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from multiprocessing.process import BaseProcess
 
 from tokenmill import storage
-from tokenmill.backends.pool.fork_server import ForkedProcess, ForkServers
+from tokenmill.backends.pool.fork_server import ForkedProcess, ForkServers, starting_ahead
 from tokenmill.backends.pool.preload import choose_family, exit_task
 from tokenmill.backends.pool.workers import WorkerPool, locate_output
 from tokenmill.backends.stopping import record_killed, wait_for_stop
@@ -256,9 +257,16 @@ def _choose_defaults(job: Job) -> dict[str, str]:
     """
     has_threads = job.resources.threads or job.config.get("num_threads", 1) != 1
     is_of_models = choose_family(job, has_gpus=bool(job.resources.gpus)) == "models"
-    if (has_threads or is_of_models) and not variable("OMP_WAIT_POLICY"):
-        return {"GOMP_SPINCOUNT": str(_SPIN_COUNT)}
-    return {}
+    return _limit_spinning() if has_threads or is_of_models else {}
+
+
+def _limit_spinning() -> dict[str, str]:
+    return {} if variable("OMP_WAIT_POLICY") else {"GOMP_SPINCOUNT": str(_SPIN_COUNT)}
+
+
+def importing_torch_ahead() -> AbstractContextManager[None]:
+    """Import torch for the tasks of a run while the block still plans that run."""
+    return starting_ahead(_limit_spinning())
 
 
 def _interrupt(processes: Sequence[TaskProcess]) -> None:

@@ -1,6 +1,7 @@
 """``tokenmill run``."""
 
 import sys
+from contextlib import nullcontext
 from dataclasses import dataclass
 
 import typer
@@ -11,6 +12,7 @@ from tokenmill.api.driving import RunMode, load_run, start_run
 from tokenmill.api.flags import print_flag_values
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.placement import PlacementOptions
+from tokenmill.backends.processes import ProcessesExecutor, importing_torch_ahead
 from tokenmill.backends.torchrun import serve_if_rank
 from tokenmill.cli.command import (
     Output,
@@ -20,7 +22,8 @@ from tokenmill.cli.command import (
     SweepOption,
 )
 from tokenmill.cli.recipe_flags import current_line, read_flag_overrides, recipe_command
-from tokenmill.config import parse_overrides
+from tokenmill.config import load_yaml, parse_overrides
+from tokenmill.recipes.keys.outline import read_mapping
 from tokenmill.run_folder.files.paths import is_run
 
 __all__: list[str] = []
@@ -49,29 +52,39 @@ def run(
     `tokenmill run RECIPE --help` lists the flags of a recipe, and those of sbatch, such as --nodes and
     --time.
     """
-    later = [*parse_overrides(overrides), *recipes.overrides_of_options(manner.sweep or ())]
-    of_flags = read_flag_overrides(recipe, placement, later, is_plan=manner.dry_run)
-    overrides = [*of_flags, *later]
-    line = current_line()
-    folder = line.choose_run_dir(recipe, run_dir)
-    if not manner.dry_run:
-        serve_torchrun_rank(placement, folder)
-    loaded = load_run(recipe, folder, overrides, manner, output)
-    if run_dir is None:
-        is_begun = is_run(folder)
-        refuse_other_inputs(loaded.recipe, folder)
-        if not (output.quiet or output.json):
-            print(f"run folder: {folder}{', which is continued' if is_begun else ''}", file=sys.stderr)
-    line.check_output(loaded.recipe, folder, is_detached=manner.detach or manner.controller != "process")
-    if manner.dry_run:
-        print_flag_values(of_flags, output)
-    start_run(loaded, manner, placement, telling, output)
+    runs_here = placement.executor_name == ProcessesExecutor.name and not manner.dry_run
+    with importing_torch_ahead() if runs_here and _reads_given_model(recipe) else nullcontext():
+        later = [*parse_overrides(overrides), *recipes.overrides_of_options(manner.sweep or ())]
+        of_flags = read_flag_overrides(recipe, placement, later, is_plan=manner.dry_run)
+        overrides = [*of_flags, *later]
+        line = current_line()
+        folder = line.choose_run_dir(recipe, run_dir)
+        if not manner.dry_run:
+            serve_torchrun_rank(placement, folder)
+        loaded = load_run(recipe, folder, overrides, manner, output)
+        if run_dir is None:
+            is_begun = is_run(folder)
+            refuse_other_inputs(loaded.recipe, folder)
+            if not (output.quiet or output.json):
+                print(f"run folder: {folder}{', which is continued' if is_begun else ''}", file=sys.stderr)
+        line.check_output(loaded.recipe, folder, is_detached=manner.detach or manner.controller != "process")
+        if manner.dry_run:
+            print_flag_values(of_flags, output)
+        start_run(loaded, manner, placement, telling, output)
     if line.output_file and not manner.dry_run:
         from tokenmill.api.output_file import write_output_file  # deferred: it imports all readers
 
         count = write_output_file(folder, line.output_file)
         if not output.quiet:
             print(f"documents in {line.output_file}: {count:,}", file=sys.stderr)
+
+
+def _reads_given_model(recipe: str) -> bool:
+    """Return whether a job's checkpoint is an input of the recipe, without importing any job's code."""
+    values = load_yaml(recipes.find_recipe(recipe)).mapping
+    jobs = read_mapping(values, "jobs")
+    sources = (read_mapping(read_mapping(jobs, name), "inputs").get("checkpoint") for name in jobs)
+    return any(str(source) in read_mapping(values, "inputs") for source in sources)
 
 
 def serve_torchrun_rank(placement: PlacementOptions, run_dir: str) -> None:

@@ -5,12 +5,13 @@ import json
 import multiprocessing
 import os
 import subprocess
+import sys
 from types import SimpleNamespace
 
 import pytest
 
 from tokenmill import system
-from tokenmill.backends.pool import fork_server
+from tokenmill.backends.pool import fork_server, preload
 from tokenmill.backends.pool.preload import choose_family
 from tokenmill.backends.processes import ProcessesExecutor
 from tokenmill.child_python import python_command
@@ -49,6 +50,33 @@ def test_tasks_are_spawned_if_the_server_has_a_thread(tmp_path, monkeypatch):
     (tmp_path / "sitecustomize.py").write_text(start)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     assert {each["parent"] for each in run_two_jobs(tmp_path, ProcessesExecutor(1))} == {os.getpid()}
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("obstacle", ["", "variable", "secret"])
+def test_a_server_that_was_started_ahead_serves_only_a_run_that_it_fits(tmp_path, monkeypatch, obstacle):
+    monkeypatch.setattr(fork_server, "choose_family", lambda job, has_gpus: "models")
+    with fork_server.starting_ahead({}):
+        [ahead] = fork_server._started_ahead.values()
+        if obstacle == "variable":
+            monkeypatch.setenv("OF_THIS_RUN", "set later")
+        if obstacle == "secret":
+            monkeypatch.setattr(
+                fork_server, "secrets", SimpleNamespace(files_of_job=lambda _: {"KEY": "file"})
+            )
+        a, b = run_two_jobs(tmp_path, ProcessesExecutor(1))
+    assert a["parent"] == b["parent"]
+    assert (a["parent"] == ahead.pid) == (not obstacle)
+    assert not ahead.is_alive()
+
+
+def test_an_evaluation_ends_at_once_unless_it_has_imported_custom_code(monkeypatch):
+    job = Job(name="evaluate", entry="tokenmill.evaluation.runner.run")
+    assert job.kind.is_built_in_for("evaluation")
+    monkeypatch.setattr(preload, "_inherited_modules", set(sys.modules))
+    assert preload._is_plain_evaluation(job)
+    monkeypatch.setitem(sys.modules, "my_grader", SimpleNamespace())
+    assert not preload._is_plain_evaluation(job)
 
 
 def test_later_jobs_are_preloaded_only_after_all_forks_of_a_launch(monkeypatch):

@@ -19,12 +19,13 @@ from multiprocessing.process import BaseProcess
 from typing import Any
 
 from tokenmill import storage, system
-from tokenmill.backends.pool.preload import choose_family, find_fork_hazard, fork, preload
+from tokenmill.backends.pool.preload import choose_family, find_fork_hazard, fork, preload, preload_torch
 from tokenmill.environment import set_defaults, variables
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.main_module import names_in_main, start_process
 from tokenmill.executors.worker import load_secrets
 from tokenmill.native.folders import use_node_caches
+from tokenmill.run_folder import secrets
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.ledger import JobFolder
@@ -85,6 +86,8 @@ class ForkedProcess:
 class ForkServer:
     """The driver's side of one server, which has the secrets of a job's run and some default variables.
 
+    Without a job it imports torch, and then waits for ``assign``.
+
     Attributes:
         is_safe: whether it may fork; an import may have ended that.
         close: ends the server; it is also called when this object or the program ends.
@@ -107,6 +110,11 @@ class ForkServer:
     def is_alive(self) -> bool:
         """Return whether the server runs."""
         return self._process.is_alive()
+
+    def assign(self, job_url: str) -> None:
+        """Give its first job to a server that was started without one."""
+        with contextlib.suppress(OSError):  # the next request finds it dead
+            self._connection.send(job_url)
 
     def preload(self, job_url: str, *, has_gpus: bool) -> None:
         """Import the code of a job."""
@@ -147,6 +155,38 @@ def _end(connection: Connection, process: BaseProcess) -> None:
     process.join()
 
 
+_started_ahead: dict[object, ForkServer] = {}
+
+
+@contextlib.contextmanager
+def starting_ahead(defaults: Mapping[str, str]) -> Iterator[None]:
+    """Let a server for models import torch while the block plans a run. It ends unless a job takes it."""
+    key = _describe_server("models", defaults)
+    if system.CAN_FORK:
+        system.allow_usual_open_files()  # tasks inherit the limit
+        _started_ahead[key] = ForkServer("", defaults)
+    try:
+        yield
+    finally:
+        if unused := _started_ahead.pop(key, None):
+            unused.close()
+
+
+def _describe_server(family: str, defaults: Mapping[str, str]) -> object:
+    """Return all that a server started now would differ in from another one of the same run."""
+    return family, frozenset({**defaults, **variables()}.items()), os.getcwd(), *sys.path
+
+
+def _start_server(job_url: str, family: str, defaults: Mapping[str, str]) -> ForkServer:
+    if server := _started_ahead.pop(_describe_server(family, defaults), None):
+        # A library may read a secret while it is imported.
+        if server.is_alive() and not secrets.files_of_job(job_url):
+            server.assign(job_url)
+            return server
+        server.close()
+    return ForkServer(job_url, defaults)
+
+
 class ForkServers:
     """The servers of one executor."""
 
@@ -159,11 +199,11 @@ class ForkServers:
         # Each task runs a script that its job names, so that they share none of its files or generators.
         if not system.CAN_FORK or any(names_in_main([job.entry, job.config])):
             return None
-        environment = frozenset({**defaults, **variables()}.items())
-        key = (choose_family(job, has_gpus=has_gpus), folder.run_url, environment, os.getcwd(), *sys.path)
+        family = choose_family(job, has_gpus=has_gpus)
+        key = (folder.run_url, _describe_server(family, defaults))
         server = self._servers.get(key)
         if server is None or (server.is_safe and not server.is_alive()):
-            server = self._servers[key] = ForkServer(folder.url, defaults)
+            server = self._servers[key] = _start_server(folder.url, family, defaults)
         server.preload(folder.url, has_gpus=has_gpus)
         return server if server.is_safe else None
 
@@ -182,9 +222,13 @@ def _serve(connection: Connection, driver: int, job_url: str, defaults: Mapping[
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_BLOCK, _TASK_SIGNALS)
     set_defaults(defaults)
-    with contextlib.suppress(TokenmillError):  # each task reports it
-        load_secrets(job_url)
+    if job_url:
+        with contextlib.suppress(TokenmillError):  # each task reports it
+            load_secrets(job_url)
     use_node_caches()
+    job_url = job_url or _wait_for_job(connection, driver)
+    if not job_url:
+        return
     try:
         _answer(connection, driver, _list_later_jobs(job_url))
         return
@@ -193,6 +237,16 @@ def _serve(connection: Connection, driver: int, job_url: str, defaults: Mapping[
     connection.close()
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _TASK_SIGNALS)
     function(*arguments)
+
+
+def _wait_for_job(connection: Connection, driver: int) -> str:
+    """Import torch, and return the job that the driver assigns; empty if the driver ends first."""
+    preload_torch()
+    with contextlib.suppress(EOFError, ConnectionError):
+        while os.getppid() == driver:
+            if connection.poll(0.5):
+                return str(connection.recv())
+    return ""
 
 
 def _list_later_jobs(job_url: str) -> Iterator[Job]:

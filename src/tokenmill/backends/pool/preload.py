@@ -38,6 +38,8 @@ _GPU_DEVICES = ("/dev/nvidia", "/dev/kfd", "/dev/dxg")
 _SMALL_ROLES = ("import", "examples", "evaluation_part", "analysis", "leaderboard")
 """Roles of jobs that have torch loaded, but run no model unless they read a checkpoint."""
 _TRIAL_SECONDS = 300
+_inherited_modules: set[str] = set()
+"""The modules that a fork got from its parent, none of which is a user's."""
 _log = logging.getLogger("tokenmill.worker")
 
 
@@ -50,6 +52,7 @@ def fork() -> int:
         pid = os.fork()
     if not pid:
         system.end_with_parent(parent)
+        _inherited_modules.update(sys.modules)
         system.set_process_name(os.path.basename(sys.executable))  # a pool and a server have their own
         # Python seeds its own generator anew after a fork, and these do not.
         if numpy_random := sys.modules.get("numpy.random"):
@@ -76,10 +79,19 @@ def exit_task(job: Job, code: int) -> NoReturn:
 
 
 def _is_small(job: Job) -> bool:
-    if "checkpoint" in job.inputs or not any(map(job.kind.is_built_in_for, _SMALL_ROLES)):
+    runs_no_model = "checkpoint" not in job.inputs and any(map(job.kind.is_built_in_for, _SMALL_ROLES))
+    if not runs_no_model and not _is_plain_evaluation(job):
         return False
     # Only a full exit waits for a thread, such as that of a tracker.
     return all(thread.daemon or thread is threading.main_thread() for thread in threading.enumerate())
+
+
+def _is_plain_evaluation(job: Job) -> bool:
+    """Return whether a fork has evaluated on a CPU, and no model or grader has imported custom code."""
+    if not job.kind.is_built_in_for("evaluation") or job.resources.gpus or job.layout == "gang":
+        return False
+    packages = {name.partition(".")[0] for name in sys.modules.keys() - _inherited_modules}
+    return packages <= _SHARED_PACKAGES | sys.stdlib_module_names | _inherited_modules
 
 
 def _name_custom_packages(job: Job) -> set[str]:
@@ -127,6 +139,12 @@ def preload(job: Job, *, has_gpus: bool, with_tables: bool = False) -> None:
             preload_kernels()
         if with_tables:
             declared.load_tables(job.config)
+
+
+def preload_torch() -> None:
+    """Import what all jobs of models share."""
+    with _keeping_objects():
+        _import_all(["torch"])
 
 
 def preload_libraries(job: Job) -> None:

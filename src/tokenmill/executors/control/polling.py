@@ -1,6 +1,7 @@
 """The driver's loop: ticks with pauses between, which outlive a run folder that is away for a while."""
 
 import contextlib
+import math
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -21,6 +22,8 @@ _MAX_PAUSE_SECONDS = 30.0
 _PAUSE_FACTOR = 3.0
 """Ratio of the pause to the duration of a poll, which is a hundred requests on an object store."""
 _LISTED_PER_SECOND = 3000
+_LAUNCH_PAUSE_SECONDS = 0.02
+"""Pause after a launch on this machine, where small jobs end at once. It grows by as much each second."""
 _STORE_PAUSE_SECONDS = 2.0
 """Minimum pause for runs on an object store, where every poll costs money."""
 
@@ -96,6 +99,8 @@ def _poll(
     if executor.settle_seconds and storage.is_local(run_url):
         # The first tick of a resumed run only notes which launches have ended; the second replaces them.
         pause = min(min_pause, executor.settle_seconds)
+    starts_at_once = not executor.queues and storage.is_local(run_url)
+    launched_at = -math.inf
     report_at = 0.0
     while True:
         began = time.monotonic()
@@ -117,5 +122,8 @@ def _poll(
         if should_detach is not None and should_detach() and not outage.is_on:
             return False
         poll_seconds = time.monotonic() - began - driver.launch_seconds
+        if driver.launch_seconds and starts_at_once:
+            launched_at = time.monotonic()
+        pause = min(pause, _LAUNCH_PAUSE_SECONDS * (1 + time.monotonic() - launched_at))
         time.sleep(max(pause, min(_MAX_PAUSE_SECONDS, _PAUSE_FACTOR * poll_seconds)))
         pause = min_pause
