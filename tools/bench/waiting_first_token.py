@@ -70,7 +70,7 @@ def _make_variables(folder: Path) -> dict[str, str]:
 
 def _list_commands(model: Path, file: Path, llama_cpp: Path | None) -> dict[str, list[Any]]:
     options = [PROMPT, "--max-new-tokens", NUM_TOKENS, "--device", "cpu"]
-    sides = {
+    sides: dict[str, list[Any]] = {
         "file": [TOKENMILL, "generate", file, *options],
         "torch": [sys.executable, "-c", "import torch; print(flush=True)"],
     }
@@ -95,8 +95,9 @@ def _list_commands(model: Path, file: Path, llama_cpp: Path | None) -> dict[str,
 def _start(command: list[Any], variables: dict[str, str]) -> Start:
     with tempfile.TemporaryFile() as errors:
         began = time.perf_counter()
-        streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": errors}
+        streams: Any = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": errors}
         with subprocess.Popen(list(map(str, command)), env=variables, **streams) as process:
+            assert process.stdout is not None
             text = process.stdout.read(1)
             seconds = time.perf_counter() - began
             text += process.stdout.read()

@@ -22,7 +22,7 @@ def list_data_jobs() -> Iterator[tuple[Recipe, Job]]:
 
 def list_uncalled(lines: Iterable[str]) -> list[str]:
     """Return the kernels that are in none of the lines, and that no other kernel calls."""
-    kernels = {}
+    kernels: dict[Any, str] = {}
     for path in PACKAGE.rglob("*.py"):
         if b"\n@compiled" in path.read_bytes():
             module = ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts)
