@@ -11,8 +11,12 @@ from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
 from tokenmill.inference.loading import load_model
 from tokenmill.inference.quantization.quantised import kept_bytes
+from tokenmill.inference.quick_start import StartOptions
+from tokenmill.models.huggingface.convert import hf_files
+from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.tokens.tokenizer import train
 
 
 @pytest.mark.parametrize("weights", ["", "int8", "int4", "nf4"])
@@ -37,6 +41,24 @@ def test_the_message_names_what_fits(trained_model, monkeypatch):
     monkeypatch.setattr(memory_check, "free_bytes", lambda _: 10)
     with pytest.raises(ConfigError, match="a smaller model"):
         load()
+
+
+def test_weights_that_stay_in_bfloat16_count_with_two_bytes(tmp_path, monkeypatch):
+    sizes = preset("test", 300)
+    read = Transformer(sizes).state_dict().__getitem__
+    (tmp_path / "tokenizer.json").write_bytes(train(["the cat sat"], vocab_size=300).data)
+    monkeypatch.setattr(memory_check, "free_bytes", lambda _: 3 * sizes.num_parameters)
+
+    def load(dtype, keeps_bfloat16):
+        for name, data in hf_files(sizes, read, seq_len=64, dtype=dtype):
+            (tmp_path / name).write_bytes(data)
+        config = EngineConfig(device="cpu", packed_gguf=True)
+        return load_model(str(tmp_path), config, start=StartOptions(keeps_bfloat16=keeps_bfloat16))
+
+    load(torch.bfloat16, True)
+    for widened in ((torch.bfloat16, False), (torch.float16, True)):
+        with pytest.raises(ConfigError, match="of weights in float32"):
+            load(*widened)
 
 
 @pytest.mark.parametrize(

@@ -42,7 +42,7 @@ from tokenmill.models.gguf.file import parts_of
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.huggingface.convert import CONFIG_NAME, HfModel
 from tokenmill.models.layers.named import changed_code_warning
-from tokenmill.models.stored import StoredModel, find_model
+from tokenmill.models.stored import StoredModel, find_model, read_stated_dtype
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.native.activity import report_activity
@@ -251,14 +251,16 @@ def _external_engine(
         pack = functools.partial(packed_gguf_model, model, world)
         part = _load_packed(model.config, config, world, entries, pack)
     else:
-        check_memory(model.config, config, where=place, num_ranks=world.mesh.world_size)
+        keeps_bfloat16 = start.keeps_bfloat16 and _decodes_bfloat16(model.config, config, world)
+        counted = replace(config, dtype="bfloat16") if keeps_bfloat16 and _is_bfloat16(model) else config
+        check_memory(model.config, counted, where=place, num_ranks=world.mesh.world_size)
         tensors = whole_tensors(model.tensors())
         load = functools.partial(
             load_part, model.config, tensors, world, DTYPES[config.dtype], config.weights
         )
         if config.weights:
             part = _load_packed(model.config, config, world, entries, load, model)
-        elif start.keeps_bfloat16 and _decodes_bfloat16(model.config, config, world):
+        elif keeps_bfloat16:
             part = fill_keeping_bfloat16(build_empty_model(model.config, world), model.tensors())
         else:
             part = load()
@@ -302,6 +304,12 @@ def _stays_packed(model: TransformerConfig, config: EngineConfig, world: World) 
 def _decodes_bfloat16(model: TransformerConfig, config: EngineConfig, world: World) -> bool:
     """Return whether the CPU decoder takes a model; torch would have to widen the weights at every step."""
     return _stays_packed(model, config, world) and not find_refused_option(model)
+
+
+def _is_bfloat16(model: HfModel | GgufModel) -> bool:
+    if not isinstance(model, HfModel):
+        return False
+    return read_stated_dtype(storage.join(model.folder_url, CONFIG_NAME)) == "bfloat16"
 
 
 def lone_world(config: EngineConfig) -> World:

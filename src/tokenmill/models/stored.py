@@ -161,23 +161,26 @@ def check_supported(model: StoredModel, implementation: str = "auto") -> None:
 
 def has_16_bit_weights(model: StoredModel) -> bool:
     """Return whether a ``config.json`` says that 16 bits hold the weights; dequantized ones may need more."""
-    if model.kind != "huggingface":
-        return False
-    values = _read_flat_config(model)
+    return model.kind == "huggingface" and read_stated_dtype(model.url) in ("bfloat16", "float16")
+
+
+def read_stated_dtype(config_url: str) -> str:
+    """Return the dtype of the weights that a ``config.json`` states; empty if they are quantized."""
+    values = _read_flat_config(config_url)
     dtype = values.get("dtype") or values.get("torch_dtype")  # transformers has renamed the key
-    return dtype in ("bfloat16", "float16") and not values.get("quantization_config")
+    return "" if values.get("quantization_config") else str(dtype or "")
 
 
 def has_mappable_weights(model: StoredModel) -> bool:
     """Return whether a model is in unquantized safetensors files, on a disk or on the Hub."""
     if model.kind != "huggingface" or not (storage.is_local(model.url) or storage.is_hub(model.url)):
         return False
-    is_quantized = _read_flat_config(model).get("quantization_config")
+    is_quantized = _read_flat_config(model.url).get("quantization_config")
     return not is_quantized and any(name.endswith(".safetensors") for name in model.files)
 
 
-def _read_flat_config(model: StoredModel) -> dict[str, Any]:
-    content = read_hf_config(model.url)
+def _read_flat_config(url: str) -> dict[str, Any]:
+    content = read_hf_config(url)
     text = content.get("text_config")
     return content | text if isinstance(text, dict) else content
 
