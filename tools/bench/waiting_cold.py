@@ -60,11 +60,11 @@ def loss_rows(now: Path, before: Path) -> list[Row]:
     """Compare the models of two quickstarts.
 
     Each has its own extractor and tokenizer, so the losses that they print are of different texts and tokens.
-    And each side's held-out pages favour its own model, which has learned that extractor's format. Therefore
-    only one row has a limit: that of documentation which neither side has extracted or read.
+    Therefore both are also judged on documentation that neither has read. Each side's held-out pages favour
+    its own model, which has learned that extractor's format; those rows have no limit.
     """
     printed = [read_printed_loss(run) for run in (now, before)]
-    rows = [_loss_row("held-out loss as printed", "nats per token", printed)]
+    rows = [_loss_row("held-out loss as printed", "nats per token", printed, at_most=1.0)]
     reference = [re.sub(r"(?<=\S)\n *(?=\S)", " ", topics[name]) for name in sorted(topics)[::4]]
     for name, texts, limits in (
         ("Python's language reference", reference, {"at_most": 1.0}),

@@ -22,8 +22,10 @@ from tokenmill.sample_data.archives import load_sources, small
 
 RECIPE = "configs/recipes/quickstart.yaml"
 SOURCES = "configs/data/quickstart_sources.yaml"
-SMALL_BUDGET = "jobs.size.config.flops=1.8e12"
+SMALL_BUDGET = "jobs.size.config.flops=2.7e12"
 """The training without --full: under a minute on two cores."""
+LARGER_STEPS = ("jobs.size.config.batch_size_factor=1.85", "jobs.size.config.learning_rate_factor=2.2")
+"""Tuned on the quickstart's pages. The rules count FLOPs, but so small a step is mostly overhead."""
 NEXT = """
 So small a model knows words and phrases, but no facts. Next, a larger one of your own documents:
   . .venv/bin/activate
@@ -80,6 +82,8 @@ def recipe_command(options: argparse.Namespace, root: Path, prepared: Prepared) 
         values.append(f"jobs.extract.config.blocks={LANGUAGE_ALONE}")
     if not options.full:
         values.append(SMALL_BUDGET)
+    if not options.full and options.input is None and options.steps is None:
+        values += LARGER_STEPS
     if options.steps is not None:
         values.append(f"jobs.train.config.num_steps={options.steps}")
         values.append(f"jobs.train.config.schedule.warmup_steps={options.steps // 20}")

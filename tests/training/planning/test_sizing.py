@@ -69,6 +69,17 @@ def test_a_model_grows_with_the_data_and_the_machine(tmp_path: Path, speed: dict
 
 
 @pytest.mark.usefixtures("speed")
+@pytest.mark.parametrize("budget", [{"flops": 1e10}, {"minutes": 1}])
+def test_factors_change_batch_and_rate_within_the_budget(tmp_path, budget):
+    tokens = shards(tmp_path, 1, num_documents=3000)
+    plain = chosen(tmp_path / "a", tokens, **budget)["chosen"]
+    other = chosen(tmp_path / "b", tokens, batch_size_factor=2, learning_rate_factor=3, **budget)["chosen"]
+    assert other["tokens a step"] == pytest.approx(2 * plain["tokens a step"], abs=plain["sequence length"])
+    assert other["steps"] == pytest.approx(plain["steps"] / 2, rel=0.15)
+    assert other["learning rate"] == pytest.approx(3 * plain["learning rate"], rel=0.01)
+
+
+@pytest.mark.usefixtures("speed")
 def test_a_preset_is_kept(tmp_path: Path) -> None:
     found = chosen(tmp_path / "a", shards(tmp_path, 1, num_documents=3000), preset="test")
     assert found["config"]["model"]["hidden_size"] == 32

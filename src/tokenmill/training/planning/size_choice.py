@@ -17,6 +17,7 @@ from tokenmill.training.planning.sizing_config import SizingConfig
 from tokenmill.training.planning.spec import build_spec
 from tokenmill.training.scaling.rules import (
     MIN_STEPS,
+    Factors,
     TrainingBudget,
     flops_of,
     size_values,
@@ -99,7 +100,7 @@ def expected_training(config: SizingConfig, vocab_size: int) -> ExpectedTraining
         return _Choice(config=training, speed=rate / per_token)
 
     if config.flops:
-        choice = typical(training_for(budget))
+        choice = typical(training_for(budget, _factors(config)))
     elif config.gpu_hours:
         choice = _in_predicted_time(config, budget)
     else:
@@ -121,13 +122,20 @@ def _budget(config: SizingConfig, num_tokens: int, vocab_size: int) -> TrainingB
     )
 
 
+def _factors(config: SizingConfig) -> Factors:
+    return Factors(learning_rate=config.learning_rate_factor, batch_size=config.batch_size_factor)
+
+
 def choose(config: SizingConfig, task: Task) -> None:
     """Write ``size/size.json``; raises the errors listed at ``sizing.run``."""
     shards = [open_shards([piece.url for piece in task.inputs(name)]) for name in ("tokens", "heldout")]
     num_tokens, num_heldout = (sum(shard.num_tokens for shard in split) for split in shards)
     _check(config, task, num_tokens, num_heldout)
     budget = _budget(config, num_tokens, shards[0][0].vocab_size)
-    choice = _Choice(config=training_for(budget)) if config.flops else _in_time(config, task, budget)
+    if config.flops:
+        choice = _Choice(config=training_for(budget, _factors(config)))
+    else:
+        choice = _in_time(config, task, budget)
     facts: dict[str, Any] = {"tokens of text to learn from": num_tokens, "tokens held out": num_heldout}
     epochs = choice.config.consumed_tokens(choice.config.num_steps) / num_tokens
     facts["times that the text is read"] = round(epochs, 1)
@@ -278,12 +286,14 @@ def _revised(
 ) -> _Choice:
     """The speed depends on the model and the model on the speed, so the first choice is revised once."""
     seconds = _seconds(config) * _TRAINING_SHARE
-    first = timed(training_for(budget))
+    first = timed(training_for(budget, _factors(config)))
     budget = replace(budget, flops=first.flops_per_second * seconds)
-    choice = timed_again(training_for(budget), first.config)
+    choice = timed_again(training_for(budget, _factors(config)), first.config)
     at_start = flops_of(choice.config) - flops_of(replace(choice.config, bigram_init_steps=0))
     seconds -= _BIGRAM_COST * at_start / choice.flops_per_second
-    return replace(choice, config=with_tokens(choice.config, choice.speed * seconds, budget))
+    return replace(
+        choice, config=with_tokens(choice.config, choice.speed * seconds, budget, _factors(config))
+    )
 
 
 def _predicted(config: SizingConfig, training: TrainerConfig) -> _Choice:

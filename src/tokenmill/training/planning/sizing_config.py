@@ -39,11 +39,16 @@ class SizingConfig:
     """Tokens per sequence; 0: what is best for the budget."""
     expected_tokens: int = added(0)
     """Tokens of text that ``tokenmill plan`` assumes before they exist; 0: enough for one epoch."""
+    batch_size_factor: float = added(1.0)
+    """Multiplies the batch size that the rules choose; the number of steps follows."""
+    learning_rate_factor: float = added(1.0)
+    """Multiplies the learning rates that the rules choose."""
 
     def __post_init__(self) -> None:
         check_range(self, "minutes", "num_ranks", "max_epochs", "min_tokens", above=0, finite=True)
         check_range(self, "gpu_hours", "flops", "tokens_per_parameter", at_least=0, finite=True)
         check_range(self, "num_threads", "seq_len", "expected_tokens", at_least=0, finite=True)
+        check_range(self, "batch_size_factor", "learning_rate_factor", above=0, finite=True)
         given = [
             name
             for name in ("minutes", "gpu_hours", "flops")
