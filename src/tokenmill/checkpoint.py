@@ -237,6 +237,8 @@ class Checkpoint:
         names: names of all tensors, sorted.
     """
 
+    _mapped_bytes = 0  # also of a subclass without files, which does not call this constructor
+
     def __init__(self, index_url: str, files: Mapping[str, str] | None = None) -> None:
         self.url = index_url
         folder = index_url.rsplit("/", 1)[0]
@@ -245,7 +247,6 @@ class Checkpoint:
         self._urls = {name: storage.join(folder, name) for name in self._sha256} | dict(files or {})
         self._tensors: dict[str, dict[str, Any]] = index["tensors"]
         self._sources = SourceReader(folder, index.get("sources", {}))
-        self._mapped_bytes = 0
         self._opened: dict[str, Any] = {}
         self._headers: dict[str, tuple[int, dict[str, Any]]] = {}
         self.names = sorted(self._tensors)

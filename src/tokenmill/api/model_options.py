@@ -132,6 +132,7 @@ class ModelLoadOptions:
         str,
         typer.Option(
             "--draft-quantization",
+            metavar="auto|int8|int4|nf4|none",
             help="Quantize a draft model to int8, int4, nf4 or none. auto follows --quantization, "
             "or else takes 6 bits on a CPU, where a quantized GGUF file stays as it is.",
         ),
