@@ -123,4 +123,6 @@ def source(config: TransformerConfig) -> Any:
         return torch.empty(shape, dtype=torch.bfloat16, device="cuda")
 
     state = State(step=0, consumed_tokens=0, model=plain(config), extra={})
-    return types.SimpleNamespace(url="model", state=state, names=(), close=lambda: None, read=read)
+    return types.SimpleNamespace(
+        url="model", state=state, names=(), close=lambda: None, limit_mapped_memory=lambda: None, read=read
+    )
