@@ -239,3 +239,12 @@ jobs:
     output = capsys.readouterr().err
     assert output.count("First document that passed the filters: u\n  A sentence of words.\n") == 1
     assert output.count("Documents\n  filter           1 ->       1\n  dedup            1 ->       1\n") == 1
+
+
+def test_the_larger_steps_are_only_for_the_pages_that_they_were_tuned_on(launcher, runner, prepared):
+    recipes = importlib.import_module("tokenmill.recipes")
+    recipe = recipes.load_recipe("quickstart", runner.LARGER_STEPS, need_inputs=False)
+    assert next(job for job in recipe.jobs if job.name == "size").config["batch_size_factor"] > 1
+    for words in ([], ["--full"], ["--input", "mine"], ["--steps", "5"]):
+        command = runner.recipe_command(launcher.parse(words), Path("/root"), prepared("/c"))
+        assert (set(runner.LARGER_STEPS) <= set(command)) == (not words)

@@ -40,7 +40,7 @@ class SizingConfig:
     expected_tokens: int = added(0)
     """Tokens of text that ``tokenmill plan`` assumes before they exist; 0: enough for one epoch."""
     batch_size_factor: float = added(1.0)
-    """Multiplies the batch size that the rules choose; the number of steps follows."""
+    """Multiplies the batch size of the rules. From 16 sequences per rank, it is rounded to a power of two."""
     learning_rate_factor: float = added(1.0)
     """Multiplies the learning rates that the rules choose."""
 
