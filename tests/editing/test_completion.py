@@ -73,7 +73,7 @@ def candidates(line):
         ("evaluate a --suite h", ["high-signal"]),
         ("run own-model --set budget.", ["budget.minutes="]),
         ("run sft --set inputs.mo", ["inputs.model="]),
-        ("run own-model --set learning_r", ["learning_rate="]),
+        ("run own-model --set learning_r", ["learning_rate=", "learning_rate_factor="]),
         ("run own-model --set documents=te", ["documents=texts 1/"]),
         ("run own-model --set jobs.train.layout=g", ["jobs.train.layout=gang"]),
         ("run own-model --set jobs.train.resources.cpus=", []),
