@@ -70,7 +70,10 @@ def has_options(script, **changes):
 def test_a_plan_for_slurm_needs_neither_executor_nor_site_nor_slurm(options, monkeypatch):
     monkeypatch.setenv("PATH", "")
     plan = tokenmill.plan("words.yaml", "run", overrides=["lines=lines.jsonl"], **options)
-    assert has_options(plan.jobs["split"].scripts[0]) == (options == OPTIONS)
+    script = plan.jobs["split"].scripts[0]
+    assert "#SBATCH" in script
+    assert ("#SBATCH --partition=main\n" in script) == ("site" in options)
+    assert has_options(script) == (options == OPTIONS)
 
 
 @pytest.mark.not_quick

@@ -11,6 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from lib.flags_as_set import replace_flags
 from lib.reference.commands import _find_source, _walk_commands
 from typer.main import get_command
 
@@ -235,7 +236,7 @@ def invoke(line, code=0):
 def parse(line):
     words = other_commands.translate_command(shlex.split(line))
     if words[0] in ("run", "plan", "resume") and {"--model", "--data", "--time"} & set(words):
-        return words  # only a recipe can tell what its flags mean
+        return replace_flags(words, "sft" if words[0] == "resume" else "")  # only a recipe knows its flags
     return json.loads(invoke(line).stdout)
 
 

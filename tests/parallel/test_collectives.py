@@ -26,6 +26,7 @@ from tokenmill.parallel.collectives import (
 )
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.run_folder.evidence.records import AttemptFailure
+from tokenmill.system import LOOPBACK_INTERFACE
 
 CPU = torch.device("cpu")
 
@@ -61,7 +62,7 @@ def test_a_rank_that_leaves_is_reported_to_the_others() -> None:
 
 
 def test_a_timeout_of_gloo_is_recorded_as_one(monkeypatch):
-    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", LOOPBACK_INTERFACE)
     store = torch.distributed.HashStore()
     with ThreadPoolExecutor(2) as threads:
         groups = list(threads.map(lambda rank: torch.distributed.ProcessGroupGloo(store, rank, 2), range(2)))

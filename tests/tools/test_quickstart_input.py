@@ -5,7 +5,6 @@ import hashlib
 import importlib
 import io
 import json
-import sys
 import tarfile
 import zipfile
 from pathlib import Path
@@ -341,4 +340,3 @@ def test_the_table_is_read_and_checked(tmp_path):
     broken.write_text(TABLE.read_text().replace("renderer:", "renderers:"))
     with pytest.raises(ConfigError, match="renderers"):
         load_sources(broken)
-    assert sys.path

@@ -23,6 +23,8 @@ def shell(monkeypatch):
     monkeypatch.setenv("SCRATCH", "/scratch")
     monkeypatch.setenv("HOME", "/home/me")
     monkeypatch.setenv("ODD", "a  * $HOME")
+    for name in ("A", "B", "MISSING"):
+        monkeypatch.delenv(name, raising=False)
 
 
 @pytest.fixture

@@ -235,9 +235,10 @@ def test_a_run_on_an_object_store(
 
 @pytest.mark.parametrize(("gigabytes", "num_shards", "memory_gb"), [(99, 1, 2), (100, 20, 3), (5600, 64, 36)])
 def test_the_plan_has_shards_memory_and_scratch_space(
-    tmp_path: Path, gigabytes: int, num_shards: int, memory_gb: int
+    request: pytest.FixtureRequest, tmp_path: Path, gigabytes: int, num_shards: int, memory_gb: int
 ) -> None:
     write_inputs(tmp_path, CHAIN)
+    request.addfinalizer((tmp_path / "signed.table").unlink)  # a backup would copy the sparse file in full
     with (tmp_path / "signed.table").open("ab") as file:
         file.truncate(gigabytes * 10**9)
     recipe, run = load(tmp_path), str(tmp_path / "run")
@@ -246,4 +247,3 @@ def test_the_plan_has_shards_memory_and_scratch_space(
     assert granted_resources(recipe.jobs[0], size, LocalExecutor()).memory_bytes == memory_gb * 10**9
     needs = estimate_needs(recipe, preview_recipe(recipe, run, LocalExecutor()), {}, None)
     assert needs["join"].disk_bytes == pytest.approx(0.705e9 * gigabytes, rel=0.01)
-    (tmp_path / "signed.table").unlink()

@@ -37,7 +37,7 @@ def plan(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(("terabytes", "num_waits"), [(0.001, 1), (1, 1), (10, 2), (20, 2), (40, 3)])
-def test_web_needs_at_most_four_waits(plan, tmp_path, terabytes, num_waits):
+def test_web_needs_at_most_three_waits(plan, tmp_path, terabytes, num_waits):
     for number in range(40):
         with (tmp_path / f"{number}.warc.gz").open("wb") as file:
             file.truncate(int(terabytes * 1e12 / 40))  # sparse
