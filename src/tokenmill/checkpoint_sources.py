@@ -33,7 +33,7 @@ class SourceFiles:
         self._digests: dict[str, str] = {}
 
     def can_refer_to(self, model_url: str) -> bool:
-        """Return false if the model or the checkpoint is in a store, whose readers need share no disk."""
+        """Return false if the model or the checkpoint is in a store, whose readers may not share a disk."""
         return storage.is_local(self._folder) and (storage.is_local(model_url) or storage.is_hub(model_url))
 
     def watch(self, urls: Iterable[str]) -> None:

@@ -31,7 +31,7 @@ from tokenmill.tokens.gguf_vocabulary import vocabulary
 DEPTH = 8000
 NUM_TOKENS = 12
 MIN_CORRELATION = 0.99
-"""Of two programs' logits, which round the inputs of quantized layers in their own ways."""
+"""Minimum correlation of two programs' logits; each rounds the inputs of quantized layers in its own way."""
 
 
 class Decoded(NamedTuple):

@@ -335,7 +335,7 @@ class TextOptions:
 
 
 def print_activity(output: Output, text: str) -> None:
-    """Say what takes time."""
+    """Print a progress message about a slow part of the start."""
     # Only on a terminal, since programs read the first lines of a server for its address.
     if sys.stderr.isatty() and not (output.quiet or output.json):
         print(text, file=sys.stderr, flush=True)

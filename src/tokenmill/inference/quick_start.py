@@ -21,7 +21,7 @@ _WEIGHTS_CODE = ("models", "kernels", "inference")
 
 @dataclass(frozen=True, kw_only=True)
 class StartOptions:
-    """Shortcuts of loading that change no result. Jobs take none, so they write no weights into a home."""
+    """Loading shortcuts that change no result. Jobs use none, so they cache no weights in a home folder."""
 
     is_quick: bool = False
     """Cache packed weights and the tokenizer of a GGUF file, and load the fast encoder only for much text."""

@@ -1,4 +1,4 @@
-"""Notes on what takes time while a model starts, for a person who waits at a terminal."""
+"""Progress messages while a model starts, for a user who waits at a terminal."""
 
 import contextlib
 import functools

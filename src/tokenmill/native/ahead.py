@@ -42,7 +42,7 @@ SCORING = "scoring-on-one-core"
 NOT_CALLED = "not-called"
 """The section with the mere names of the kernels that no shipped recipe was seen to call."""
 _CHOOSING_OPTIONS = ("extractor", "only_html", "variant", "keep_structure", "keep_prose", "sparse", "index")
-"""Options by which a job or a block calls other kernels, the weightiest first."""
+"""Options by which a job or a block calls other kernels, the most important first."""
 _MAX_CHILDREN = 8
 """A child takes about 350 MB."""
 _PROGRESS_SECONDS = 10

@@ -40,7 +40,7 @@ _SETTINGS = ("BOUNDSCHECK", "OPT", "LOOP_VECTORIZE", "SLP_VECTORIZE", "DEBUGINFO
 """Without these, NUMBA_BOUNDSCHECK=1 would load unchecked code, and leave slow code to later runs."""
 _RUNTIME_PREFIXES = ("NRT_", "nrt_", "_nrt_")
 _RECURSION_PREFIX = ".numba.unresolved"
-"""Of the pointers by which recursive kernels call each other; Numba leaves them null in loaded code."""
+"""Marks the pointers by which recursive kernels call each other; Numba leaves them null in loaded code."""
 _preloaded: dict[str, bytes] = {}
 """The files that ``preload_kernels`` has read, by their names."""
 _log = logging.getLogger("tokenmill.native")
@@ -95,7 +95,7 @@ class KernelFiles:
         return not self.read(sig, target_context) and claims.claim(self.locate(sig, target_context))
 
     def start_compiler(self, target_context: Any) -> None:
-        """Import Numba's compiler, which each child that compiles would else do again."""
+        """Import Numba's compiler, which each child that compiles would otherwise import again."""
         target_context.refresh()
         # Symbols differ only by this counter, which every process starts at 1. Two kernels of one name,
         # as a factory or a notebook makes them, would be linked as one.
@@ -203,7 +203,7 @@ def list_files() -> list[Path]:
 
 
 def _find_version(kernel: str, known: dict[Any, Description]) -> str:
-    """Return how the files of a kernel begin, by its dotted name; empty if it can have none."""
+    """Return the prefix of a kernel's file names, given its dotted name; empty if it can have none."""
     module, _, name = kernel.rpartition(".")
     try:
         function = pkgutil.resolve_name(f"{module}:{name}").py_func

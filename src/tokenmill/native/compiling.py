@@ -49,7 +49,7 @@ def on_unannounced_compile(listener: Callable[[], None]) -> contextlib.AbstractC
 
 
 def wait_for_other(wait: Callable[[], None]) -> None:
-    """Wait for a kernel that another process compiles, with the same notices as for an own child."""
+    """Wait for a kernel that another process compiles, with the same notices as when a child compiles."""
     for listener in _listeners:
         listener()
     with _waiting():

@@ -251,7 +251,7 @@ def _list_extensions(function: Any, names: tuple[str, ...]) -> list[Any]:
 
 @functools.lru_cache(maxsize=1)
 def _read_registries(templates: Any, lowerings: Any, count: int) -> list[tuple[Any, Any]]:
-    """Return what others than Numba have implemented, and how; ``count`` grows with each registration."""
+    """Return the implementations registered outside Numba; ``count`` grows with each registration."""
     found = [(key, implementation) for implementation, key, _ in lowerings.functions]
     found += [
         (getattr(template, "_attr", template.key), template._overload_func)

@@ -36,7 +36,7 @@ __all__: list[str] = []
 Bytes = npt.NDArray[np.uint8]
 LIMIT_VARIABLE = "TOKENMILL_MODEL_CACHE_SIZE"
 DEFAULT_LIMIT = "5G"
-"""It holds a model of 8 billion parameters in four bits."""
+"""Enough for a model of 8 billion parameters with 4-bit quantization."""
 _VERSION = 1
 _TRAILER = struct.Struct("<QI")
 _ALIGNMENT_BYTES = 64
@@ -63,7 +63,7 @@ class CacheEntry:
 
     Args:
         kind: a word for its content.
-        variant: plain values that tell it from other entries of these sources.
+        variant: plain values that distinguish it from other entries of these sources.
         code: the folders of tokenmill whose modules compute it.
         sources: the files from which it is computed.
     """
@@ -97,11 +97,11 @@ class CacheEntry:
         except (OSError, ValueError, KeyError, OverflowError, struct.error):
             return None
         with contextlib.suppress(OSError):
-            os.utime(self._path)  # the entry that was not used for longest goes first
+            os.utime(self._path)  # the least recently used entry is evicted first
         return index["values"], arrays
 
     def write(self, values: Any, arrays: Mapping[str, Bytes]) -> None:
-        """Store JSON values and named arrays if there is room, and else report why not."""
+        """Store JSON values and named arrays if there is room, and otherwise report why not."""
         if not self._limit or self._states is None or self._states != _stat_sources(self._sources):
             return
         num_bytes = sum(len(array) + _ALIGNMENT_BYTES for array in arrays.values())
@@ -135,7 +135,7 @@ class CacheEntry:
 
 
 def _stat_sources(paths: Sequence[Path]) -> list[tuple[int, ...]] | None:
-    """Return what changes with the content of files; None if that cannot be relied on.
+    """Return a fingerprint that changes with the content of files; None if it cannot be relied on.
 
     No program can set the time of the last change of an inode. Device numbers differ between nodes.
     """
@@ -251,7 +251,7 @@ def _list_files(folder: Path, pattern: str) -> list[tuple[Path, os.stat_result]]
 
 
 def _shrink(folder: Path, max_bytes: int) -> None:
-    """Remove the entries that were not used for longest, until all files fit into a size."""
+    """Remove the least recently used entries, until all files fit into a size."""
     excess = sum(status.st_size for _, status in _list_files(folder, "*")) - max_bytes
     for path, status in sorted(_list_files(folder, "*.bin"), key=lambda file: file[1].st_mtime):
         if excess > 0:

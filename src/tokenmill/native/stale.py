@@ -14,7 +14,7 @@ from tokenmill.native.dependencies import DIGEST_CHARS
 __all__: list[str] = []
 
 MAX_VERSIONS = 4
-"""Of one kernel, for the same types and processor."""
+"""Versions that are kept of one kernel, for the same types and processor."""
 MAX_UNUSED_DAYS = 90
 _DAY_SECONDS = 86_400
 _DIGEST = "[0-9a-f]" * DIGEST_CHARS
@@ -28,7 +28,7 @@ def note_use(path: Path, modified: float) -> None:
 
 
 def remove_replaced(new: Path) -> None:
-    """Remove the versions of a kernel that were used longest ago, after a new one has been written."""
+    """Remove the least recently used versions of a kernel, after a new one has been written."""
     kernel, _, variant = new.name.rsplit("-", 2)
     with contextlib.suppress(OSError):  # another process is doing the same
         others = set(new.parent.glob(f"{kernel}-{_DIGEST}-{variant}")) - {new}

@@ -16,7 +16,7 @@ __all__ = ["estimate_duration"]
 _ROW_TOKENS = 400.0
 """Assumed for formats whose rows are not lines. It affects the steps of an epoch, not its tokens."""
 _TEMPLATE_TOKENS = 25
-"""Added to each row by a chat template, which often brings a system prompt; short rows are mostly this."""
+"""Tokens that a chat template adds to each row, often with a system prompt; they dominate short rows."""
 _NUM_VERDICT_PASSES = 3
 """The held-out rows are also scored at step 0, and twice with swapped questions."""
 _SAMPLE_BYTES = 1_000_000

@@ -51,7 +51,7 @@ class Assessed(Protocol):
     scores: Scores | None
 
     def probe(self, model: ExampleModel | None = None, /) -> Probes:
-        """Measure what only the first and the final model are asked, other than the general texts.
+        """Run the probes that only the base and the final model get, except those on general texts.
 
         Only built-in jobs pass a ``model``, which then takes the place of the one that learns.
         """

@@ -174,7 +174,7 @@ def answer_questions(
 
 
 def _takes_cpu_decoder(model: ExampleModel) -> bool:
-    """Return whether the decoder saves seconds; in bfloat16 it would round otherwise than the training."""
+    """Return whether the decoder saves seconds; in bfloat16 it would round differently from training."""
     is_large = model.config.num_parameters >= _MIN_DECODER_PARAMETERS and not model.config.is_whole
     return is_large and model.device.type == "cpu" and model.dtype == torch.float32
 

@@ -17,7 +17,7 @@ def list_source_problems(run_url: str, job: str = "") -> list[str]:
     problems = []
     for name, folder in folders_of(run_url, job).items():
         urls = []
-        with contextlib.suppress(TokenmillError, OSError, KeyError, TypeError, ValueError):  # it is a damage
+        with contextlib.suppress(TokenmillError, OSError, KeyError, TypeError, ValueError):  # it is damaged
             urls = [folder.at(each["path"]) for each in (folder.manifest() or {}).get("outputs", ())]
         for url in urls:
             if url.endswith(f"/{INDEX_NAME}"):

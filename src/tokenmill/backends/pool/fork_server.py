@@ -173,7 +173,7 @@ def starting_ahead(defaults: Mapping[str, str]) -> Iterator[None]:
 
 
 def _describe_server(family: str, defaults: Mapping[str, str]) -> object:
-    """Return all that a server started now would differ in from another one of the same run."""
+    """Return the settings in which two servers of the same run can differ."""
     return family, frozenset({**defaults, **variables()}.items()), os.getcwd(), *sys.path
 
 

@@ -299,7 +299,7 @@ class Site:
 
 
 class DefaultSite(Site):
-    """SLURM without a site file. This is no field of ``Site``, since no file may set it."""
+    """SLURM without a site file. This is not a field of ``Site``, since no file may set it."""
 
     @property
     def is_default(self) -> bool:

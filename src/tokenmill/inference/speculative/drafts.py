@@ -249,7 +249,7 @@ class ModelDraft:
             return given
         return replace(given, start=start, ids=planned.text.part(start, planned.end))
 
-    def _count_guesses(self, planned: ScheduledSequence, num_samples: int) -> int:
+    def _count_draft_tokens(self, planned: ScheduledSequence, num_samples: int) -> int:
         """Count the samples that the target can take as input: all of them, or all but the last.
 
         The last sample is not in the draft's KV cache yet. It is left out if the token after it needs a
@@ -263,7 +263,7 @@ class ModelDraft:
 
     def _continues(self, planned: ScheduledSequence, num_samples: int, confidence: float) -> bool:
         """Whether a sequence takes another pass; even an unsure draft gives one draft token."""
-        count = self._count_guesses(planned, num_samples)
+        count = self._count_draft_tokens(planned, num_samples)
         # The target multiplies tokens in pairs, so a token that completes a pair costs only the draft's pass.
         needed = self._min_confidence if count % 2 else self._min_confidence / 2
         return count < planned.num_guesses and (not count or confidence >= needed)
@@ -271,7 +271,7 @@ class ModelDraft:
     def _propose(self, planned: ScheduledSequence, samples: Sequence[DraftSample]) -> DraftTokens:
         if not samples:
             return DraftTokens()
-        count = min(self._count_guesses(planned, len(samples)), planned.num_guesses)
+        count = min(self._count_draft_tokens(planned, len(samples)), planned.num_guesses)
         if count == len(samples):
             self._unread[planned.text] = planned.end + count - 1
         drawn = tuple(samples) if planned.text.request.sampling.temperature else ()

@@ -69,9 +69,9 @@ class ExportedModel:
     """Result of ``export_model``."""
 
     names: tuple[str, ...]
-    """Of its files."""
+    """Names of the exported files."""
     dtype: str
-    """The one that was asked for, or chosen."""
+    """The dtype that was requested, or chosen automatically."""
     rounding_share: float | None = None
     """Norm of the rounding error over that of the last fine-tuning's change; None: not measured."""
     note: str = ""
