@@ -1,6 +1,7 @@
 """The digest of a kernel changes with all that its code depends on, and with nothing else."""
 
 import collections
+import cProfile
 import os
 import sys
 import time
@@ -87,6 +88,16 @@ def test_a_dependency_changes_the_digest(old, new):
 
 def test_other_kernels_and_line_numbers_do_not_count():
     assert digest(HELPERS) == digest("\n# a comment\n" + HELPERS.replace("11", "99").replace("19", "99"))
+
+
+def test_a_call_under_a_profiler_does_not_count():
+    def double(x):
+        return 2 * x
+
+    before = dependencies.digest_kernel(double, {})
+    kernel = numba.njit("int64(int64)")(double)
+    assert cProfile.Profile().runcall(kernel, 2) == 4
+    assert dependencies.digest_kernel(double, {}) == before
 
 
 def test_globals_beyond_one_byte_of_argument_are_found():

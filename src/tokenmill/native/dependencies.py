@@ -12,6 +12,7 @@ import dis
 import enum
 import functools
 import hashlib
+import inspect
 import sys
 import types
 from collections.abc import Callable, Iterator, Mapping
@@ -289,7 +290,8 @@ def _read_code(code: types.CodeType) -> tuple[str, tuple[str, ...], tuple[str, .
             constants.append(_Reader().read(constant))
     if "getattr" in loaded:
         names += [constant for constant in code.co_consts if isinstance(constant, str)]
-    arguments = (code.co_varnames, code.co_argcount, code.co_kwonlyargcount, code.co_flags)
+    flags = code.co_flags | inspect.CO_OPTIMIZED  # Numba clears this flag when it calls under a profiler
+    arguments = (code.co_varnames, code.co_argcount, code.co_kwonlyargcount, flags)
     text = repr((code.co_code, code.co_exceptiontable, code.co_names, arguments, constants))
     return hash_text(text), tuple(dict.fromkeys(loaded)), tuple(dict.fromkeys(names))
 
