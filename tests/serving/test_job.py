@@ -72,7 +72,7 @@ def test_a_server_that_ends_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 def test_a_dry_run_downloads_and_writes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("tokenmill.inference.loading.folder_of", lambda *_: pytest.fail("a download"))
+    monkeypatch.setattr("tokenmill.inference.resolving.folder_of", lambda *_: pytest.fail("a download"))
     words = ["serve", "owner/name", "--executor", "slurm", "--site", "example", "--dry-run"]
     assert "#SBATCH" in CliRunner().invoke(app, words).output
     assert not list(tmp_path.iterdir())

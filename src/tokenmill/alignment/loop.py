@@ -30,8 +30,10 @@ from tokenmill.alignment.weights import Role, adopt_checkpoint, merged_weights, 
 from tokenmill.checkpoint_index import TUNING_KEY
 from tokenmill.errors import ConfigError, DivergenceError, TokenmillError
 from tokenmill.executors.gangs.ending import record_error
+from tokenmill.inference.trained_prompt import warn_of_other_prompt
 from tokenmill.models.huggingface.convert import MULTIMODAL_KEY
 from tokenmill.models.layers.named import layer_code
+from tokenmill.models.tuning import Tuning
 from tokenmill.operations.curves.logged_steps import write_diverged_steps
 from tokenmill.parallel.collectives import gather_objects
 from tokenmill.parallel.devices import takes_gpu_paths
@@ -209,6 +211,9 @@ def train(config: TuningConfig, session: Session, method: Method) -> None:
             task.log.warning("%s", warning)
     if task.rank == 0 and not config.num_steps and method.num_steps < MIN_STEPS:
         _warn_of_few_steps(task, method.num_steps)
+    if isinstance(method, Assessed):
+        of_rows = Tuning.from_record(method.subject.heldout.origin)
+        warn_of_other_prompt(task, Tuning.from_extra(model.source.state.extra), of_rows)
     # Unlike an option of the config, hang_seconds can be raised without starting the job anew.
     least_seconds = max(config.slow_step_seconds, task.job.resources.hang_seconds)
     task.pace.expect(factor=config.slow_step_factor, least_seconds=least_seconds)

@@ -54,6 +54,7 @@ class EvaluateKeywords(DriverKeywords, total=False):
     shots: int
     chat: bool
     chat_template_kwargs: Mapping[str, Any]
+    trained_prompt: bool
     max_new_tokens: int
     samples: int
     temperature: float

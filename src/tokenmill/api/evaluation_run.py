@@ -1,9 +1,8 @@
 """The evaluation of models: a recipe that has only the section ``benchmarks``, and its table."""
 
-import shlex
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Annotated, Any
 
 import typer
@@ -23,7 +22,6 @@ from tokenmill.api.options import (
 from tokenmill.api.placement import PlacementOptions, load_placed_site
 from tokenmill.api.trained_rows import describe_trained_tasks
 from tokenmill.api.used_weights import choose_run_dir, print_origin
-from tokenmill.checkpoint_index import list_steps
 from tokenmill.config import Override, Place, Values, parse_overrides, parse_yaml, unknown
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.analysis import scorecard
@@ -32,17 +30,14 @@ from tokenmill.evaluation.tasks.suites import DEFAULT, SUITES
 from tokenmill.executors.machine_gpus import visible_gpus
 from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.endpoint import check_endpoint
-from tokenmill.inference.unfinished_runs import is_untrained, may_be_running, refuse_unfinished_training
-from tokenmill.inputs.model_names import hub_name, path_or_hub
+from tokenmill.inference.resolving import ResolvedModel, resolve_model
+from tokenmill.inference.trained_prompt import describe_unused, read_defaults
+from tokenmill.inputs.model_names import hub_name
 from tokenmill.inputs.other_runs import results_of
-from tokenmill.inputs.weights_origin import WeightsOrigin, find_origin, refuse_adapter
-from tokenmill.listing.options import split_options
-from tokenmill.models.by_name import fetch_model
+from tokenmill.inputs.weights_origin import WeightsOrigin
 from tokenmill.operations.tables import print_table, print_wrapped
 from tokenmill.recipes.benchmarks_config import COMMAND, RANKING_JOB, job_name
 from tokenmill.recipes.external_models import is_external
-from tokenmill.run_folder.files.paths import is_run
-from tokenmill.run_folder.lineage import is_training
 from tokenmill.run_folder.originals import (
     TOKENIZER_FIX,
     find_inherited_tokenizer,
@@ -113,6 +108,13 @@ class BenchmarkOptions:
             "JSON",
         ),
     ] = ""
+    trained_prompt: Annotated[
+        bool,
+        typer.Option(
+            "--trained-prompt",
+            help="Add the system prompt and template options of each model's training to chats that lack them.",
+        ),
+    ] = False
     max_new_tokens: Annotated[
         int, _option("--max-new-tokens", "Generate at most N tokens per answer, including its reasoning.")
     ] = 0
@@ -266,12 +268,16 @@ def score_models(
         section["engine"]["plain"] = True
     _check_endpoint_options(places, options)
     stored = {} if options.endpoint else places
-    located = {
-        name: _locate(place, options.tokenizer, is_dry_run=options.dry_run) for name, place in stored.items()
+    models = {
+        name: resolve_model(place, is_dry_run=options.dry_run, must_stay=True)
+        for name, place in stored.items()
     }
-    origins = {name: _find_origin(places[name], weights) for name, (weights, _) in located.items()}
-    for name, origin in origins.items():
-        print_origin(origin, output, label=f"weights of {name}")
+    located = {name: _name_inputs(model, options.tokenizer) for name, model in models.items()}
+    origins = {name: model.origin for name, model in models.items()}
+    for name, model in models.items():
+        print_origin(model.origin, output, label=f"weights of {name}")
+        if not (benchmarks.trained_prompt or benchmarks.chat is False or output.quiet):
+            _print_unused_prompt(name, model, section)
     overrides = parse_overrides(options.overrides)
     if options.allow_modules:  # what one job is allowed, all are
         overrides.append(Override.from_value(f"jobs.{RANKING_JOB}.allow_modules", options.allow_modules))
@@ -289,16 +295,24 @@ def score_models(
     start_run(work, manner, placement, telling, output)
     if options.dry_run:
         return Evaluation(run_dir=run_dir)
-    return _show(run_dir, origins, _warn_of_trained_rows(stored, section), output)
+    return _show(run_dir, origins, _warn_of_trained_rows(models, section), output)
 
 
-def _warn_of_trained_rows(places: Mapping[str, str], section: Mapping[str, Any]) -> list[str]:
-    runs = {name: place if _is_run(place) else place.rpartition(":")[0] for name, place in places.items()}
+def _print_unused_prompt(name: str, model: ResolvedModel, section: Mapping[str, Any]) -> None:
+    """Say that a model gets the prompts as they are; that is the default, so that all models get the same."""
+    unused = read_defaults(model.tuning)
+    if section["chat_template_kwargs"] is not None:
+        unused = replace(unused, options={})
+    if unused:
+        print(f"{name}: {describe_unused(unused, '--trained-prompt')}", file=sys.stderr, flush=True)
+
+
+def _warn_of_trained_rows(models: Mapping[str, ResolvedModel], section: Mapping[str, Any]) -> list[str]:
     return [
         f"{name}: {text}"
-        for name, run in runs.items()
-        if run and _is_run(run)
-        for text in describe_trained_tasks(run, section["tasks"], section["sheet"])
+        for name, model in models.items()
+        if model.run
+        for text in describe_trained_tasks(model.run, section["tasks"], section["sheet"])
     ]
 
 
@@ -349,7 +363,7 @@ def _device(device: str, placement: PlacementOptions) -> dict[str, Any]:
 
 
 def _recipe(located: Mapping[str, tuple[str, str]], section: Mapping[str, Any]) -> Values:
-    """Build the recipe, given each model's name and what ``_locate`` returns for it."""
+    """Build the recipe, given each model's name and what ``_name_inputs`` returns for it."""
     inputs, models = {}, {}
     for name, (checkpoint, own) in located.items():
         weights, words = f"model-{job_name(name)}", f"tokenizer-{job_name(name)}"
@@ -389,81 +403,34 @@ def _served_recipe(
     return Values(mapping | {"benchmarks": {**section, "models": models}}, Place(COMMAND))
 
 
-def _locate(place: str, tokenizer: str, *, is_dry_run: bool) -> tuple[str, str]:
+def _name_inputs(model: ResolvedModel, tokenizer: str) -> tuple[str, str]:
     """Recipe inputs of a model and of its tokenizer; the latter is empty if the model brings its own."""
-    run, colon, _ = place.rpartition(":")
-    run = run if colon and _is_run(run) else place
-    if _is_run(run):
-        checkpoint = place if run != place else _find_model(run)
-        if not tokenizer and not has_tokenizer(find_run_with_tokenizer(run)):
-            job = checkpoint.rpartition(":")[2].partition(".")[0]
-            folder = folders_of(storage.absolute(run)).get(job)
-            tokenizer = find_inherited_tokenizer(folder) if folder else ""
-        if not tokenizer:
-            tokenizer = _last(find_run_with_tokenizer(run), "tokenizer", TOKENIZER_FIX)
-        return checkpoint, tokenizer
-    location, options = split_options(place)
-    implementation = options.implementation or "auto"
-    found = fetch_model(path_or_hub(location), place, is_dry_run=is_dry_run, implementation=implementation)
-    url = storage.absolute(found)
-    if not storage.list_files(url):
-        raise InputError("no model here", where=place, got="no such file or folder", fix="check the path")
-    refuse_adapter(url, place)
-    if tokenizer or is_external(url) or not storage.exists(storage.join(url, "index.json")):
-        return found + place.removeprefix(location), tokenizer
-    beside = storage.join(url.rstrip("/").rpartition("/")[0], "tokenizer")
-    if not storage.list_files(beside):
-        raise InputError("a checkpoint without its tokenizer", where=place, fix="name it: --tokenizer PATH")
-    return found, beside
-
-
-def _find_origin(place: str, weights: str) -> WeightsOrigin:
-    """Return the origin of the recipe input ``weights``, which is a path or ``RUN:job.port``."""
-    run, colon, result = weights.rpartition(":")
-    if not (colon and _is_run(run)):
-        return find_origin(place, storage.absolute(weights))
-    folder = folders_of(storage.absolute(run)).get(result.partition(".")[0])
-    return find_origin(place, folder.url if folder else weights)  # the recipe refuses an unknown job
-
-
-def _is_run(path: str) -> bool:
-    return is_run(storage.absolute(path))
-
-
-def _find_model(run: str) -> str:
-    """Return a run's last model, or the newest checkpoint of an unfinished training that follows it."""
-    result = _last(run, "checkpoint", f"tokenmill status {run}")
-    last = result.rpartition(":")[2].partition(".")[0]
-    folders = folders_of(storage.absolute(run))
-    later = list(folders.values())[list(folders).index(last) + 1 :]
-    trainings = [folder for folder in later if folder.manifest() is None and is_training(folder)]
-    if not trainings:
-        return result
-    saving = [folder for folder in trainings if list_steps(folder.at("progress"))]
-    if any(may_be_running(storage.absolute(run), folder) for folder in saving):
-        model = "untrained" if is_untrained(folders[last]) else "earlier"
+    if model.run:
+        if not tokenizer and not has_tokenizer(find_run_with_tokenizer(model.run)):
+            tokenizer = find_inherited_tokenizer(folders_of(model.run)[model.job])
+        return model.result or model.url, tokenizer or _last_tokenizer(find_run_with_tokenizer(model.run))
+    if not storage.list_files(model.url):
         raise InputError(
-            "the run is still training, and may remove a checkpoint before it is scored",
-            where=run,
-            fix=f"wait for it, or stop it; or score the {model} model: {shlex.quote(result)}",
+            "no model here", where=model.place, got="no such file or folder", fix="check the path"
         )
-    # These need torch, which a login node may lack.
-    from tokenmill.inference.loading import folder_of
-    from tokenmill.inference.newest_checkpoint import find_newest_checkpoint
+    if tokenizer or is_external(model.url) or model.state is None:
+        return model.url + model.typed_options, tokenizer
+    beside = storage.join(model.url.rstrip("/").rpartition("/")[0], "tokenizer")
+    if not storage.list_files(beside):
+        raise InputError(
+            "a checkpoint without its tokenizer", where=model.place, fix="name it: --tokenizer PATH"
+        )
+    return model.url, beside
 
-    if find_newest_checkpoint(storage.absolute(run), run, "", last):
-        return folder_of(run, "checkpoint")  # which also refuses a sweep
-    return result
 
-
-def _last(run: str, port: str, fix: str) -> str:
-    """``RUN:job.port`` of the last complete job of a run that has the port."""
+def _last_tokenizer(run: str) -> str:
+    """``RUN:job.tokenizer`` of the last complete job of a run that wrote one."""
     results = results_of(folders_of(storage.absolute(run)).values())
-    if not (found := [result for result in results if result.endswith(f".{port}")]):
-        if port == "checkpoint":
-            refuse_unfinished_training(run, run)
-        raise InputError(f"the run has no {port}", where=run, expected="a complete job with one", fix=fix)
-    refuse_swept(storage.absolute(run), found[-1].partition(".")[0], port)
+    if not (found := [result for result in results if result.endswith(".tokenizer")]):
+        raise InputError(
+            "the run has no tokenizer", where=run, expected="a complete job with one", fix=TOKENIZER_FIX
+        )
+    refuse_swept(storage.absolute(run), found[-1].partition(".")[0], "tokenizer")
     return f"{run}:{found[-1]}"
 
 

@@ -21,6 +21,7 @@ from tokenmill.inference.generation.detokenise import TextStream
 from tokenmill.inference.loading import LoadedModel
 from tokenmill.inference.ranks.lockstep import LeadingBatcher
 from tokenmill.inference.requests import Ids, ScoreRequest
+from tokenmill.inference.trained_prompt import PromptChoice
 from tokenmill.system import is_main_thread
 from tokenmill.tokens.chat.messages import Chat, Message
 from tokenmill.tokens.chat.parsing import reply_parser
@@ -266,13 +267,17 @@ class Model:
             signal.raise_signal(signal.SIGINT)
 
 
-def load_model(model: PathLike, *, quiet: bool = False, **options: Unpack[LoadKeywords]) -> Model:
+def load_model(
+    model: PathLike, *, quiet: bool = False, trained_prompt: bool = True, **options: Unpack[LoadKeywords]
+) -> Model:
     """Load a model as ``tokenmill generate`` does.
 
     Args:
         model: a run, ``RUN:job.port``, a checkpoint, a Hugging Face folder, a GGUF file, or ``OWNER/NAME`` on
             the Hub.
         quiet: do not name the device and the weights.
+        trained_prompt: ``chat`` adds the system prompt and the template options of the model's fine-tuning
+            to a conversation that lacks them.
         options: the flags of the command, such as ``device="cpu", weights="int8", tp=2``. ``allow_modules``
             names the modules that a checkpoint may import for its custom layers.
 
@@ -285,10 +290,15 @@ def load_model(model: PathLike, *, quiet: bool = False, **options: Unpack[LoadKe
     check_keywords(options, LoadKeywords, where)
     chosen = build_options(ModelLoadOptions, options, where)
     place = path_text(model, where)
+    prompt = PromptChoice(opt_out="trained_prompt=False")
+    if not trained_prompt:
+        prompt = PromptChoice(system_prompt="", options={})
     with _keeping_threads(), contextlib.ExitStack() as stack:
         output = output_of_function(quiet=quiet)
         # A program may read the parameters of engine.model, so all weights must be among them.
-        opened = stack.enter_context(chosen.open(place, output, max_rows=MAX_ROWS, keeps_bfloat16=False))
+        opened = stack.enter_context(
+            chosen.open(place, output, max_rows=MAX_ROWS, keeps_bfloat16=False, prompt=prompt)
+        )
         return Model(*opened, stack.pop_all(), (place, chosen))
 
 

@@ -10,13 +10,14 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from tokenmill import system
+from tokenmill.allowed_code import allow_imports
 from tokenmill.api.options import AllowModulesOption, Output
 from tokenmill.api.used_weights import print_origin
 from tokenmill.inference.api.sampling_defaults import SamplingDefaults
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.generation.detokenise import stop_condition
 from tokenmill.inference.generation.sampling import Penalties, SamplingConfig
-from tokenmill.inputs.weights_origin import find_origin
+from tokenmill.inference.trained_prompt import PromptChoice
 from tokenmill.native.activity import COMPILING, on_activity, report_activity
 from tokenmill.native.compiling import on_first_compile
 from tokenmill.tokens.chat.messages import Chat
@@ -25,6 +26,7 @@ from tokenmill.tokens.prompts import Conversation, prompt_ids
 if TYPE_CHECKING:  # --help works without the extras, so functions import what needs one
     from tokenmill.inference.generation.batching import Batcher, Draft, TextRequest
     from tokenmill.inference.loading import LoadedModel
+    from tokenmill.inference.resolving import ResolvedModel
     from tokenmill.parallel.collectives import World
 
 __all__: list[str] = []
@@ -163,13 +165,23 @@ class ModelLoadOptions:
 
     def load(self, place: str) -> "LoadedModel":
         """Load the whole model at ``place`` into this process and set the number of CPU threads."""
-        return self._load_part(place, self._engine_config(), None)
+        config = self._engine_config()
+        return self._load_part(self._resolve(place), config, None)
 
     @contextlib.contextmanager
     def open(
-        self, place: str, output: Output, *, max_rows: int, keeps_bfloat16: bool = True
+        self,
+        place: str,
+        output: Output,
+        *,
+        max_rows: int,
+        keeps_bfloat16: bool = True,
+        prompt: PromptChoice | None = None,
     ) -> "Iterator[tuple[LoadedModel, Batcher]]":
-        """Open a model and its batcher on ``tp`` ranks; print device, dtype and the weights' origin."""
+        """Open a model and its batcher on ``tp`` ranks; print device, dtype and the weights' origin.
+
+        Conversations get the prompt of the model's training, unless ``prompt`` chooses another one.
+        """
         import torch
 
         from tokenmill.inference.engine import DTYPES
@@ -184,14 +196,25 @@ class ModelLoadOptions:
             print(device + on_ranks, file=sys.stderr)
         with contextlib.ExitStack() as stack:
             with on_activity(functools.partial(print_activity, output)):
-                load = functools.partial(self._load_rank, place, keeps_bfloat16=keeps_bfloat16)
+                source = self._resolve(place)
+                load = functools.partial(self._load_rank, source, keeps_bfloat16=keeps_bfloat16)
                 ranks = stack.enter_context(open_ranks(load, config))
-                print_origin(find_origin(place, ranks.model.url), output)
+                print_origin(source.origin, output)
                 if self.compile and not config.plain:
                     print("starting torch.compile; the first start takes longest", file=sys.stderr)
                 with _report_compiling(output):
                     batcher = stack.enter_context(ranks.batcher(max_rows=min(max_rows, MAX_ROWS)))
-            yield ranks.model, batcher
+            tokenizer, notes = (prompt or PromptChoice()).apply(source.tuning, ranks.model.tokenizer)
+            for note in () if output.quiet else notes:
+                print(note, file=sys.stderr)
+            yield replace(ranks.model, tokenizer=tokenizer), batcher
+
+    def _resolve(self, place: str) -> "ResolvedModel":
+        from tokenmill.inference.resolving import resolve_model
+
+        report_activity("loading the model")
+        allow_imports(self.allow_modules or ())  # a model of the Hub is checked before its download
+        return resolve_model(place, self.tokenizer)
 
     def _engine_config(self) -> EngineConfig:
         from tokenmill.inference.engine import resolve_engine
@@ -215,29 +238,33 @@ class ModelLoadOptions:
         return resolve_engine(config)
 
     def _load_rank(
-        self, place: str, config: EngineConfig, world: "World | None", *, keeps_bfloat16: bool = False
+        self,
+        source: "ResolvedModel",
+        config: EngineConfig,
+        world: "World | None",
+        *,
+        keeps_bfloat16: bool = False,
     ) -> "tuple[LoadedModel, Draft | None]":
-        model = self._load_part(place, config, world, keeps_bfloat16=keeps_bfloat16)
+        model = self._load_part(source, config, world, keeps_bfloat16=keeps_bfloat16)
         return model, self.load_draft(model)
 
     def _load_part(
-        self, place: str, config: EngineConfig, world: "World | None", *, keeps_bfloat16: bool = False
+        self,
+        source: "ResolvedModel",
+        config: EngineConfig,
+        world: "World | None",
+        *,
+        keeps_bfloat16: bool = False,
     ) -> "LoadedModel":
         import torch
 
-        from tokenmill.inference.loading import load_model
+        from tokenmill.inference.loading import load_resolved
         from tokenmill.inference.quick_start import StartOptions
 
-        report_activity("loading the model")
+        allow_imports(self.allow_modules or ())
         torch.set_num_threads(self.threads or max(system.count_cores() // self.tp, 1))
-        loaded = load_model(
-            place,
-            config,
-            tokenizer=self.tokenizer,
-            world=world,
-            allow_modules=self.allow_modules or (),
-            start=StartOptions(is_quick=True, keeps_bfloat16=keeps_bfloat16),
-        )
+        start = StartOptions(is_quick=True, keeps_bfloat16=keeps_bfloat16)
+        loaded = load_resolved(source, config, world=world, start=start)
         if not self.threads and loaded.engine.model.config.num_parameters < SMALL_MODEL:
             torch.set_num_threads(1)
         return loaded

@@ -4,6 +4,7 @@ import contextlib
 import itertools
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -12,10 +13,11 @@ from tokenmill.api.model_options import ModelLoadOptions, TextOptions
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.conversation.screen import print_note
 from tokenmill.cli.generate import ModelArgument, TemplateOption, importing_engine
-from tokenmill.cli.trained_prompt import choose_system_prompt, choose_template_options
 from tokenmill.errors import ConfigError, GangError, TokenmillError
 from tokenmill.inference.api.sampling_defaults import read_sampling_defaults
-from tokenmill.tokens.chat.messages import Chat, Message, template_options
+from tokenmill.inference.trained_prompt import PromptChoice
+from tokenmill.tokens.chat.defaults import PromptDefaults
+from tokenmill.tokens.chat.messages import Chat
 
 if TYPE_CHECKING:  # --help works without the extras, so functions import what needs one
     from tokenmill.cli.conversation.session import ChatSession
@@ -51,8 +53,8 @@ def chat(
         from tokenmill.api.model import Model
         from tokenmill.cli.conversation.session import ChatSession
 
-    template_options(chat_template_kwargs)  # refuses a mistake before the model is loaded
-    with model_options.open(model, output, max_rows=1) as (loaded, batcher):
+    prompt = PromptChoice.from_flags(system, chat_template_kwargs)
+    with model_options.open(model, output, max_rows=1, prompt=prompt) as (loaded, batcher):
         if not loaded.tokenizer.special.chat_template:
             raise ConfigError(
                 "the model has no chat template, so it cannot chat",
@@ -62,11 +64,12 @@ def chat(
         defaults = read_sampling_defaults(loaded.generation_config)
         if (line := defaults.describe()) and not output.quiet:
             print(line, file=sys.stderr)
-        system = choose_system_prompt(system, loaded.tuning, output)
-        variables = choose_template_options(chat_template_kwargs, loaded.tuning, output)
+        # The defaults move into the conversation, where /set changes them and /save writes them.
+        opening = (loaded.tokenizer.prompt_defaults or PromptDefaults()).apply(Chat(()))
+        bare = replace(loaded, tokenizer=loaded.tokenizer.with_prompt_defaults(PromptDefaults()))
         session = ChatSession(
-            model=Model(loaded, batcher),
-            chat=Chat((Message("system", system),) if system else (), (), variables),
+            model=Model(bare, batcher),
+            chat=opening,
             options=text_options.with_defaults(defaults),
             context_tokens=batcher.max_tokens,
             is_interactive=sys.stdin.isatty() and (sys.stdout.isatty() or sys.stderr.isatty()),

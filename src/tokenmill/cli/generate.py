@@ -6,7 +6,7 @@ import json
 import re
 import sys
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -17,6 +17,7 @@ from tokenmill.api.model_options import ModelLoadOptions, TextOptions, print_act
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.conversation.screen import print_note
 from tokenmill.errors import InputError
+from tokenmill.inference.trained_prompt import PromptChoice
 from tokenmill.run_folder.secrets.streams import data_stream
 from tokenmill.tokens.prompts import Conversation
 
@@ -50,8 +51,14 @@ class GenerateOptions(TextOptions):
     """Options of ``generate`` for its answers."""
 
     system: Annotated[
-        str, typer.Option("--system", help="Begin each chat with this system prompt. It implies --chat.")
-    ] = ""
+        str | None,
+        typer.Option(
+            "--system",
+            help='Begin each chat with this system prompt, which implies --chat, or with none for "". The '
+            "default is the prompt that the model was trained with.",
+        ),
+    ] = None
+    chat_template_kwargs: TemplateOption = ""
     output_file: Annotated[
         str,
         typer.Option(
@@ -100,13 +107,16 @@ def generate(
     if prompts and file:
         print_note("warning: --file is not read, because prompts are given as arguments")
     inputs: list[str | Conversation] = list(prompts or _read_prompts(file))
-    system = getattr(text_options, "system", "")
-    if chat or system:
-        inputs = [_build_chat(prompt, system) for prompt in inputs]
+    system = getattr(text_options, "system", None)
+    choice = PromptChoice.from_flags(system, getattr(text_options, "chat_template_kwargs", ""))
+    if chat or system or choice.options:
+        inputs = [_build_chat(prompt, system or "") for prompt in inputs]
+    if all(isinstance(prompt, str) for prompt in inputs):
+        choice = replace(choice, options={}, opt_in="--chat")
     with importing_engine(output):
         from tokenmill.api.model import Model
 
-    with model_options.open(model, output, max_rows=len(inputs)) as (loaded, batcher):
+    with model_options.open(model, output, max_rows=len(inputs), prompt=choice) as (loaded, batcher):
         sequences, results = _print_answers(inputs, Model(loaded, batcher), text_options, output)
         if target:
             lines = [json.dumps(result, ensure_ascii=False) + "\n" for result in results]

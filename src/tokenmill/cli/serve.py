@@ -20,14 +20,14 @@ from tokenmill.cli.command import Output, command
 from tokenmill.cli.generate import ModelArgument, TemplateOption, importing_engine
 from tokenmill.cli.resources import NO_RESOURCES, ResourceOptions, with_resources
 from tokenmill.cli.serve_job import JobOptions, arguments_of, submit
-from tokenmill.cli.trained_prompt import choose_template_options
 from tokenmill.errors import ConfigError, EndpointError, GangError, InputError
 from tokenmill.inference.api.sampling_defaults import read_sampling_defaults
+from tokenmill.inference.trained_prompt import PromptChoice, read_defaults
 from tokenmill.inputs.model_names import path_or_hub
 from tokenmill.inputs.weights_origin import find_origin
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.secrets import exposure_warning
-from tokenmill.tokens.chat.messages import template_options
+from tokenmill.tokens.chat.defaults import PromptDefaults
 
 if TYPE_CHECKING:  # --help works without the extras, so functions import what needs one
     from fastapi import FastAPI
@@ -93,6 +93,16 @@ class ServerOptions:
         ),
     ] = ""
     chat_template_kwargs: TemplateOption = ""
+    system: Annotated[
+        str | None,
+        typer.Option("--system", help='Add this system prompt to chats that have none, or "" to add none.'),
+    ] = None
+    trained_prompt: Annotated[
+        bool,
+        typer.Option(
+            "--trained-prompt", help="Add the system prompt of the model's training to chats that have none."
+        ),
+    ] = False
     no_generation_config: Annotated[
         bool, typer.Option("--no-generation-config", help="Ignore the model's own sampling defaults.")
     ] = False
@@ -125,13 +135,14 @@ def serve(
         from tokenmill.serving.app import check_address, make_app
         from tokenmill.serving.service import Service
 
-    template_options(server_options.chat_template_kwargs)  # refuses a mistake before the model is loaded
+    opt_in = "" if server_options.trained_prompt else "--trained-prompt"
+    prompt = PromptChoice.from_flags(server_options.system, server_options.chat_template_kwargs, opt_in)
     hosts, origins = _items(server_options.allowed_hosts), _origins(server_options.allowed_origins)
     model_options = _apply_gpus(model_options, resources)
     job_options = _apply_limits(job_options, resources)
     _check_typed_key(server_options, is_job=job_options.check())
     if job_options.check():
-        _print_run_origin(model, output)
+        _print_run_origin(model, prompt, output)
         if not job_options.dry_run:
             _download_for_nodes(model, model_options, output)
         words = [model, *arguments_of(server_options), *arguments_of(model_options)]
@@ -142,22 +153,25 @@ def serve(
     key = _key_of(key_file) if key_file else (server_options.api_key or "").strip()
     listening = _listen(host, port)  # before the model is loaded, which takes longer
     max_requests = server_options.max_requests
-    with listening, model_options.open(model, output, max_rows=max_requests) as (loaded, batcher):
+    with (
+        listening,
+        model_options.open(model, output, max_rows=max_requests, prompt=prompt) as (loaded, batcher),
+    ):
         defaults = read_sampling_defaults(
             {} if server_options.no_generation_config else loaded.generation_config
         )
         if (line := defaults.describe()) and not output.quiet:
             print(line, file=sys.stderr)
-        options = choose_template_options(server_options.chat_template_kwargs, loaded.tuning, output)
-        if loaded.tuning.get("system_prompt") and not output.quiet:
-            print("The model was trained with a system prompt, which clients must send.", file=sys.stderr)
-        named = replace(loaded, name=server_options.served_model_name or loaded.name)
+        # The API applies the options itself, since a request can remove one with null.
+        chosen = loaded.tokenizer.prompt_defaults or PromptDefaults()
+        tokenizer = loaded.tokenizer.with_prompt_defaults(replace(chosen, options={}))
+        named = replace(loaded, tokenizer=tokenizer, name=server_options.served_model_name or loaded.name)
         service = Service(named, max_requests=max_requests, batcher=batcher)
         _announce(service, server_options, listening.getsockname()[1])
         app = make_app(
             service,
             key=key,
-            template_options=options,
+            template_options=chosen.options,
             allowed_hosts=hosts,
             allowed_origins=origins,
             sampling_defaults=defaults,
@@ -216,18 +230,21 @@ def _apply_limits(options: JobOptions, resources: ResourceOptions) -> JobOptions
     return replace(options, overrides=with_resources("jobs.serve", limits, options.overrides))
 
 
-def _print_run_origin(model: str, output: Output) -> None:
-    """Name the job that a run's weights come from now; a submitted server prints that only to its log."""
-    from tokenmill.inference.loading import folder_of
+def _print_run_origin(model: str, prompt: PromptChoice, output: Output) -> None:
+    """Name a run's present weights and its prompt; a submitted server prints them only to its log."""
+    from tokenmill.inference.resolving import resolve_model
 
     if is_run(storage.absolute(model)):
         with contextlib.suppress(InputError):  # the run may have a checkpoint by the time the server starts
-            print_origin(find_origin(model, folder_of(model, "checkpoint")), output)
+            source = resolve_model(model)
+            print_origin(source.origin, output)
+            for note in () if output.quiet else prompt.choose(read_defaults(source.tuning))[1]:
+                print(note, file=sys.stderr)
 
 
 def _download_for_nodes(model: str, options: ModelLoadOptions, output: Output) -> None:
     """Download what a submitted server takes from the Hub, since its node may have no internet."""
-    from tokenmill.inference.loading import folder_of
+    from tokenmill.inference.resolving import folder_of
     from tokenmill.inference.speculative.drafts import NGRAM
 
     draft = "" if options.draft == NGRAM else options.draft

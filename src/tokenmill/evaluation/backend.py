@@ -24,6 +24,7 @@ from tokenmill.evaluation.tasks.items import Item, Problem
 from tokenmill.inference.configs import EndpointConfig, EngineConfig
 from tokenmill.inference.endpoint import Endpoint
 from tokenmill.inference.engine import Engine, load_engine, resolve_engine, threads
+from tokenmill.inference.trained_prompt import read_job_defaults
 from tokenmill.parallel.collectives import World, all_reduce, gather_objects
 from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.mesh import Mesh
@@ -156,6 +157,8 @@ def open_backend(
         else:
             loaded = Engine.from_checkpoint(open_pieces(pieces), engine, world)
         loaded.check_tokenizer(tokenizer)
+        if writing.trained_prompt:
+            tokenizer = tokenizer.with_prompt_defaults(read_job_defaults(loaded.state))
         loaded.first_step.task = task
         loaded.check_first_step(loaded.model.layout.everyone)
         task.report_phase("evaluating")

@@ -47,6 +47,8 @@ class GenerativeConfig:
     and for replies with reasoning."""
     chat_template_kwargs: Mapping[str, Any] | None = added(None)
     """Variables of the chat template, such as ``{enable_thinking: false}``."""
+    trained_prompt: bool = added(False)
+    """Add the system prompt and template options of the model's fine-tuning to chats that lack them."""
     sandbox: SandboxConfig = field(default_factory=SandboxConfig)
     """Permission and limits for running generated code."""
     reward: RewardJudgeConfig | None = added(None)  # noqa: RUF009 - None
@@ -118,6 +120,12 @@ class EvaluateConfig:
     """Options for files of conversations among the items."""
 
     def __post_init__(self) -> None:
+        if self.writing.trained_prompt and self.endpoint is not None:
+            raise ConfigError(
+                "the training of a served model is not known",
+                where="writing.trained_prompt",
+                fix="leave it out, and start the server with it: tokenmill serve MODEL --trained-prompt",
+            )
         if self.suite == "core":
             check_core_model(as_chat=self.as_chat, has_endpoint=self.endpoint is not None)
 

@@ -28,7 +28,10 @@ from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.evaluation.tasks.texts import read_texts
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import task_engine
+from tokenmill.inference.trained_prompt import warn_of_unused
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
+from tokenmill.tokens.chat.defaults import PromptDefaults
+from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import open_shards
 from tokenmill.values import plain
@@ -80,13 +83,19 @@ def evaluate_shard(config: EvaluateConfig, task: Task) -> tuple[Record, list[Rec
 
 
 def _warn_of_template(backend: ModelBackend, questions: Sequence[Question], task: Task) -> None:
-    """Warn of options that the chat template ignores, and of choices that it puts within reasoning."""
+    """Warn of options that the template ignores, of an unused trained prompt, and of choices in reasoning."""
     tokenizer = backend.tokenizer
     if tokenizer is None:
         return
     for name in backend.writing.chat_template_kwargs or ():
         if name not in tokenizer.special.chat_template:
             task.log.warning("writing.chat_template_kwargs: the model's chat template does not read %s", name)
+    if backend.engine is not None and not backend.writing.trained_prompt:
+        given = PromptDefaults(options=backend.writing.chat_template_kwargs or {})
+        chats = [one.chat for one in questions if isinstance(one, Problem) and one.chat]
+        if backend.writing.as_chat and len(chats) < len(questions):
+            chats.append(Chat(()))  # a benchmark's question has no system message
+        warn_of_unused(task, backend.engine.state, map(given.apply, chats), "writing.trained_prompt")
     has_choices = backend.as_chat and any(isinstance(one, Item) for one in questions)
     if has_choices and opened_reasoning(tokenizer.decode(question_ids(tokenizer, "?", as_chat=True))):
         task.log.warning(
@@ -337,7 +346,7 @@ def make_header(config: EvaluateConfig, panel: ModelBackend, asker: TaskManager)
     for key in ("weights", "packed_gguf", "cache_dtype"):  # older headers lack these keys
         if values["engine"][key] == getattr(EngineConfig, key):
             del values["engine"][key]
-    for key in ("max_new_tokens", "chat_template_kwargs", "reward"):  # and these
+    for key in ("max_new_tokens", "chat_template_kwargs", "reward", "trained_prompt"):  # and these
         if not values["writing"][key]:
             del values["writing"][key]
     if config.writing.max_refused_share == MAX_REFUSED_SHARE:

@@ -54,6 +54,9 @@ class GenerateConfig:
     prompts: tuple[str | tuple[Mapping[str, str], ...], ...]
     """Texts to complete, an empty one starts a new document; or conversations to answer, each a list of
     messages such as ``{role: user, content: What is a comet?}``, by the model's chat template."""
+    trained_prompt: bool = added(False)
+    """Add the system prompt and template options of the model's fine-tuning to chats that lack them.
+    A new run has true."""
     max_new_tokens: int = 64
     """Maximum tokens of a continuation; fewer if prompt and continuation fill the model's positions."""
     stops: tuple[str, ...] = ()

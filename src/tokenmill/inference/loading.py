@@ -7,7 +7,6 @@ GGUF file                              ─┘
 
 import functools
 import logging
-import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -16,14 +15,15 @@ import torch
 
 from tokenmill import storage
 from tokenmill.allowed_code import allow_imports
-from tokenmill.checkpoint import INDEX_NAME, Checkpoint, open_folder
+from tokenmill.checkpoint import Checkpoint, open_folder
 from tokenmill.checkpoint_index import TUNING_KEY
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.errors import InputError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import DTYPES, Engine, resolve_engine
 from tokenmill.inference.generation.cpu_coverage import find_refused_option
 from tokenmill.inference.memory_check import check_memory
 from tokenmill.inference.quick_start import ModelEntries, StartOptions
+from tokenmill.inference.resolving import ResolvedModel, folder_of, resolve_model, tokenizer_of
 from tokenmill.inference.stored_weights import (
     build_empty_model,
     checkpoint_tensors,
@@ -33,43 +33,25 @@ from tokenmill.inference.stored_weights import (
     packed_gguf_model,
     whole_tensors,
 )
-from tokenmill.inputs.model_names import hub_name, open_hub_model, path_or_hub
-from tokenmill.inputs.weights_origin import refuse_adapter
 from tokenmill.kernels.cpu.panel_products import has_panel_kernels
-from tokenmill.listing.options import InputOptions, split_options
-from tokenmill.models.by_name import fetch_model
 from tokenmill.models.gguf.file import parts_of
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.huggingface.convert import CONFIG_NAME, HfModel
 from tokenmill.models.layers.named import changed_code_warning
-from tokenmill.models.stored import StoredModel, find_model, read_stated_dtype
+from tokenmill.models.stored import read_stated_dtype
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.native.activity import report_activity
 from tokenmill.object_store.model_files import LAYOUTS
-from tokenmill.object_store.names import RUN_JSON
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
-from tokenmill.run_folder.files.paths import is_run, parse_job_path
-from tokenmill.run_folder.jobs.job import Piece
-from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.lineage import find_writer
-from tokenmill.run_folder.originals import (
-    TOKENIZER_FIX,
-    find_inherited_tokenizer,
-    find_run_with_tokenizer,
-    has_tokenizer,
-)
-from tokenmill.run_folder.reading import folders_of, refuse_swept
-from tokenmill.tokens.files import load_gguf_tokenizer, load_tokenizer
+from tokenmill.tokens.files import load_gguf_tokenizer
 from tokenmill.tokens.gguf_tokenizer import tokenizer_files
 from tokenmill.tokens.special import GENERATION_NAME, TOKENIZER_NAME, parse_companion
 from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__ = ["LoadedModel", "checkpoint_engine", "folder_of", "load_model", "lone_world", "tokenizer_of"]
 
-_RESULT = re.compile(r"(.+):([\w-]+)\.([\w-]+)")
-_RUN = re.compile(r"(.+)/(?:jobs|latest)/[\w-]+/.+")
 _PLAIN_START = StartOptions()
 
 
@@ -85,7 +67,7 @@ class LoadedModel:
     generation_config: Mapping[str, Any] = field(default_factory=dict)
     """The content of the model's ``generation_config.json``."""
     tuning: Mapping[str, Any] = field(default_factory=dict)
-    """A checkpoint's record of its fine-tuning, with keys such as the ``system_prompt``."""
+    """A checkpoint's record of its fine-tuning, as it is stored; tokenmill reads ``ResolvedModel.tuning``."""
     start: StartOptions = _PLAIN_START
     """The options of its loading, which its draft model inherits."""
 
@@ -120,38 +102,47 @@ def load_model(
     """
     allow_imports(allow_modules)
     config = resolve_engine(config if world is None else replace(config, device=str(world.device)))
-    url = folder_of(place, "checkpoint")
-    place, options = split_options(place)
-    refuse_adapter(url, place)
-    names = set(storage.list_names(url))
-    explicit = _tokenizer_at(folder_of(tokenizer, "tokenizer")) if tokenizer else None
-    tuning = {}
-    if INDEX_NAME in names:
+    return load_resolved(resolve_model(place, tokenizer), config, known=known, world=world, start=start)
+
+
+def load_resolved(
+    source: ResolvedModel,
+    config: EngineConfig,
+    *,
+    known: Tokenizer | None = None,
+    world: World | None = None,
+    start: StartOptions = _PLAIN_START,
+) -> LoadedModel:
+    """Load a model whose name is resolved; otherwise as ``load_model``."""
+    config = resolve_engine(config if world is None else replace(config, device=str(world.device)))
+    url, stored = source.url, source.stored
+    names = set(stored.files)
+    tokenizer = source.load_tokenizer() if source.tokenizer_url else None
+    if source.state is not None:
         checkpoint = open_folder(url)
         entries = _find_entries([*checkpoint.files.values()] if config.weights else [], config, start)
-        tuning = checkpoint.state.extra.get(TUNING_KEY, {})
-        engine = checkpoint_engine(checkpoint, config, world, where=place, entries=entries)
+        engine = checkpoint_engine(checkpoint, config, world, where=source.place, entries=entries)
         if known is not None and known.sha256 == checkpoint.state.extra.get("tokenizer_sha256"):
-            explicit = explicit or known
-        loaded = explicit or _tokenizer_of_training(url, place)
-        engine.check_tokenizer(loaded)
-    elif (stored := _find_external(url, names, place)).kind == "huggingface":
-        folder = HfModel(url, options.implementation or "auto")
+            tokenizer = tokenizer or known
+        tokenizer = tokenizer or source.load_tokenizer()
+        engine.check_tokenizer(tokenizer)
+    elif stored.kind == "huggingface":
+        folder = HfModel(url, source.implementation)
         entries = _find_entries(_list_model_files(folder, names) if config.weights else [], config, start)
-        engine = _external_engine(folder, config, world, place, entries, start)
-        loaded = explicit or _tokenizer_at(url, is_lazy=start.is_quick)
+        engine = _external_engine(folder, config, world, source.place, entries, start)
+        tokenizer = tokenizer or source.load_tokenizer(is_lazy=start.is_quick)
     else:
         entries = _find_entries(parts_of(stored.url), config, start)
         model = GgufModel(stored.url)
-        engine = _external_engine(model, config, world, place, entries, start)
-        loaded = explicit or _gguf_tokenizer(model, stored.url, entries, is_lazy=start.is_quick)
+        engine = _external_engine(model, config, world, source.place, entries, start)
+        tokenizer = tokenizer or _gguf_tokenizer(model, stored.url, entries, is_lazy=start.is_quick)
     return LoadedModel(
         engine=engine,
-        tokenizer=loaded,
-        name=_name_of(hub_name(place)),
+        tokenizer=tokenizer,
+        name=source.name,
         url=url,
-        generation_config=_read_generation_config(url, names, loaded),
-        tuning=tuning,
+        generation_config=_read_generation_config(url, names, tokenizer),
+        tuning=source.state.extra.get(TUNING_KEY, {}) if source.state else {},
         start=start,
     )
 
@@ -175,36 +166,15 @@ def _read_generation_config(url: str, names: set[str], tokenizer: Tokenizer) -> 
     return parse_companion(GENERATION_NAME, data, url)
 
 
-def inspect_model(place: str) -> tuple[TransformerConfig, bool]:
+def inspect_model(source: ResolvedModel) -> tuple[TransformerConfig, bool]:
     """Return a model's config and whether it is a quantized GGUF file, without reading its weights."""
-    url = folder_of(place, "checkpoint")
-    place, options = split_options(place)
-    refuse_adapter(url, place)
-    names = set(storage.list_names(url))
-    if INDEX_NAME in names:
-        return TransformerConfig(**open_folder(url).state.model), False
-    stored = _find_external(url, names, place)
-    if stored.kind == "huggingface":
-        return HfModel(url, options.implementation or "auto").config, False
-    model = GgufModel(stored.url)
+    if source.state is not None:
+        return TransformerConfig(**source.state.model), False
+    if source.stored.kind == "huggingface":
+        return HfModel(source.url, source.implementation).config, False
+    model = GgufModel(source.stored.url)
     # Weights that do not stay packed count with four bytes, and packed ones with about one at most.
     return model.config, model.packed_bytes() < 2 * model.config.num_parameters
-
-
-def _find_external(url: str, names: set[str], place: str) -> StoredModel:
-    """Return the external model at a URL, which is a GGUF file or a folder with files of these names."""
-    is_file = url.endswith(".gguf") and CONFIG_NAME not in names
-    stored = find_model({url: url} if is_file else {name: f"{url}/{name}" for name in names})
-    if stored is None:
-        raise InputError(
-            "no model here",
-            where=place,
-            expected=f"a checkpoint, a run, a folder with {CONFIG_NAME}, or one GGUF file",
-            got=", ".join(sorted(names)[:8]) or "nothing",
-            fix="check the path; a model of the Hub is named OWNER/NAME, or OWNER/NAME/FILE.gguf",
-        )
-    stored.check_single()
-    return stored
 
 
 def checkpoint_engine(
@@ -317,119 +287,6 @@ def lone_world(config: EngineConfig) -> World:
     return World(rank=0, mesh=Mesh(), device=torch.device(config.device), store=None, timeout_seconds=0)
 
 
-def folder_of(place: str, port: str) -> str:
-    """Resolve a name to a folder or file; for a run, the last output of its jobs on a port.
-
-    A name on the Hub becomes its copy in the cache, which is filled first.
-
-    Raises:
-        InputError: the run has no such result, or a name is neither a path nor on the Hub.
-    """
-    location, options = split_options(place)
-    url = _find_folder(location, port, options.implementation or "auto")
-    has_choice = port != "checkpoint" or not options.implementation or CONFIG_NAME in storage.list_names(url)
-    if not has_choice or options != InputOptions(implementation=options.implementation):
-        raise ConfigError(
-            "an option that does not apply to this model",
-            where=place,
-            expected="#implementation on a Hugging Face folder; a checkpoint keeps that of its import",
-            fix=f"give the model as {location}",
-        )
-    return url
-
-
-def _find_folder(place: str, port: str, implementation: str) -> str:
-    if match := _RESULT.fullmatch(place):
-        run, job, port = match.groups()
-        if is_run(run):
-            return _results(run, port, place, job)[-1]
-    found = path_or_hub(place, missing=f"no {'tokenizer' if port == 'tokenizer' else 'model'} here")
-    if storage.is_hub_model(found) and port in ("tokenizer", "adapter"):
-        return open_hub_model(found).download(has_weights=port == "adapter")
-    found = fetch_model(found, place, implementation=implementation)
-    url = found if "://" in found else storage.absolute(found)
-    if RUN_JSON in storage.list_names(url):
-        return _results(url, port, place)[-1]
-    return url
-
-
-def _results(run: str, port: str, place: str, job: str = "") -> list[str]:
-    """Folders that the complete jobs of a run have written to a port, in order of the jobs."""
-    from tokenmill.inference.newest_checkpoint import find_newest_checkpoint
-    from tokenmill.inference.unfinished_runs import refuse_unfinished_training
-
-    if port == "tokenizer" and not job:
-        run = find_run_with_tokenizer(run)
-    folders = []
-    last = ""
-    for name, folder in folders_of(run, job).items():
-        outputs: Sequence[Mapping[str, str]] = (folder.manifest() or {}).get("outputs", ())
-        paths = {item["path"].rpartition("/")[0] for item in outputs if item["name"].startswith(f"{port}/")}
-        folders += [folder.at(path) for path in sorted(paths)]
-        last = name if paths else last
-    if not job:
-        refuse_swept(run, last, port)
-    if port == "checkpoint" and (newest := find_newest_checkpoint(run, place, job, last)):
-        path = parse_job_path(newest)
-        if path and not job:
-            refuse_swept(run, path.job, port)
-        return [newest]
-    if not folders and port == "checkpoint":
-        refuse_unfinished_training(run, place, job)
-    if not folders and port == "adapter" and not job:
-        raise InputError(
-            "the run has no adapter: it was trained without --lora, or the training is not complete",
-            where=place,
-            fix=f"for the whole model: tokenmill export {place} FOLDER; for an adapter, train with --lora",
-        )
-    if not folders:
-        raise InputError(
-            f"the run has no {port} yet",
-            where=place,
-            expected=f"the job {job} to be complete, and to write one"
-            if job
-            else "a complete job that writes one",
-            fix=f"tokenmill status {run}",
-        )
-    return folders
-
-
-def tokenizer_of(url: str, place: str, tokenizer: str = "") -> Tokenizer:
-    """Tokenizer of the output ``url`` of a training, which a user named ``place``; else as ``load_model``."""
-    return (
-        _tokenizer_at(folder_of(tokenizer, "tokenizer")) if tokenizer else _tokenizer_of_training(url, place)
-    )
-
-
-def _tokenizer_at(url: str, *, is_lazy: bool = False) -> Tokenizer:
-    """Tokenizer of a folder or a file."""
-    folder = url.rpartition("/")[0] if url.endswith((".json", ".model")) else url
-    names = storage.list_names(folder)
-    pieces = [
-        Piece(url=f"{folder}/{name}", name=name, file_index=0, start=0, end=0, num_bytes=0) for name in names
-    ]
-    return load_tokenizer(pieces, where=url, is_lazy=is_lazy)
-
-
-def _tokenizer_of_training(url: str, place: str) -> Tokenizer:
-    """Tokenizer beside a checkpoint, that of its run, or that of the jobs that lead to it."""
-    beside = f"{url.rstrip('/').rpartition('/')[0]}/tokenizer"
-    if TOKENIZER_NAME in storage.list_names(beside):
-        return _tokenizer_at(beside)
-    if (match := _RUN.fullmatch(url)) and is_run(match[1]):
-        writer = None if has_tokenizer(match[1]) else find_writer(url)
-        if writer and (inherited := find_inherited_tokenizer(JobFolder(writer.job_url))):
-            return _tokenizer_at(folder_of(inherited, "tokenizer"))
-        if has_tokenizer(find_run_with_tokenizer(match[1])):
-            return _tokenizer_at(_results(match[1], "tokenizer", place)[-1])
-    raise InputError(
-        "a checkpoint without its tokenizer",
-        where=place,
-        expected="a folder tokenizer beside it, or a tokenizer in its run or in those that it has read",
-        fix=TOKENIZER_FIX,
-    )
-
-
 def _gguf_tokenizer(model: GgufModel, url: str, entries: ModelEntries, *, is_lazy: bool) -> Tokenizer:
     """Tokenizer of a GGUF file, given the files in its folder."""
     folder = url.rpartition("/")[0]
@@ -438,12 +295,3 @@ def _gguf_tokenizer(model: GgufModel, url: str, entries: ModelEntries, *, is_laz
         return load_gguf_tokenizer(model.metadata, beside, where=url)
     files = entries.load_tokenizer_files(functools.partial(tokenizer_files, model.metadata, where=url))
     return Tokenizer(files[TOKENIZER_NAME], where=url, files=files, is_lazy=is_lazy)
-
-
-def _name_of(place: str) -> str:
-    """Last part of a path, without the ending of a file.
-
-    >>> _name_of("models/SmolLM2-135M.Q8_0.gguf"), _name_of("runs/mine/"), _name_of("hf://a/b")
-    ('SmolLM2-135M.Q8_0', 'mine', 'b')
-    """
-    return place.rstrip("/").rpartition("/")[2].removesuffix(".gguf")

@@ -256,6 +256,8 @@ class Benchmarking:
             writing["reward"] = {"function": options.judge}
         if options.max_refused_share != MAX_REFUSED_SHARE:
             writing["max_refused_share"] = options.max_refused_share
+        if options.trained_prompt:
+            writing["trained_prompt"] = True
         if options.columns:
             conversations["columns"] = options.columns
         reader = self._reader()
@@ -350,7 +352,12 @@ class Benchmarking:
             num_shards=self._options.shards,
         )
         answering = next(iter(jobs))
-        values = {"engine": self._engine(), "chat_template_kwargs": self._options.chat_template_kwargs}
+        values: dict[str, Any] = {
+            "engine": self._engine(),
+            "chat_template_kwargs": self._options.chat_template_kwargs,
+        }
+        if self._options.trained_prompt:
+            values["trained_prompt"] = True
         own = {"config": {**jobs[answering]["config"], **values}, "resources": self._resources(name)}
         return {**jobs, answering: jobs[answering] | own}
 

@@ -63,6 +63,8 @@ class BenchmarksConfig:
     """Apply the chat template; None: if the suite is for chat models."""
     chat_template_kwargs: Mapping[str, Any] | None = None
     """Variables of the chat template, such as ``{enable_thinking: false}``."""
+    trained_prompt: bool = added(False)
+    """Add the system prompt and template options of the model's fine-tuning to chats that lack them."""
     max_new_tokens: int = 0
     """Limit of an answer, reasoning included; 0: the suite's or the task's."""
     samples: int = 0

@@ -22,6 +22,7 @@ from tokenmill.run_folder.record.fields import EDITION
 
 __all__ = ["EDITION", "file_of_edition", "has_new_defaults", "write_new_defaults"]
 
+_TRAINED_PROMPT_EDITION = 6
 _EXACT_INTERVAL_EDITION = 6
 
 
@@ -43,6 +44,8 @@ def write_new_defaults(draft: RecipeDraft) -> RecipeDraft:
         if _find_versioned(config):
             blocks = [_with_new_defaults(block, draft.edition) for block in config["blocks"]]
             config = {**config, "blocks": blocks}
+        if _takes_trained_prompt(draft, name, config):
+            config = {"trained_prompt": True, **config}
         if config.get("by_source") and draft.is_built_in_for(name, "tokens"):
             source = draft.inputs_of(name).get(str(config.get("documents_input", "documents")))
             if len(paths_of(draft.inputs.get(str(source)))) > 1:
@@ -59,6 +62,7 @@ def has_new_defaults(recipe: Recipe) -> bool:
         return True
     return any(
         "sources_as_listed" in job.config
+        or job.config.get("trained_prompt")
         or job.config.get("heldout_points") == 0
         or _find_versioned(job.config)
         for job in recipe.jobs
@@ -75,6 +79,17 @@ def _has_exact_interval(draft: RecipeDraft, job: str) -> bool:
 def _find_versioned(config: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     blocks = config.get("blocks")
     return list(filter(find_new_defaults, blocks)) if isinstance(blocks, list | tuple) else []
+
+
+def _takes_trained_prompt(draft: RecipeDraft, job: str, config: Mapping[str, Any]) -> bool:
+    """Return whether a job chats with a checkpoint. Requests of a batch file are answered as by a server."""
+    if (draft.edition or EDITION) < _TRAINED_PROMPT_EDITION:
+        return False
+    prompts = config.get("prompts")
+    if isinstance(prompts, list | tuple) and not all(isinstance(each, str) for each in prompts):
+        return draft.is_built_in_for(job, "generation")
+    is_as_given = config.get("endpoint") or config.get("format") == "openai" or config.get("system") == ""
+    return bool(config.get("as_chat")) and not is_as_given and draft.is_built_in_for(job, "batch_generation")
 
 
 def _with_new_defaults(block: Any, edition: int | None) -> Any:

@@ -61,9 +61,15 @@ def answer_shard(
     engine: EngineConfig,
     seed: int,
     template_kwargs: Mapping[str, Any] | None,
+    *,
+    trained_prompt: bool = False,
 ) -> tuple[Record, list[Record]]:
     """Header and records of a shard's answers; those of earlier attempts are reused."""
-    writing = GenerativeConfig(sampling=SamplingConfig(seed=seed), chat_template_kwargs=template_kwargs)
+    writing = GenerativeConfig(
+        sampling=SamplingConfig(seed=seed),
+        chat_template_kwargs=template_kwargs,
+        trained_prompt=trained_prompt,
+    )
     config = EvaluateConfig(engine=task_engine(engine, task), writing=writing)
     with open_backend(task, config.engine, writing, None) as backend:
         header = make_header(config, backend, make_task_manager(config, task)) | {"groups": {}, "metrics": {}}
@@ -72,6 +78,7 @@ def answer_shard(
             "engine": header["config"]["engine"],
             "seed": seed,
             "chat_template_kwargs": template_kwargs,
+            **({"trained_prompt": True} if trained_prompt else {}),
         }
         questions: Sequence[Any] = items
         records = evaluate_resumably(questions, _Backend(**vars(backend)), task, dump_journal_key(header))

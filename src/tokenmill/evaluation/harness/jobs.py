@@ -30,6 +30,7 @@ from tokenmill.models.origins import check_model_inputs
 from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, entry_name, ports, role
+from tokenmill.values import added
 
 __all__ = ["HarnessAnswersConfig", "HarnessScoresConfig", "harness_jobs", "run_answers", "run_scores"]
 
@@ -48,6 +49,8 @@ class HarnessAnswersConfig:
     """Sampling seed."""
     chat_template_kwargs: Mapping[str, Any] | None = None
     """Variables of the chat template, such as ``{enable_thinking: false}``."""
+    trained_prompt: bool = added(False)
+    """Add the system prompt and template options of the model's fine-tuning to chats that lack them."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -122,7 +125,13 @@ def run_answers(config: HarnessAnswersConfig, task: Task) -> None:
     )
     items = [HarnessItem(**json.loads(line)) for line in lines]
     header, records = answer_shard(
-        items, manifest, task, config.engine, config.seed, config.chat_template_kwargs
+        items,
+        manifest,
+        task,
+        config.engine,
+        config.seed,
+        config.chat_template_kwargs,
+        trained_prompt=config.trained_prompt,
     )
     if task.rank == 0:
         _write_details(task, f"answers/{task.shard_name}.jsonl", header, records)

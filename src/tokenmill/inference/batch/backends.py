@@ -30,9 +30,12 @@ from tokenmill.inference.generation.batching import Batcher, SequenceState
 from tokenmill.inference.loading import LoadedModel, checkpoint_engine
 from tokenmill.inference.ranks.lockstep import LeadingBatcher
 from tokenmill.inference.ranks.model_ranks import ModelRanks, open_ranks
+from tokenmill.inference.trained_prompt import read_job_defaults, warn_of_unused
 from tokenmill.parallel.collectives import World
 from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
 from tokenmill.telemetry import Counters
+from tokenmill.tokens.chat.defaults import PromptDefaults
+from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -68,7 +71,9 @@ def open_backend(config: BatchConfig, task: Task) -> Iterator[BatchBackend]:
             ranks.batcher(max_rows=config.max_rows) as batcher,
         ):
             check = functools.partial(_check_running, task)
-            yield EngineBackend(ranks.model.engine, ranks.model.tokenizer, config, check, batcher)
+            yield EngineBackend(
+                ranks.model.engine, _choose_prompt(ranks.model, config, task), config, check, batcher
+            )
         return
     # Every user of the node reaches the port of a server that this task starts, so it always gets a key.
     key = ""
@@ -86,6 +91,16 @@ def open_backend(config: BatchConfig, task: Task) -> Iterator[BatchBackend]:
         with contextlib.closing(served):
             yield served
         task.counters.merge(served.counters)
+
+
+def _choose_prompt(model: LoadedModel, config: BatchConfig, task: Task) -> Tokenizer:
+    """Return the tokenizer with the training's prompt, or warn that conversations may lack it."""
+    if config.trained_prompt:
+        return model.tokenizer.with_prompt_defaults(read_job_defaults(model.engine.state))
+    if config.as_chat or config.format == "openai":
+        given = PromptDefaults(system_prompt=config.system, options=config.chat_template_kwargs or {})
+        warn_of_unused(task, model.engine.state, [given.apply(Chat(()))])
+    return model.tokenizer
 
 
 class _KeptModel:

@@ -24,7 +24,8 @@ from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.inference.generation.sampling import Array, distribution, draw, greedy_token, rough_probability
 from tokenmill.inference.generation.sequences import SequenceState
 from tokenmill.inference.gpu.sampling import LogitsRow, sample_drafts
-from tokenmill.inference.loading import LoadedModel, folder_of, inspect_model, load_model
+from tokenmill.inference.loading import LoadedModel, inspect_model, load_resolved
+from tokenmill.inference.resolving import ResolvedModel, folder_of, resolve_model
 from tokenmill.inference.speculative.medusa import PREFIX, MedusaDraft, load_heads
 from tokenmill.inference.speculative.speculation import DraftSample, DraftTokens
 from tokenmill.kernels.cpu.panel_products import INT6, has_panel_kernels
@@ -75,8 +76,9 @@ def load_draft(
         )
     if name == NGRAM:
         return NgramDraft(num_tokens)
-    config = _choose_config(name, model.engine.config, quantization)
-    draft = load_model(name, config, known=model.tokenizer, start=model.start)
+    source = resolve_model(name)
+    config = _choose_config(source, model.engine.config, quantization)
+    draft = load_resolved(source, config, known=model.tokenizer, start=model.start)
     check_vocabulary(model.tokenizer, draft.tokenizer, where=name)
     return ModelDraft(draft.engine, num_tokens, min_confidence=_MIN_CONFIDENCE)
 
@@ -98,7 +100,7 @@ def _check_quantization(quantization: str, *, has_model: bool) -> None:
         )
 
 
-def _choose_config(name: str, target: EngineConfig, quantization: str) -> EngineConfig:
+def _choose_config(source: ResolvedModel, target: EngineConfig, quantization: str) -> EngineConfig:
     """Return the engine options of a draft model, given those of its target."""
     config = replace(target, seq_len=0)
     if quantization != "auto":
@@ -106,7 +108,7 @@ def _choose_config(name: str, target: EngineConfig, quantization: str) -> Engine
     # Quantized weights are faster only with the CPU's own kernels.
     if config.device != "cpu" or config.dtype == "float64" or config.compile or not has_panel_kernels():
         return config
-    sizes, is_packed = inspect_model(name)
+    sizes, is_packed = inspect_model(source)
     if not sizes.is_quantisable:
         return replace(config, weights="")
     config = replace(config, cache_dtype="bfloat16")  # it rounds less than the weights do, and is read faster

@@ -1,5 +1,6 @@
 """The system prompt and the template options that a conversation gets where it states none."""
 
+import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -7,6 +8,8 @@ from typing import Any
 from tokenmill.tokens.chat.messages import Chat, Message
 
 __all__: list[str] = []
+
+_MAX_SHOWN_CHARACTERS = 200
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -20,6 +23,19 @@ class PromptDefaults:
     def __bool__(self) -> bool:
         return bool(self.system_prompt or self.options)
 
+    def describe(self) -> str:
+        """Return the defaults in words, with a long system prompt shortened.
+
+        >>> print(PromptDefaults(system_prompt="Be brief.", options={"think": False}).describe())
+        the system prompt "Be brief." and the template options {"think": false}
+        """
+        text = " ".join(self.system_prompt.split())
+        shown = text[:_MAX_SHOWN_CHARACTERS] + (" …" if text[_MAX_SHOWN_CHARACTERS:] else "")
+        parts = [f'the system prompt "{shown}"'] if self.system_prompt else []
+        if self.options:
+            parts.append(f"the template options {json.dumps(dict(self.options), ensure_ascii=False)}")
+        return " and ".join(parts)
+
     def apply(self, chat: Chat) -> Chat:
         """Return a conversation with the defaults; its own system message and each of its options win.
 
@@ -28,6 +44,6 @@ class PromptDefaults:
         ['Be brief.', 'Hi']
         """
         messages = chat.messages
-        if self.system_prompt and not (messages and messages[0].role == "system"):
+        if self.system_prompt and not (messages and messages[0].role in ("system", "developer")):
             messages = (Message("system", self.system_prompt), *messages)
         return replace(chat, messages=messages, options={**self.options, **chat.options})

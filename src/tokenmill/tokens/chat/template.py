@@ -39,6 +39,7 @@ class ChatEncoder:
         import tokenizers
 
         self._special = tokenizer.special
+        self._defaults = tokenizer.prompt_defaults
         self._encoder = tokenizer.backend()
         self._encoder.encode_special_tokens = True
         known = self._encoder.get_added_tokens_decoder()
@@ -75,6 +76,8 @@ class ChatEncoder:
             InputError: a text holds a reserved noncharacter.
             FormatError: the template fails.
         """
+        if self._defaults:
+            chat = self._defaults.apply(chat)
         source = (chat.tools and self._special.tool_template) or self._special.chat_template
         variables = self._escape(self._dialects[source].variables(chat))
         text = self.control(self._apply(source, {**variables, "add_generation_prompt": is_prompt}))

@@ -1,0 +1,297 @@
+"""One typed value for whatever a user names as a model. It needs no torch, and reads no weights.
+
+    run, RUN:job.port, checkpoint     ─┐                     files, format, tokenizer,
+    Hugging Face folder, OWNER/NAME    ├──▶ ResolvedModel:   the run and the job that made it,
+    GGUF file                         ─┘                     its fine-tunings and their prompt
+
+A command resolves a name once, so that its messages and all its ranks mean the same weights, even while a
+training writes newer ones.
+"""
+
+import functools
+import re
+import shlex
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from tokenmill import storage
+from tokenmill.checkpoint_index import INDEX_NAME, State, list_steps, read_index, state_of
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.inputs.model_names import hub_name, open_hub_model, path_or_hub
+from tokenmill.inputs.weights_origin import WeightsOrigin, find_origin, refuse_adapter
+from tokenmill.listing.options import InputOptions, split_options
+from tokenmill.models.by_name import fetch_model
+from tokenmill.models.stored import StoredModel, find_model, load_own_tokenizer
+from tokenmill.models.tuning import Tuning
+from tokenmill.object_store.names import RUN_JSON
+from tokenmill.run_folder.files.paths import is_run, parse_job_path
+from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.lineage import find_writer, is_training
+from tokenmill.run_folder.originals import (
+    TOKENIZER_FIX,
+    find_inherited_tokenizer,
+    find_run_with_tokenizer,
+    has_tokenizer,
+)
+from tokenmill.run_folder.reading import folders_of, refuse_swept
+from tokenmill.tokens.files import load_tokenizer
+from tokenmill.tokens.special import TOKENIZER_NAME
+from tokenmill.tokens.tokenizer import Tokenizer
+
+__all__: list[str] = []
+
+_CONFIG_NAME = "config.json"
+_RESULT = re.compile(r"(.+):([\w-]+)\.([\w-]+)")
+_RUN = re.compile(r"(.+)/(?:jobs|latest)/[\w-]+/.+")
+
+
+@dataclass(frozen=True, kw_only=True)
+class ResolvedModel:
+    """A model at a fixed place. What its files say is read on first use, and kept."""
+
+    place: str
+    """The name as the user typed it, without options; for messages."""
+    url: str
+    """The folder of its weights, or a GGUF file."""
+    run: str = ""
+    """The run by which it was named; empty if it was named by its files."""
+    job: str = ""
+    """The job of that run which wrote it."""
+    result: str = ""
+    """Its ``RUN:job.port``; empty unless that job is complete."""
+    typed_options: str = ""
+    """The end of the name from its ``#`` on, which is part of the identity of a job that reads it."""
+    implementation: str = "auto"
+    tokenizer_url: str = ""
+    """A tokenizer that the user gave in place of the model's own."""
+
+    @property
+    def name(self) -> str:
+        """The last part of its path, without the ending of a file.
+
+        >>> ResolvedModel(place="models/SmolLM2-135M.Q8_0.gguf", url="").name
+        'SmolLM2-135M.Q8_0'
+        """
+        return hub_name(self.place).rstrip("/").rpartition("/")[2].removesuffix(".gguf")
+
+    @functools.cached_property
+    def files(self) -> Mapping[str, str]:
+        """The URL of each file in its folder, by name; none for a GGUF file."""
+        return {name: f"{self.url}/{name}" for name in storage.list_names(self.url)}
+
+    @functools.cached_property
+    def stored(self) -> StoredModel:
+        """Its format; raises InputError unless there is exactly one model."""
+        files = self.files
+        if INDEX_NAME in files:
+            return StoredModel(kind="checkpoint", url=files[INDEX_NAME], files=files, is_external=False)
+        is_file = self.url.endswith(".gguf") and _CONFIG_NAME not in files
+        stored = find_model({self.url: self.url} if is_file else files)
+        if stored is None:
+            raise InputError(
+                "no model here",
+                where=self.place,
+                expected=f"a checkpoint, a run, a folder with {_CONFIG_NAME}, or one GGUF file",
+                got=", ".join(sorted(files)[:8]) or "nothing",
+                fix="check the path; a model of the Hub is named OWNER/NAME, or OWNER/NAME/FILE.gguf",
+            )
+        stored.check_single()
+        return stored
+
+    @functools.cached_property
+    def state(self) -> State | None:
+        """The metadata of a checkpoint; None for an external model."""
+        return state_of(read_index(self.files[INDEX_NAME])) if INDEX_NAME in self.files else None
+
+    @functools.cached_property
+    def tuning(self) -> Tuning:
+        """Its base, all its fine-tunings, and the prompt of the last one."""
+        return Tuning.from_extra(self.state.extra) if self.state else Tuning()
+
+    @functools.cached_property
+    def origin(self) -> WeightsOrigin:
+        """The source of its weights in words, with a warning if the user may mean others."""
+        return find_origin(self.place, self.url)
+
+    def load_tokenizer(self, *, is_lazy: bool = False) -> Tokenizer:
+        """Load the given tokenizer or else the model's own; raises InputError if there is none."""
+        if self.tokenizer_url:
+            return _tokenizer_at(self.tokenizer_url)
+        if self.stored.kind == "checkpoint":
+            return _tokenizer_of_training(self.url, self.place)
+        inside = load_own_tokenizer(self.stored) if self.stored.kind == "gguf" else None
+        return inside or _tokenizer_at(self.url, is_lazy=is_lazy)
+
+
+def resolve_model(
+    place: str, tokenizer: str = "", *, is_dry_run: bool = False, must_stay: bool = False
+) -> ResolvedModel:
+    """Resolve the name of a whole model; one on the Hub becomes its copy in the cache, which is filled first.
+
+    Args:
+        place: a checkpoint, a run folder, ``RUN:job.port``, a Hugging Face folder, a GGUF file, or
+            ``OWNER/NAME`` on the Hub.
+        tokenizer: its file, its folder or ``RUN:job.port``; empty: the model's own.
+        is_dry_run: as in ``fetch_model``.
+        must_stay: jobs read the weights later, so a running training's checkpoint is refused.
+
+    Raises:
+        InputError: a run has no model, a name is neither a path nor on the Hub, or it is only an adapter.
+        ConfigError: an option after ``#`` does not apply.
+    """
+    model = _resolve(place, "checkpoint", is_dry_run=is_dry_run, must_stay=must_stay)
+    refuse_adapter(model.url, model.place)
+    return replace(model, tokenizer_url=folder_of(tokenizer, "tokenizer")) if tokenizer else model
+
+
+def folder_of(place: str, port: str) -> str:
+    """Resolve a name to a folder or file; for a run, the last output of its jobs on a port.
+
+    A name on the Hub becomes its copy in the cache, which is filled first.
+
+    Raises:
+        InputError: the run has no such result, or a name is neither a path nor on the Hub.
+    """
+    return _resolve(place, port).url
+
+
+def _resolve(place: str, port: str, *, is_dry_run: bool = False, must_stay: bool = False) -> ResolvedModel:
+    location, options = split_options(place)
+    implementation = options.implementation or "auto"
+    match = _RESULT.fullmatch(location)
+    if match and is_run(match[1]):
+        model = _find_in_run(match[1], match[3], location, match[2], must_stay=must_stay)
+    else:
+        url = _fetch(location, port, implementation, is_dry_run=is_dry_run)
+        model = ResolvedModel(place=location, url=url)
+        if RUN_JSON in model.files:
+            model = _find_in_run(location, port, location, must_stay=must_stay)
+    has_choice = port != "checkpoint" or not options.implementation or _CONFIG_NAME in model.files
+    if not has_choice or options != InputOptions(implementation=options.implementation):
+        raise ConfigError(
+            "an option that does not apply to this model",
+            where=place,
+            expected="#implementation on a Hugging Face folder; a checkpoint keeps that of its import",
+            fix=f"give the model as {location}",
+        )
+    return replace(model, typed_options=place.removeprefix(location), implementation=implementation)
+
+
+def _fetch(place: str, port: str, implementation: str, *, is_dry_run: bool) -> str:
+    found = path_or_hub(place, missing=f"no {'tokenizer' if port == 'tokenizer' else 'model'} here")
+    if storage.is_hub_model(found) and port in ("tokenizer", "adapter"):
+        return open_hub_model(found).download(has_weights=port == "adapter")
+    found = fetch_model(found, place, is_dry_run=is_dry_run, implementation=implementation)
+    return found if "://" in found else storage.absolute(found)
+
+
+def _find_in_run(run: str, port: str, place: str, job: str = "", *, must_stay: bool = False) -> ResolvedModel:
+    """Return a run's last result on a port, or the newest checkpoint of an unfinished training after it."""
+    if port == "tokenizer" and not job:
+        run = find_run_with_tokenizer(run)
+    run_url = storage.absolute(run)
+    model = ResolvedModel(place=place, url="", run=run)
+    unfinished: list[JobFolder] = []
+    for name, folder in folders_of(run_url, job).items():
+        manifest = folder.manifest()
+        outputs: Sequence[Mapping[str, str]] = (manifest or {}).get("outputs", ())
+        paths = {item["path"].rpartition("/")[0] for item in outputs if item["name"].startswith(f"{port}/")}
+        if paths:
+            model = replace(model, url=folder.at(max(paths)), job=name, result=f"{run}:{name}.{port}")
+            unfinished = []
+        elif manifest is None and port == "checkpoint" and is_training(folder):
+            unfinished.append(folder)
+    if not job:
+        refuse_swept(run_url, model.job, port)
+    if unfinished:
+        if must_stay:
+            _refuse_running(model, unfinished)
+        model = _find_newest(model, job)
+    if not model.url:
+        _refuse_missing(run, port, place, job)
+    return model
+
+
+def _find_newest(last: ResolvedModel, job: str) -> ResolvedModel:
+    """Return the newest checkpoint of the trainings after a run's last result, or else that result."""
+    from tokenmill.inference.newest_checkpoint import find_newest_checkpoint  # only this needs torch
+
+    run_url = storage.absolute(last.run)
+    url = find_newest_checkpoint(run_url, last.place, job, last.job)
+    path = parse_job_path(url)
+    if path and not job:
+        refuse_swept(run_url, path.job, "checkpoint")
+    return replace(last, url=url, job=path.job if path else job, result="") if url else last
+
+
+def _refuse_running(last: ResolvedModel, trainings: Sequence[JobFolder]) -> None:
+    from tokenmill.inference.unfinished_runs import is_untrained, may_be_running
+
+    run_url = storage.absolute(last.run)
+    if not any(list_steps(each.at("progress")) and may_be_running(run_url, each) for each in trainings):
+        return
+    fix = "wait for it, or stop it"
+    if last.result:
+        which = "untrained" if is_untrained(folders_of(run_url)[last.job]) else "earlier"
+        fix += f"; or score the {which} model: {shlex.quote(last.result)}"
+    raise InputError(
+        "the run is still training, and may remove a checkpoint before it is scored", where=last.run, fix=fix
+    )
+
+
+def _refuse_missing(run: str, port: str, place: str, job: str) -> None:
+    from tokenmill.inference.unfinished_runs import refuse_unfinished_training
+
+    if port == "checkpoint":
+        refuse_unfinished_training(run, place, job)
+    if port == "adapter" and not job:
+        raise InputError(
+            "the run has no adapter: it was trained without --lora, or the training is not complete",
+            where=place,
+            fix=f"for the whole model: tokenmill export {place} FOLDER; for an adapter, train with --lora",
+        )
+    raise InputError(
+        f"the run has no {port} yet",
+        where=place,
+        expected=f"the job {job} to be complete, and to write one"
+        if job
+        else "a complete job that writes one",
+        fix=f"tokenmill status {run}",
+    )
+
+
+def tokenizer_of(url: str, place: str, tokenizer: str = "") -> Tokenizer:
+    """Tokenizer of the output ``url`` of a training, which a user named ``place``; else as ``load_model``."""
+    return (
+        _tokenizer_at(folder_of(tokenizer, "tokenizer")) if tokenizer else _tokenizer_of_training(url, place)
+    )
+
+
+def _tokenizer_at(url: str, *, is_lazy: bool = False) -> Tokenizer:
+    """Tokenizer of a folder or a file."""
+    folder = url.rpartition("/")[0] if url.endswith((".json", ".model")) else url
+    names = storage.list_names(folder)
+    pieces = [
+        Piece(url=f"{folder}/{name}", name=name, file_index=0, start=0, end=0, num_bytes=0) for name in names
+    ]
+    return load_tokenizer(pieces, where=url, is_lazy=is_lazy)
+
+
+def _tokenizer_of_training(url: str, place: str) -> Tokenizer:
+    """Tokenizer beside a checkpoint, that of its run, or that of the jobs that lead to it."""
+    beside = f"{url.rstrip('/').rpartition('/')[0]}/tokenizer"
+    if TOKENIZER_NAME in storage.list_names(beside):
+        return _tokenizer_at(beside)
+    if (match := _RUN.fullmatch(url)) and is_run(match[1]):
+        writer = None if has_tokenizer(match[1]) else find_writer(url)
+        if writer and (inherited := find_inherited_tokenizer(JobFolder(writer.job_url))):
+            return _tokenizer_at(folder_of(inherited, "tokenizer"))
+        if has_tokenizer(find_run_with_tokenizer(match[1])):
+            return _tokenizer_at(_find_in_run(match[1], "tokenizer", place).url)
+    raise InputError(
+        "a checkpoint without its tokenizer",
+        where=place,
+        expected="a folder tokenizer beside it, or a tokenizer in its run or in those that it has read",
+        fix=TOKENIZER_FIX,
+    )
