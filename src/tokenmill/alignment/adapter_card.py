@@ -2,12 +2,15 @@
 
 import json
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import PurePath
 from typing import Any
 
 from tokenmill import storage
 from tokenmill.alignment.adapters import CONFIG_NAME, WEIGHTS_NAME
 from tokenmill.alignment.new_tokens import TOKENS_NAME
+from tokenmill.html.markdown import escape_markdown
+from tokenmill.models.tuning import Tuning
 from tokenmill.tokens.special import parse_companion
 from tokenmill.training.checkpointing import model_card
 
@@ -16,6 +19,11 @@ __all__ = ["build_card"]
 _BASE_KEY = "base_model_name_or_path"
 _CUSTOM_BLOCKS = b'"base_model.model.layers.'
 """Begins the names in a custom module's adapter; transformers has a decoder around the blocks."""
+_QLORA = """
+
+The adapter was trained by QLoRA, on weights that were rounded to NF4. To get the trained model, load the base
+with `quantization_config=BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")`, or merge the
+adapter with `tokenmill run merge-adapter`."""
 _RESIZE = """\
 if len(tokenizer) > model.get_input_embeddings().num_embeddings:  # the adapter has new tokens
     model.resize_token_embeddings(len(tokenizer))
@@ -53,11 +61,16 @@ model = {loader}.from_pretrained({arguments})
     if _CUSTOM_BLOCKS in _read_header(files[WEIGHTS_NAME]):
         subject = "a custom module, which transformers cannot load"
         usage = "Merge it into the checkpoint that it was trained on: `tokenmill recipes merge-adapter`."
-    origin = {"base": {"name": name, "revision": revision}}
-    metadata = {"library_name": "peft", "tags": ["lora"]}
-    return model_card.build_card(
-        f"A LoRA adapter for {subject}.", usage, metadata, {**(tuning or {}), **origin}
-    )
+    history = Tuning.from_record(tuning, where)
+    summary = f"A LoRA adapter for {subject}."
+    metadata: dict[str, Any] = {"library_name": "peft", "tags": ["lora"]}
+    if len(history.stages) > 1:
+        below = escape_markdown(history.without_private().before_last_stage().describe())
+        summary += f" That is {below}: the adapter holds only the last stage."
+        metadata["base_model"] = None  # or the Hub would offer it as an adapter of the published model
+    else:
+        history = replace(history, base_name=name, base_revision=str(revision or ""))
+    return model_card.build_card(summary, usage + _QLORA if history.nf4_dtype else usage, metadata, history)
 
 
 def drop_local_base(config: bytes, where: str) -> bytes:

@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 
 from tokenmill import checkpoint, storage
+from tokenmill.alignment.adapter_base import check_base
 from tokenmill.alignment.configs import LoraConfig
 from tokenmill.alignment.lora import adaptable_layers
 from tokenmill.alignment.new_tokens import (
@@ -30,6 +31,7 @@ from tokenmill.alignment.new_tokens import (
     with_tokens_of_adapter,
 )
 from tokenmill.alignment.prepare import write_tokenizer
+from tokenmill.alignment.stages import UNRECORDED, describe_merge
 from tokenmill.alignment.weights import adopt_checkpoint, write_weights
 from tokenmill.checkpoint import Box, Checkpoint
 from tokenmill.checkpoint_index import NEW_TOKENS_KEY, ORIGIN_KEY, TUNING_KEY
@@ -48,14 +50,15 @@ from tokenmill.models.huggingface.variants import is_left_out, multimodal_name, 
 from tokenmill.models.layers.protocol import load_with_torch
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.models.tuning import HISTORY_REVISION, Tuning
 from tokenmill.parallel.collectives import alone
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.run_folder.reading import find_output_revision
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX, show_tokens
 from tokenmill.tokens.special import TOKENIZER_NAME, parse_companion
 from tokenmill.training.checkpointing.masters import exact_name
-from tokenmill.training.checkpointing.model_card import read_tuning
 from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
 from tokenmill.values import unknown
 
@@ -65,7 +68,7 @@ _log = logging.getLogger("tokenmill.alignment")
 
 CONFIG_NAME, WEIGHTS_NAME = "adapter_config.json", "adapter_model.safetensors"
 TUNING_NAME = "tuning.json"
-"""The record of an adapter's training. It has the system prompt, so an export leaves it out."""
+"""The record of an adapter's training and of its base; see ``models.tuning``."""
 _PREFIX = "base_model.model."
 _EMBED, _HEAD = "embed.weight", "head.weight"
 _PER_LAYER = "embed.per_layer.embed.weight"
@@ -115,7 +118,28 @@ def write_adapter(
     is_multimodal: bool = False,
     base: Checkpoint | None = None,
 ) -> None:
-    """Write the port ``adapter``, given the whole factors and saved modules under our names.
+    """Write the files of ``build_adapter`` to the port ``adapter``."""
+    files = build_adapter(config, ours, lora, is_multimodal=is_multimodal, base=base)
+    if is_multimodal:
+        task.log.info("the adapter is for the multimodal model: load that with AutoModelForImageTextToText")
+    if TOKENS_NAME in files:
+        message = "the adapter has new tokens: in PEFT, give the model %d rows by resize_token_embeddings"
+        task.log.info(message, config.vocab_size)
+    for name, data in files.items():
+        url = storage.join(task.progress_url, "adapter", name)  # PEFT looks for just these names
+        storage.write_atomic(url, data)
+        task.adopt(url, f"adapter/{name}")
+
+
+def build_adapter(
+    config: TransformerConfig,
+    ours: Mapping[str, Tensor],
+    lora: LoraConfig,
+    *,
+    is_multimodal: bool,
+    base: Checkpoint | None,
+) -> dict[str, bytes]:
+    """Return an adapter's files by name, given the whole factors and saved modules under our names.
 
     With ``is_multimodal`` it is written for the multimodal model from which the decoder was imported.
     ``base`` is the checkpoint that the training began with; the adapter names its origin and its new tokens.
@@ -145,18 +169,11 @@ def write_adapter(
     for name, value in saved.items():
         tensors[_PREFIX + (multimodal_name(name) if is_multimodal else name)] = value
     options |= saved_options | _name_base(base)
-    if is_multimodal:
-        task.log.info("the adapter is for the multimodal model: load that with AutoModelForImageTextToText")
     weights = safetensors.torch.save(tensors, metadata={"format": "pt"})
     files = {WEIGHTS_NAME: weights, CONFIG_NAME: storage.dump_json(options, indent=2)}
     if base is not None and NEW_TOKENS_KEY in base.state.extra:
         files[TOKENS_NAME] = storage.dump_json(base.state.extra[NEW_TOKENS_KEY], indent=2)
-        message = "the adapter has new tokens: in PEFT, give the model %d rows by resize_token_embeddings"
-        task.log.info(message, config.vocab_size)
-    for name, data in files.items():
-        url = storage.join(task.progress_url, "adapter", name)  # PEFT looks for just these names
-        storage.write_atomic(url, data)
-        task.adopt(url, f"adapter/{name}")
+    return files
 
 
 def write_tuning(task: Task, tuning: Mapping[str, Any]) -> None:
@@ -383,8 +400,10 @@ def _scale(options: Mapping[str, Any], module: str, rank: int) -> float:
 class AdapterMergeConfig:
     """Config of ``run_merge``."""
 
-    nf4: bool = False
-    """Round the model's matrices to NF4 first, as an adapter of QLoRA has seen them."""
+    nf4: bool | None = None
+    """Round the model's matrices to NF4 first, as QLoRA does. The default is what the adapter records."""
+    allow_other_base: bool = False
+    """Merge with a warning even if the adapter records that it was trained on other weights."""
 
 
 @role("conversion", model_from="checkpoint", tokenizer_from="tokenizer")
@@ -392,33 +411,35 @@ class AdapterMergeConfig:
 def run_merge(config: AdapterMergeConfig, task: Task) -> None:
     """Add an adapter to a model's weights.
 
-    It raises what ``read_adapter`` raises.
+    It raises what ``read_adapter`` and ``check_base`` raise.
     """
-    source = checkpoint.open_pieces(task.inputs("checkpoint"))
+    source = given = checkpoint.open_pieces(task.inputs("checkpoint"))
     tokenizer = load_tokenizer(task.inputs("tokenizer"))
     grown_folder = storage.join(task.progress_url, "grown")
     urls = _find_files(task.inputs("adapter"))
+    warnings = []
     if TOKENS_NAME in urls:
         source, tokenizer = with_tokens_of_adapter(source, tokenizer, urls[TOKENS_NAME], grown_folder)
     if TOKENIZER_NAME in urls:
         pieces = [piece for piece in task.inputs("adapter") if piece.url in urls.values()]
         own = load_tokenizer(pieces, where="input adapter")
         if lost := find_lost_stops(tokenizer, own):
-            warning = (
+            warnings.append(
                 f"the model's tokenizer lacks the adapter's stop tokens {show_tokens(lost)} under their ids, "
                 "so the merged model may not stop; give the model that the adapter was trained on"
             )
-            task.log.warning("%s", warning)
-            task.report.note(f"Warnings of {task.job.name}", warning, kind="warning")
         tokenizer = with_chat_format_of_adapter(tokenizer, own)
     sizes = TransformerConfig(**source.state.model)
     factors = read_adapter(task.inputs("adapter"), sizes)
-    rounded = {f"{name}.weight" for name in _layer_names(sizes) if config.nf4}
     folder = storage.join(task.progress_url, "result")
     saved = read_saved(task.inputs("adapter"), sizes)
+    plan = _plan_merge(config, task, given, urls)
+    _warn(task, [*plan.warnings, *warnings])
+    rounded = {f"{name}.weight": plan.nf4_dtype for name in _layer_names(sizes) if plan.nf4_dtype}
     dropped = ("gptq", MULTIMODAL_KEY, ORIGIN_KEY, *([NEW_TOKENS_KEY] if saved else []))
     extra = {key: each for key, each in source.state.extra.items() if key not in dropped}
-    extra[TUNING_KEY] = _describe_merged(source, urls)
+    has_history = find_output_revision(task) >= HISTORY_REVISION
+    extra[TUNING_KEY] = plan.tuning.to_record() if has_history else _describe_last_stage(source, urls)
     state = replace(source.state, extra=extra | {CHANGE_KEY: _change(source, factors, saved)})
     if saved and sizes.tied_embeddings:  # PEFT trains a copy of each, which unties them
         before = source.read(f"model.{_EMBED}")
@@ -435,10 +456,64 @@ def run_merge(config: AdapterMergeConfig, task: Task) -> None:
     task.counters.add("merged_matrices", len(factors))
 
 
-def _describe_merged(source: Checkpoint, urls: Mapping[str, str]) -> dict[str, Any]:
-    """Return the adapter's record, with the base of the model that it is merged into."""
+@dataclass(frozen=True, kw_only=True)
+class _MergePlan:
+    tuning: Tuning
+    """The history of the merged model."""
+    nf4_dtype: torch.dtype | None
+    """The dtype to which matrices are unpacked from NF4; None: they are not quantized."""
+    warnings: list[str]
+
+
+def _plan_merge(
+    config: AdapterMergeConfig, task: Task, source: Checkpoint, urls: Mapping[str, str]
+) -> _MergePlan:
+    """Compare the model and the config with the adapter's record; raises what ``check_base`` raises."""
+    adapter = _read_history(urls)
+    checked = check_base(adapter, source, job=task.job.name, allows_other=config.allow_other_base)
+    likeness = checked.likeness
+    warnings = [checked.warning] if checked.warning else []
+    option = f"--set jobs.{task.job.name}.config.nf4"
+    is_nf4 = bool(adapter.nf4_dtype) if config.nf4 is None else config.nf4
+    if adapter.nf4_dtype is None and config.nf4 is None:
+        warnings.append(f"If the adapter is from QLoRA, which it does not record, add {option}=true.")
+    elif adapter.nf4_dtype is not None and is_nf4 != bool(adapter.nf4_dtype):
+        likeness = "rounded" if likeness == "same" else likeness
+        warnings.append(
+            f"The adapter was trained {'without' if is_nf4 else 'with'} NF4, so the result differs from the "
+            f"trained model. To get that model, use {option}=null."
+        )
+    return _MergePlan(
+        tuning=describe_merge(adapter, source.state, likeness),
+        nf4_dtype=getattr(torch, adapter.nf4_dtype or "float32") if is_nf4 else None,
+        warnings=warnings,
+    )
+
+
+def _read_history(urls: Mapping[str, str]) -> Tuning:
+    """Return an adapter's history, which has at least its own stage."""
+    url = urls.get(TUNING_NAME, "")
+    tuning = Tuning.from_record(read_adapter_tuning(url) if url else None, url)
+    tuning = replace(tuning, stages=tuning.stages or (UNRECORDED,))
+    if tuning.trained_on is not None:
+        return tuning
+    # An earlier release's record names the base of the first stage, which need not be the adapter's.
+    options = parse_companion(CONFIG_NAME, storage.read_bytes(urls[CONFIG_NAME]), urls[CONFIG_NAME])
+    name = str(options.get("base_model_name_or_path") or "")
+    return replace(tuning, base_name=name, base_revision=str(options.get("revision") or ""))
+
+
+def _warn(task: Task, warnings: Sequence[str]) -> None:
+    for warning in warnings:
+        task.log.warning("%s", warning)
+    if warnings:
+        task.report.note(f"Warnings of {task.job.name}", *warnings, kind="warning")
+
+
+def _describe_last_stage(source: Checkpoint, urls: Mapping[str, str]) -> dict[str, Any]:
+    """Return the record for a job that an earlier release began: the adapter's, with the model's base."""
     tuning = read_adapter_tuning(urls[TUNING_NAME]) if TUNING_NAME in urls else {}
-    return tuning | {"base": read_tuning(source.state.extra).get("base") or {}}
+    return tuning | {"base": Tuning.from_extra(source.state.extra).to_record().get("base", {})}
 
 
 def _change(source: Checkpoint, factors: Factors, saved: Mapping[str, Tensor]) -> float:
@@ -451,14 +526,14 @@ def _change(source: Checkpoint, factors: Factors, saved: Mapping[str, Tensor]) -
 
 
 def _merged(
-    source: Checkpoint, factors: Factors, rounded: set[str], saved: Mapping[str, Tensor]
+    source: Checkpoint, factors: Factors, rounded: Mapping[str, torch.dtype], saved: Mapping[str, Tensor]
 ) -> Iterator[tuple[str, Box]]:
     yield from ((name, Box.whole(value)) for name, value in saved.items())
     names = [key.removeprefix("model.") for key in source.names if key.startswith("model.")]
     for name in [name for name in names if name not in saved]:
         # QLoRA quantized the weights that the model was loaded with, which are not the master weights.
         stored = source.read(f"model.{name}" if name in rounded else exact_name(source, f"model.{name}"))
-        weight = unpacked(pack(stored, "nf4")) if name in rounded else stored
+        weight = unpacked(pack(stored, "nf4"), dtype=rounded[name]) if name in rounded else stored
         if name in factors:
             weight = weight.double().addmm(*factors[name])
         # bfloat16 would round a small change away

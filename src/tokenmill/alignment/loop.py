@@ -14,12 +14,14 @@ from typing import Any, Protocol
 
 from tokenmill import checkpoint, storage
 from tokenmill.alignment import adapters
+from tokenmill.alignment.adapter_base import take_fingerprint
 from tokenmill.alignment.configs import MIN_STEPS, OfflineConfig, TuningConfig
 from tokenmill.alignment.examples import Example, Kind
 from tokenmill.alignment.model import ExampleModel, Loss, MeanLikelihood
 from tokenmill.alignment.monitor import Monitor
 from tokenmill.alignment.result import TunedWeights, local_parameters
 from tokenmill.alignment.session import Session
+from tokenmill.alignment.stages import add_history
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.verdict import probes
 from tokenmill.alignment.verdict.assessor import Assessed, Assessor, Subject
@@ -32,11 +34,13 @@ from tokenmill.errors import ConfigError, DivergenceError, TokenmillError
 from tokenmill.executors.gangs.ending import record_error
 from tokenmill.models.huggingface.convert import MULTIMODAL_KEY
 from tokenmill.models.layers.named import layer_code
+from tokenmill.models.tuning import HISTORY_REVISION, Tuning
 from tokenmill.operations.curves.logged_steps import write_diverged_steps
 from tokenmill.parallel.collectives import gather_objects
 from tokenmill.parallel.devices import takes_gpu_paths
 from tokenmill.run_folder.graph import DIAGNOSTIC_OPTIONS
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
+from tokenmill.run_folder.reading import find_output_revision
 from tokenmill.training.checkpointing.checkpointer import Checkpointer, RunIdentity, SavePolicy
 from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
 from tokenmill.training.compute_settings import collecting_together
@@ -300,6 +304,22 @@ def _describe_start(method: Method) -> dict[str, Any] | None:
     return describe_start(method.subject, method.updaters[0].model.source.state)
 
 
+def _with_history(task: Task, model: ExampleModel, record: dict[str, Any] | None) -> dict[str, Any] | None:
+    is_recorded = find_output_revision(task) >= HISTORY_REVISION
+    return add_history(record, model.source.state) if is_recorded else record
+
+
+def _describe_adapter(
+    session: Session, method: Method, tuning: dict[str, Any] | None
+) -> dict[str, Any] | None:
+    """Return the record of the result, with the weights below its adapter."""
+    if find_output_revision(session.task) < HISTORY_REVISION:
+        return _describe_start(method)
+    trained_on = take_fingerprint(method.updaters[0].model.source)
+    nf4_dtype = session.options.dtype if session.options.nf4 else ""
+    return replace(Tuning.from_record(tuning), trained_on=trained_on, nf4_dtype=nf4_dtype).to_record()
+
+
 def _warn_of_few_steps(task: Task, num_steps: int) -> None:
     text = (
         f"The examples last for only {num_steps} step{'s' * (num_steps > 1)}, so the model may learn little. "
@@ -353,7 +373,7 @@ class _Saver:
             config=learned,
             tokenizer_sha256=session.tokenizer.sha256,
             context_len=model.state.context_len,
-            tuning=_describe_start(method),
+            tuning=_with_history(task, model, _describe_start(method)),
         )
         # a save in the background would double the memory of a CPU
         policy = SavePolicy(in_background=False, timeout_seconds=config.gang_timeout_seconds)
@@ -438,6 +458,7 @@ def _hand_over(session: Session, method: Method, step: int, tuning: dict[str, An
     task, model = session.task, updater.model
     lora, is_policy = model.role.lora, model.role.head == "tokens"
     tuned = TunedWeights(model, updater.held())
+    tuning = _with_history(task, model, tuning)
     if lora is None or lora.merge or not is_policy:
         folder = storage.join(task.progress_url, "result")
         write_model(session, model, folder, step, is_result=True, tuned=tuned, tuning=tuning)
@@ -452,6 +473,6 @@ def _hand_over(session: Session, method: Method, step: int, tuning: dict[str, An
             adapters.write_adapter(
                 task, model.config, factors, lora, is_multimodal=is_multimodal, base=model.source
             )
-            if start := _describe_start(method):
-                adapters.write_tuning(task, start)
+            if record := _describe_adapter(session, method, tuning):
+                adapters.write_tuning(task, record)
             checkpoint.remove(folder)

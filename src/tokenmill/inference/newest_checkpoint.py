@@ -57,6 +57,34 @@ def find_newest_checkpoint(run: str, place: str, job: str, last: str) -> str:
     return ""
 
 
+def find_newest_adapter(run: str, job: str, last: str) -> str:
+    """Return the newest checkpoint of adapters in a run's unfinished trainings; empty if there is none.
+
+    The arguments are those of ``find_newest_checkpoint``, but ``last`` has written an adapter.
+    """
+    for name, folder in reversed(folders_of(run, job).items()):
+        if name == last:
+            break
+        root = folder.at("progress")
+        steps = list_steps(root) if folder.manifest() is None else []
+        if steps and has_adapter(step_folder(root, steps[-1])):
+            return step_folder(root, steps[-1])
+    return ""
+
+
+def has_adapter(url: str) -> bool:
+    """Return whether a training's checkpoint holds the adapter of a language model."""
+    names = _list_tensors(url)
+    return any(map(_ADAPTER.fullmatch, names)) and "model.score.weight" not in names
+
+
+def open_base(job: JobFolder) -> Checkpoint:
+    """Open the checkpoint that a fine-tuning began with."""
+    files = input_files(job.sources["checkpoint"], "checkpoint", job.run_url)
+    urls = {file.name.rpartition("/")[2]: file.url for file in files}
+    return Checkpoint(urls.pop(checkpoint.INDEX_NAME), urls)
+
+
 def _find_model(folder: JobFolder) -> str:
     """Return a training's newest checkpoint as a whole language model; empty if it cannot be one."""
     root = folder.at("progress")
@@ -97,9 +125,7 @@ def _merge_adapters(job: JobFolder, learned: Checkpoint) -> str:
     for earlier in storage.list_names(job.at("progress")):
         if earlier.startswith(_PREFIX) and earlier < name and "." not in earlier:
             checkpoint.remove(job.at("progress", earlier))
-    files = input_files(job.sources["checkpoint"], "checkpoint", job.run_url)
-    urls = {file.name.rpartition("/")[2]: file.url for file in files}
-    base = Checkpoint(urls.pop(checkpoint.INDEX_NAME), urls)
+    base = open_base(job)
     adapted = {each.removesuffix("lora_a") + "weight" for each in learned.names if _ADAPTER.fullmatch(each)}
     if not adapted <= set(base.names):
         return ""

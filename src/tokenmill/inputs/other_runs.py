@@ -170,10 +170,30 @@ def merge_command_of_run(run: str, results: Sequence[str]) -> str:
         return ""
     tokenizer = _last_with_port(results, "tokenizer")
     return merge_command(
-        f"{run}:{model}" if model else "BASE_MODEL",
+        name_base(folders_of(storage.absolute(run))[adapter.partition(".")[0]], run) or "BASE_MODEL",
         f"{run}:{adapter}",
         f"{run}:{tokenizer}" if tokenizer else "",
     )
+
+
+def name_base(training: JobFolder, run: str) -> str:
+    """Return the model that a fine-tuning began with, as a value for ``--model``; empty if it is unknown.
+
+    ``run`` is the training's run as the user named it.
+    """
+    source = training.sources.get("checkpoint")
+    if source is None or len(source.urls) != 1:
+        return ""
+    if not source.results:
+        return source.urls[0]
+    writer, port = JobFolder(source.results[0].folder), source.results[0].port
+    for name, current in (folders_of(writer.run_url) if is_run(writer.run_url) else {}).items():
+        if current.url == writer.url:
+            return f"{run if writer.run_url == training.run_url else writer.run_url}:{name}.{port}"
+    # That run was trained again, so RUN:job.port now means other weights.
+    outputs = (writer.manifest() or {}).get("outputs", ())
+    paths = [each["path"] for each in outputs if each["name"].startswith(f"{port}/")]
+    return writer.at(paths[0].rpartition("/")[0]) if paths else ""
 
 
 def _suggest_result(name: str, run: str, results: Sequence[str], spell: FormatOption) -> str:

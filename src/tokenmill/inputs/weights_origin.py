@@ -7,8 +7,10 @@ from dataclasses import dataclass
 from tokenmill import storage
 from tokenmill.errors import InputError
 from tokenmill.inputs.model_names import describe_commit
-from tokenmill.inputs.other_runs import merge_command, results_of
-from tokenmill.run_folder.files.paths import is_run
+from tokenmill.inputs.other_runs import merge_command, merge_command_of_run, name_base, results_of
+from tokenmill.run_folder.files.paths import is_job, is_run
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.lineage import find_writer
 from tokenmill.run_folder.reading import folders_of
 
 __all__ = ["WeightsOrigin", "find_origin", "refuse_adapter"]
@@ -89,7 +91,7 @@ def _find_origin_in_run(run: str, job: str, port: str, description: str) -> Weig
         return WeightsOrigin(
             description=description,
             caveat=f"the later job {adapters[-1].partition('.')[0]} has written only an adapter",
-            fix=merge_command(f"{run}:{job}.{port}", f"{run}:{adapters[-1]}", _last_tokenizer(run)),
+            fix=merge_command_of_run(run, results_of(folders.values())),
         )
     return WeightsOrigin(description=description)
 
@@ -105,6 +107,9 @@ def refuse_adapter(url: str, place: str) -> None:
     base = config.get("base_model_name_or_path") if isinstance(config, dict) else None
     if base and config.get("revision") and not storage.exists(storage.absolute(str(base))):
         base = f"{base}@{config['revision']}"
+    writer = None if base else find_writer(url)
+    if writer and is_job(writer.job_url):
+        base = name_base(JobFolder(writer.job_url), writer.run_url)
     is_typed = storage.is_hub(url) or storage.absolute(place).rstrip("/") == url.rstrip("/")
     command = merge_command(str(base or "BASE_MODEL"), place if is_typed else url)
     raise InputError(
@@ -114,12 +119,6 @@ def refuse_adapter(url: str, place: str) -> None:
         got=f"a LoRA adapter of {base}" if base else "a LoRA adapter",
         fix=f"{command}; then name runs/merged as the model",
     )
-
-
-def _last_tokenizer(run: str) -> str:
-    """Return ``RUN:job.tokenizer`` of the last job that wrote a tokenizer; empty if none did."""
-    results = results_of(folders_of(storage.absolute(run)).values())
-    return next((f"{run}:{result}" for result in reversed(results) if result.endswith(".tokenizer")), "")
 
 
 def _is_run(path: str) -> bool:

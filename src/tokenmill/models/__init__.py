@@ -3,7 +3,8 @@
     ids [B, S] ──► embed ──► block ──► … ──► block ──► norm ──► hidden [B, S, H] ──► logits [B, S, V]
 
     config, no torch   transformer_config, config_checks, layer_configs, presets, parameter_shapes, dtypes,
-                       stored (which model is in a set of files), origins, by_name (a model of the Hub)
+                       stored (which model is in a set of files), origins, by_name (a model of the Hub),
+                       tuning (the record of its fine-tunings)
     decoder            transformer, stage_boundary; its layers: attention, latent_attention, experts, norms,
                        rope, per_layer
     recurrent layers   mamba, delta_net; what they share: recurrent

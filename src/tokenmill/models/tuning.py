@@ -8,14 +8,17 @@ level, where all releases read it. Any key may be missing, which means that its 
 """
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
+from pathlib import PurePath
 from typing import Any
 
-from tokenmill.checkpoint_index import ORIGIN_KEY, TUNING_KEY
+from tokenmill.checkpoint_index import ORIGIN_KEY, STORED_DTYPES, TUNING_KEY
 from tokenmill.errors import FormatError
 
 __all__: list[str] = []
 
+HISTORY_REVISION = 7
+"""The revision of a job's outputs from which they record all stages, and an adapter's base."""
 _STAGE_TYPES: dict[str, Any] = {
     "method": str,
     "data": list | tuple,
@@ -32,7 +35,21 @@ _TUNING_TYPES: dict[str, Any] = {
     "system_prompt": str,
     "chat_template_kwargs": Mapping,
     "examples": list | tuple,
+    "has_all_stages": bool,
+    "trained_on": Mapping,
+    "nf4_dtype": str,
 }
+_FINGERPRINT_TYPES: dict[str, Any] = {"exact": str, "rounded": list | tuple, "implementation": str}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Fingerprint:
+    """The identity of a model's weights in any of their formats; ``alignment.adapter_base`` computes it."""
+
+    exact: str
+    rounded: tuple[str, ...]
+    """The values that ``exact`` has for copies in bfloat16 and in float16."""
+    implementation: str
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,8 +65,8 @@ class Stage:
     """The headline of its verdict."""
     outcome: str = ""
     """The verdict in a word, for programs."""
-    doubts: tuple[Any, ...] = ()
-    """The reasons to distrust the headline."""
+    doubts: tuple[Mapping[str, str], ...] = ()
+    """The reasons to distrust the headline, each with a ``kind`` and a ``text``."""
     heldout: Mapping[str, Any] = field(default_factory=dict)
     """The ``metric`` on held-out rows, with ``before``, ``after``, ``num_rows`` and ``interval``."""
 
@@ -73,6 +90,12 @@ class Tuning:
     """The options of the chat template in the last stage; empty and None as for ``system_prompt``."""
     examples: tuple[Mapping[str, Any], ...] = ()
     """Held-out questions of the last stage, with the answers before and after it."""
+    has_all_stages: bool = True
+    """False if the first stage is from a release that did not record those before it."""
+    trained_on: Fingerprint | None = None
+    """The weights below an adapter. None: they are unknown, or this is a whole model."""
+    nf4_dtype: str | None = None
+    """The dtype to which QLoRA unpacked these weights from NF4. Empty: no QLoRA. None: unknown."""
 
     @classmethod
     def from_extra(cls, extra: Mapping[str, Any]) -> "Tuning":
@@ -89,20 +112,84 @@ class Tuning:
         """
         values = _read_keys(record or {}, _TUNING_TYPES, where)
         base = _read_keys(values.pop("base", {}), {"name": str, "revision": str}, where)
-        stages = [Stage(**_read_keys(each, _STAGE_TYPES, where)) for each in values.pop("earlier", ())]
-        if last := _read_keys(record or {}, _STAGE_TYPES, where):
-            stages.append(Stage(**last))
+        stages = [_read_stage(each, where) for each in values.pop("earlier", ())]
+        if (last := _read_stage(record or {}, where)) != Stage():
+            stages.append(last)
+        values.setdefault("has_all_stages", not stages)
+        if "trained_on" in values:
+            known = _read_keys(values["trained_on"], _FINGERPRINT_TYPES, where, is_required=True)
+            values["trained_on"] = Fingerprint(**known)
+        if values.get("nf4_dtype") not in (None, "", *STORED_DTYPES):
+            raise _damaged_error(f"{where}, nf4_dtype", values["nf4_dtype"])
         name, revision = base.get("name", ""), base.get("revision", "")
         return cls(base_name=name, base_revision=revision, stages=tuple(stages), **values)
 
+    def to_record(self) -> dict[str, Any]:
+        """Return the known facts, as they are stored."""
+        *earlier, last = [stage.to_record() for stage in self.stages] or [{}]
+        base = {"name": self.base_name, "revision": self.base_revision}
+        record = {
+            "base": {key: value for key, value in base.items() if value} or None,
+            "earlier": earlier or None,
+            "has_all_stages": self.has_all_stages,
+            "system_prompt": self.system_prompt,
+            "chat_template_kwargs": self.chat_template_kwargs,
+            "examples": self.examples or None,
+            "trained_on": asdict(self.trained_on) if self.trained_on else None,
+            "nf4_dtype": self.nf4_dtype,
+        }
+        return last | {key: value for key, value in record.items() if value is not None}
 
-def _read_keys(record: Any, types: Mapping[str, Any], where: str) -> dict[str, Any]:
+    def before_last_stage(self) -> "Tuning":
+        """Return the base and the stages of the model that the last stage began with."""
+        return Tuning(base_name=self.base_name, base_revision=self.base_revision, stages=self.stages[:-1])
+
+    def without_private(self) -> "Tuning":
+        """Return the history without rows, answers and local folders, so that it can be published."""
+        base = PurePath(self.base_name)
+        stages = tuple(
+            replace(stage, data=tuple(PurePath(str(each)).name for each in stage.data))
+            for stage in self.stages
+        )
+        name = base.name if base.is_absolute() else self.base_name
+        return replace(self, base_name=name, stages=stages, examples=())
+
+    def describe(self) -> str:
+        """Return the model in a few words; empty if nothing is known.
+
+        >>> Tuning(base_name="team/small", stages=(Stage(method="SFT"), Stage(method="DPO"))).describe()
+        'team/small after SFT and DPO'
+        """
+        name = f"{self.base_name}@{self.base_revision}" if self.base_revision else self.base_name
+        methods = " and ".join(stage.method for stage in self.stages)
+        return f"{name or 'a model'} after {methods}" if methods else name
+
+
+def _read_stage(record: Any, where: str) -> Stage:
+    stage = Stage(**_read_keys(record, _STAGE_TYPES, where))
+    for doubt in stage.doubts:
+        _read_keys(doubt, {"text": str}, f"{where}, doubts", is_required=True)
+    return stage
+
+
+def _read_keys(
+    record: Any, types: Mapping[str, Any], where: str, *, is_required: bool = False
+) -> dict[str, Any]:
     """Return the values of the known keys; a later release may have added others."""
-    what, fix = "the record of a fine-tuning is damaged", "export the model or the adapter again"
     if not isinstance(record, Mapping):
-        raise FormatError(what, where=where, expected="an object", got=f"{record!r:.80}", fix=fix)
-    values = {key: record[key] for key in types if record.get(key) is not None}
+        raise _damaged_error(where, record)
+    values = {key: record.get(key) for key in types if is_required or record.get(key) is not None}
     for key, value in values.items():
         if not isinstance(value, types[key]):
-            raise FormatError(what, where=f"{where}, {key}", got=f"{value!r:.80}", fix=fix)
+            raise _damaged_error(f"{where}, {key}", value)
     return {key: tuple(value) if isinstance(value, list) else value for key, value in values.items()}
+
+
+def _damaged_error(where: str, value: object) -> FormatError:
+    return FormatError(
+        "the record of a fine-tuning is damaged",
+        where=where,
+        expected="the value that tokenmill wrote",
+        got=f"{value!r:.80}",
+        fix="export the model or the adapter again",
+    )

@@ -32,6 +32,7 @@ from tokenmill.run_folder.files.paths import (
     split_job_url,
 )
 from tokenmill.run_folder.files.places import Relocator, replace_paths
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.run_folder.jobs.sweep import recorded_sweep
 from tokenmill.run_folder.leases import is_running, machine_id
@@ -112,6 +113,15 @@ def find_original(run_url: str) -> str:
     if recorded and is_run(run_url):
         return str(read_run(run_url).get("repeats", recorded))
     return recorded
+
+
+def find_output_revision(task: Task) -> int:
+    """Return the revision that a job began with, or its original, whose bytes a repetition writes again."""
+    folder = JobFolder(task.job_url)
+    original = find_original(folder.run_url) if is_run(folder.run_url) else ""
+    if original and is_run(original):
+        folder = folders_of(original).get(task.job.name, folder)
+    return folder.revision
 
 
 def _read_run_file(run_url: str) -> dict[str, Any]:

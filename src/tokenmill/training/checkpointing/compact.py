@@ -10,11 +10,9 @@ import torch
 
 from tokenmill import checkpoint
 from tokenmill.checkpoint import Box, Checkpoint
-from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.quota.sharing import share_file
-from tokenmill.run_folder.reading import find_original, folders_of
+from tokenmill.run_folder.reading import find_output_revision
 
 __all__: list[str] = []
 
@@ -23,11 +21,7 @@ _PART_ROWS = 1024
 
 def stores_compactly(task: Task) -> bool:
     """Return false if an earlier release began the job or its original, whose bytes are written again."""
-    folder = JobFolder(task.job_url)
-    original = find_original(folder.run_url) if is_run(folder.run_url) else ""
-    if original and is_run(original):
-        folder = folders_of(original).get(task.job.name, folder)
-    return folder.revision > 3
+    return find_output_revision(task) > 3
 
 
 def write_compact_shard(folder_url: str, rank: int, boxes: dict[str, Box]) -> dict[str, Any]:

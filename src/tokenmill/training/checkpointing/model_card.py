@@ -1,7 +1,7 @@
 """The card of an exported model, as the Hugging Face Hub shows it (huggingface.co/docs/hub/model-cards).
 
-It is made of what the checkpoint records of its fine-tuning. The rows, the held-out answers, the system
-prompt and the folders of this machine stay out of it, because a card gets published.
+It is made of what the checkpoint records of its fine-tuning. The rows, the held-out answers and local
+folders stay out of it, because a card gets published.
 """
 
 import contextlib
@@ -16,6 +16,7 @@ from tokenmill.checkpoint_index import ORIGIN_KEY, TUNING_KEY, State
 from tokenmill.errors import TokenmillError
 from tokenmill.html.markdown import escape_markdown, read_front_matter, write_front_matter
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.models.tuning import Stage, Tuning
 
 __all__: list[str] = []
 
@@ -41,26 +42,24 @@ def read_tuning(extra: Mapping[str, Any]) -> Mapping[str, Any]:
     return extra.get(TUNING_KEY) or {}
 
 
-def build_card(summary: str, usage: str, metadata: Mapping[str, Any], tuning: Mapping[str, Any]) -> bytes:
+def build_card(summary: str, usage: str, metadata: Mapping[str, Any], tuning: Tuning) -> bytes:
     """Return a ``README.md``.
 
     Args:
         summary: its first paragraph, in Markdown.
         usage: code that loads the model, in Markdown.
-        metadata: the front matter, to which base model and licence are added.
-        tuning: as from ``read_tuning``; any key may be missing.
+        metadata: the front matter, to which base model and licence are added; None leaves a key out.
+        tuning: the model's history.
     """
-    base = tuning.get("base") or {}
-    name = str(base.get("name") or "")
-    licence = _read_licence(name, str(base.get("revision") or ""))
+    licence = _read_licence(tuning.base_name, tuning.base_revision)
     front = dict(metadata)
-    if _HUB_NAME.fullmatch(name):  # the Hub refuses a card whose base_model is a path
-        front["base_model"] = name
+    if _HUB_NAME.fullmatch(tuning.base_name):  # the Hub refuses a card whose base_model is a path
+        front.setdefault("base_model", tuning.base_name)
+    front = {key: value for key, value in front.items() if value is not None}
     sections = {
         "Use": usage,
-        "Origin": _describe_origin(tuning, licence),
-        "Options": _list_options(tuning.get("options") or {}),
-        "Result": _describe_result(tuning),
+        "Prompt": _describe_prompt(tuning),
+        **_describe_history(tuning.without_private(), licence),
         "Citation": _CITATION,
     }
     parts = [write_front_matter(front | licence), summary]
@@ -109,23 +108,61 @@ def _read_licence(name: str, revision: str) -> dict[str, str]:
     return licence
 
 
-def _describe_origin(tuning: Mapping[str, Any], licence: Mapping[str, str]) -> str:
-    facts = {}
-    base = tuning.get("base") or {}
-    if name := str(base.get("name") or ""):
-        facts["Base model"] = name if _HUB_NAME.fullmatch(name) else PurePath(name).name
-        if base.get("revision"):
-            facts["Base model"] += f", revision {base['revision']}"
-        facts["Licence of the base model"] = (
-            licence.get("license_name") or licence.get("license") or "not known; see that model's card"
-        )
-    if tuning.get("method"):
-        facts["Method"] = str(tuning["method"])
-    if tuning.get("data"):
-        facts["Data"] = ", ".join(PurePath(str(each)).name for each in tuning["data"])
-    if tuning.get("num_rows"):
-        facts["Rows"] = f"{tuning['num_rows']:,}"
-    return "\n".join(f"- {key}: {escape_markdown(text)}" for key, text in facts.items())
+def _describe_prompt(tuning: Tuning) -> str:
+    parts = []
+    if tuning.system_prompt:
+        parts.append("The model was trained with this system prompt, and may answer worse without it:")
+        parts.append(_quote(tuning.system_prompt, "text"))
+    if tuning.chat_template_kwargs:
+        parts.append("The training gave these options to the chat template:")
+        parts.append(_quote(json.dumps(tuning.chat_template_kwargs, ensure_ascii=False), "json"))
+    return "\n\n".join(parts)
+
+
+def _quote(text: str, language: str) -> str:
+    """Return a block of code that no backticks in the text can end."""
+    fence = max(["``", *re.findall("`+", text)], key=len) + "`"
+    return f"{fence}{language}\n{text}\n{fence}"
+
+
+def _describe_history(tuning: Tuning, licence: Mapping[str, str]) -> dict[str, str]:
+    """Return the sections on the base and the stages, by their titles."""
+    facts = _describe_base(tuning, licence)
+    if len(tuning.stages) <= 1:
+        stage = tuning.stages[0] if tuning.stages else Stage()
+        return {
+            "Origin": _list_facts(facts | _describe_stage(stage)),
+            "Options": _list_options(stage.options),
+            "Result": _describe_result(stage),
+        }
+    facts["Stages"] = ", then ".join(stage.method for stage in tuning.stages)
+    if not tuning.has_all_stages:
+        facts["Stages"] += "; any stages before these were not recorded"
+    sections = {"Origin": _list_facts(facts)}
+    for number, stage in enumerate(tuning.stages, start=1):
+        parts = [_list_facts(_describe_stage(stage)), _list_options(stage.options), _describe_result(stage)]
+        sections[f"Stage {number}"] = "\n\n".join(filter(None, parts))
+    return sections
+
+
+def _describe_base(tuning: Tuning, licence: Mapping[str, str]) -> dict[str, str]:
+    if not (name := tuning.base_name):
+        return {}
+    shown = name if _HUB_NAME.fullmatch(name) else PurePath(name).name
+    known = licence.get("license_name") or licence.get("license")
+    return {
+        "Base model": f"{shown}, revision {tuning.base_revision}" if tuning.base_revision else shown,
+        "Licence of the base model": known or "not known; see that model's card",
+    }
+
+
+def _describe_stage(stage: Stage) -> dict[str, str]:
+    rows = f"{stage.num_rows:,}" if stage.num_rows else ""
+    return {"Method": stage.method, "Data": ", ".join(stage.data), "Rows": rows}
+
+
+def _list_facts(facts: Mapping[str, str]) -> str:
+    return "\n".join(f"- {key}: {escape_markdown(text)}" for key, text in facts.items() if text)
 
 
 def _list_options(options: Mapping[str, Any]) -> str:
@@ -136,9 +173,10 @@ def _list_options(options: Mapping[str, Any]) -> str:
     return "\n".join(["| option | value |", "|---|---|", *rows]) if rows else ""
 
 
-def _describe_result(tuning: Mapping[str, Any]) -> str:
-    paragraphs = [escape_markdown(str(tuning.get("verdict") or ""))]
-    heldout = tuning.get("heldout") or {}
+def _describe_result(stage: Stage) -> str:
+    doubts = [each["text"] for each in stage.doubts if each["text"] not in stage.verdict]
+    paragraphs = [escape_markdown(stage.verdict), "\n".join(f"- {escape_markdown(each)}" for each in doubts)]
+    heldout = stage.heldout
     if heldout.get("before") is not None and heldout.get("after") is not None:
         metric = escape_markdown(str(heldout.get("metric") or "score"))
         text = f"Held-out {metric}: {heldout['before']:.4g} before, {heldout['after']:.4g} after"

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from tokenmill import checkpoint
 from tokenmill.checkpoint import Checkpoint, State
-from tokenmill.checkpoint_index import CONTEXT_KEY, LAYER_CODE_KEY, NEW_TOKENS_KEY, ORIGIN_KEY
+from tokenmill.checkpoint_index import CONTEXT_KEY, LAYER_CODE_KEY, NEW_TOKENS_KEY, ORIGIN_KEY, TUNING_KEY
 from tokenmill.errors import ConfigError, IdentityError
 from tokenmill.executors.planning.estimate import (
     EstimateRequest,
@@ -30,8 +30,10 @@ from tokenmill.models.huggingface.convert import MULTIMODAL_KEY, shapes_of
 from tokenmill.models.origins import check_model_inputs, config_at, model_at
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.models.tuning import HISTORY_REVISION
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.run_folder.reading import find_output_revision
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.new_tokens import GrownTokenizer, NewTokens, add_tokens, show_tokens
 from tokenmill.tokens.origins import grown_tokenizer_at
@@ -182,7 +184,10 @@ def run(config: NewTokens, task: Task) -> None:
     source = checkpoint.open_pieces(task.inputs("checkpoint"))
     old = load_tokenizer(task.inputs("tokenizer"))
     grown = add_tokens(old, config)
-    publish_weights(task, *grow_model(source, old, grown), shard_bytes=SHARD_BYTES)
+    weights, state = grow_model(source, old, grown)
+    if TUNING_KEY in source.state.extra and find_output_revision(task) >= HISTORY_REVISION:
+        state = replace(state, extra={**state.extra, TUNING_KEY: source.state.extra[TUNING_KEY]})
+    publish_weights(task, weights, state, shard_bytes=SHARD_BYTES)
     for name, data in files_of(grown.tokenizer).items():
         with task.output(f"tokenizer/{name}") as file:
             file.write(data)

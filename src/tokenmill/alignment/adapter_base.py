@@ -1,0 +1,107 @@
+"""The weights below an adapter: their fingerprint, and the check that a merge is given the same ones.
+
+The digest of a file changes with every import and export, and to hash all weights would read the whole model.
+So a fingerprint hashes the values of one row of every matrix in the blocks. Any training of such a matrix,
+also by an adapter, changes all its rows. Embeddings are left out, since new tokens change them, and so are
+vectors, which GGUF stores with other values.
+"""
+
+import hashlib
+from dataclasses import dataclass
+from typing import Literal
+
+import torch
+from torch import Tensor
+
+from tokenmill.checkpoint import Checkpoint
+from tokenmill.errors import IdentityError
+from tokenmill.models.huggingface.convert import exact_names_of, fold_mup_factors, shapes_of
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.models.tuning import Fingerprint, Tuning
+from tokenmill.training.checkpointing.masters import read_exact
+
+__all__: list[str] = []
+
+Likeness = Literal["same", "rounded", "other", "unknown"]
+
+
+def take_fingerprint(source: Checkpoint) -> Fingerprint:
+    """Return the fingerprint of the weights that an export of a checkpoint has."""
+    config = TransformerConfig(**source.state.model)
+    shapes = shapes_of(config)
+
+    def read_row(name: str) -> Tensor:
+        *outer, width = shapes[name]
+        offset = (*(size // 2 for size in outer), 0)
+        return read_exact(source, f"model.{name}", offset, (*(1 for _ in outer), width))
+
+    read = fold_mup_factors(config, read_row)
+    names = shapes.keys() - exact_names_of(config)  # a copy in 16 bits leaves these unrounded
+    rows = [read(name) for name in sorted(names) if name.startswith("layers.") and len(shapes[name]) > 1]
+
+    def digest(dtype: torch.dtype) -> str:
+        # Sorted by value, since transformers' implementation has other names for the same matrices.
+        values = sorted(row.to(dtype).float().numpy().tobytes() for row in rows)
+        return hashlib.sha256(b"".join(values)).hexdigest()[:32]
+
+    return Fingerprint(
+        exact=digest(torch.float32),
+        rounded=(digest(torch.bfloat16), digest(torch.float16)),
+        implementation="tokenmill" if config.transformers is None else "transformers",
+    )
+
+
+def compare_fingerprints(one: Fingerprint, other: Fingerprint) -> Likeness:
+    """Return how the weights of two models are related."""
+    if one.exact == other.exact:
+        return "same"
+    if one.exact in other.rounded or other.exact in one.rounded:
+        return "rounded"
+    # One implementation may join or transpose the matrices that the other keeps apart.
+    return "other" if one.implementation == other.implementation else "unknown"
+
+
+@dataclass(frozen=True)
+class BaseCheck:
+    """The result of comparing a model with an adapter's base."""
+
+    likeness: Likeness
+    warning: str = ""
+
+
+def check_base(adapter: Tuning, source: Checkpoint, *, job: str, allows_other: bool) -> BaseCheck:
+    """Compare a model with the one that an adapter was trained on.
+
+    Raises:
+        IdentityError: it is another one, and that is not allowed.
+    """
+    trained_on = adapter.before_last_stage().describe()
+    given = Tuning.from_extra(source.state.extra).describe() or source.url.rpartition("/")[0]
+    if adapter.trained_on is None:
+        named = f"It names {trained_on}" if trained_on else "It names no base"
+        return BaseCheck(
+            "unknown",
+            "The adapter does not record the weights that it was trained on, so only their shapes were "
+            f"checked. {named}, and was merged into {given}.",
+        )
+    trained_on = trained_on or "a model that has no published name"
+    likeness = compare_fingerprints(adapter.trained_on, take_fingerprint(source))
+    if likeness == "other" and not allows_other:
+        raise IdentityError(
+            "the adapter was trained on other weights",
+            where=f"job {job}, input checkpoint",
+            expected=trained_on,
+            got=f"{given}, whose weights differ from those",
+            fix="give the --model that the adapter's training was given; to merge into these weights "
+            f"anyway, as into a quantized copy: --set jobs.{job}.config.allow_other_base=true",
+        )
+    warnings = {
+        "same": "",
+        "rounded": f"The weights of {given} equal those of the adapter's base only if both are rounded to 16 "
+        f"bits, which can undo a fine-tuning at a low learning rate. The base was {trained_on}.",
+        "other": f"The adapter was trained on {trained_on}, and was merged into the other weights of "
+        f"{given}. Evaluate the result.",
+        "unknown": f"The weights of {given} could not be compared with the adapter's base, {trained_on}. "
+        f"To compare them, add #implementation={adapter.trained_on.implementation} to the model's folder.",
+    }
+    return BaseCheck(likeness, warnings[likeness])

@@ -1,0 +1,84 @@
+"""An adapter as a folder for PEFT, from a training's result or from the checkpoint of a stopped one."""
+
+from dataclasses import replace
+
+from tokenmill import checkpoint, storage, values
+from tokenmill.alignment.adapter_base import take_fingerprint
+from tokenmill.alignment.adapter_card import build_card, drop_local_base
+from tokenmill.alignment.adapters import CONFIG_NAME, TUNING_NAME, WEIGHTS_NAME, build_adapter
+from tokenmill.alignment.configs import LoraConfig
+from tokenmill.alignment.new_tokens import TOKENS_NAME
+from tokenmill.alignment.stages import add_history
+from tokenmill.checkpoint import Checkpoint
+from tokenmill.checkpoint_index import TUNING_KEY, has_index
+from tokenmill.errors import InputError
+from tokenmill.inference.newest_checkpoint import has_adapter, open_base
+from tokenmill.models.huggingface.convert import MULTIMODAL_KEY
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.models.tuning import Tuning
+from tokenmill.parallel.devices import dtype_name
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.lineage import find_writer
+from tokenmill.tokens.special import parse_companion
+from tokenmill.training.checkpointing.masters import exact_name
+
+__all__: list[str] = []
+
+
+def collect_adapter(url: str, place: str) -> tuple[dict[str, bytes], Tuning]:
+    """Return PEFT's files of the adapter in a folder, which a user named ``place``, and its history.
+
+    Raises:
+        InputError: there is no adapter.
+        FormatError: its record is damaged.
+    """
+    writer = find_writer(url)
+    job = JobFolder(writer.job_url) if writer else None
+    if job and has_index(url) and has_adapter(url):
+        return _convert_checkpoint(checkpoint.open_folder(url), open_base(job))
+    names = storage.list_names(url)
+    if not {WEIGHTS_NAME, CONFIG_NAME} <= set(names):
+        raise InputError(
+            "no adapter here",
+            where=place,
+            expected="a run that trained with lora, or RUN:job.adapter",
+            fix="leave --format out, for the whole model",
+        )
+    wanted = (WEIGHTS_NAME, CONFIG_NAME, TOKENS_NAME, TUNING_NAME)
+    files = {name: storage.read_bytes(storage.join(url, name)) for name in names if name in wanted}
+    where = storage.join(url, TUNING_NAME)
+    tuning = Tuning.from_record(parse_companion(TUNING_NAME, files.pop(TUNING_NAME, b"{}"), where), where)
+    # Earlier releases kept the verdict only in the merged checkpoint.
+    if job and tuning.trained_on is None and has_index(merged := job.at("progress", "result")):
+        tuning = Tuning.from_extra(checkpoint.open_folder(merged).state.extra)
+    return files, tuning
+
+
+def add_descriptions(
+    files: dict[str, bytes], tuning: Tuning, url: str, *, is_upload: bool
+) -> dict[str, bytes]:
+    """Return the files of the adapter at ``url`` with its card, and with the record that a merge reads."""
+    where = storage.join(url, CONFIG_NAME)
+    added = {"README.md": build_card(files, where, tuning.to_record(), is_upload=is_upload)}
+    if tuning.stages:
+        added[TUNING_NAME] = storage.dump_json(tuning.without_private().to_record(), indent=2)
+    if is_upload:
+        added[CONFIG_NAME] = drop_local_base(files[CONFIG_NAME], where)
+    return files | added
+
+
+def _convert_checkpoint(learned: Checkpoint, base: Checkpoint) -> tuple[dict[str, bytes], Tuning]:
+    """Return the adapter that a training would have written at the step of a checkpoint."""
+    options = learned.state.extra["config"]
+    names = [name for name in learned.names if name.startswith("model.")]
+    files = build_adapter(
+        TransformerConfig(**learned.state.model),
+        {name.removeprefix("model."): learned.read(exact_name(learned, name)) for name in names},
+        values.build(LoraConfig, options["lora"], learned.url),
+        is_multimodal=base.state.extra.get(MULTIMODAL_KEY, False),
+        base=base,
+    )
+    tuning = Tuning.from_record(add_history(learned.state.extra.get(TUNING_KEY), base.state))
+    dtype = learned.dtype(next(name for name in names if name.endswith(".lora_a")))
+    nf4_dtype = dtype_name(dtype) if options.get("nf4") else ""
+    return files, replace(tuning, trained_on=take_fingerprint(base), nf4_dtype=nf4_dtype)

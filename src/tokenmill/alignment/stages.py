@@ -1,0 +1,52 @@
+"""The history that a training or a merge hands on: the stages of its model so far, and then its own."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from tokenmill.alignment.adapter_base import Likeness
+from tokenmill.checkpoint_index import State
+from tokenmill.models.tuning import Stage, Tuning
+from tokenmill.training.checkpointing.pretrained_config import CHANGE_KEY
+
+__all__: list[str] = []
+
+UNRECORDED = Stage(method="an unrecorded fine-tuning")
+_MERGE_DOUBTS = {
+    "rounded": "The adapter was merged into weights that are rounded differently than in its training.",
+    "other": "The adapter was merged into other weights than it was trained on.",
+    "unknown": "The adapter was merged into weights that could not be compared with those of its training.",
+}
+
+
+def add_history(record: Mapping[str, Any] | None, source: State) -> dict[str, Any]:
+    """Return the record of a training with the base and the stages of the model that it began with."""
+    own = Tuning.from_record(record or {"method": "a custom method"})
+    return {**(record or {}), **_continue_history(source, own).to_record()}
+
+
+def describe_merge(adapter: Tuning, source: State, likeness: Likeness) -> Tuning:
+    """Return the history of a model into which an adapter is merged."""
+    merged = replace(adapter, trained_on=None, nf4_dtype=None)
+    if likeness != "same":
+        last = adapter.stages[-1]
+        if likeness == "other":  # the verdict was measured on another model
+            last = replace(last, verdict="", outcome="", doubts=(), heldout={})
+        last = replace(last, doubts=(*last.doubts, {"kind": "base", "text": _MERGE_DOUBTS[likeness]}))
+        merged = replace(merged, stages=(*adapter.stages[:-1], last), examples=())
+    continued = _continue_history(source, merged)
+    # A base that was exported and imported again has lost the stages that the adapter still knows.
+    knows_more = likeness in ("same", "rounded") and len(merged.stages) > len(continued.stages)
+    return merged if knows_more else continued
+
+
+def _continue_history(source: State, own: Tuning) -> Tuning:
+    before = Tuning.from_extra(source.extra)
+    earlier = before.stages or ((UNRECORDED,) if CHANGE_KEY in source.extra else ())
+    return replace(
+        own,
+        base_name=before.base_name,
+        base_revision=before.base_revision,
+        stages=(*earlier, own.stages[-1]),
+        has_all_stages=before.has_all_stages,
+    )
