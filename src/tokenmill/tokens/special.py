@@ -15,10 +15,12 @@ to the chat template, and without it the model degenerates (github.com/ggml-org/
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from tokenmill.errors import ConfigError, FormatError
+from tokenmill.tokens.chat.defaults import PromptDefaults
+from tokenmill.tokens.chat.prelude import add_prelude, split_prelude
 
 __all__ = [
     "ADDED_NAME",
@@ -49,7 +51,9 @@ PIECES_NAME, ADDED_NAME = "tokenizer.model", "added_tokens.json"
 """SentencePiece's model, which older folders have instead of a tokenizer.json, and its added tokens."""
 GENERATION_NAME, TEMPLATE_NAME = "generation_config.json", "chat_template.jinja"
 MAP_NAME, _MODEL_NAME = "special_tokens_map.json", "config.json"
-COMPANIONS = (CONFIG_NAME, GENERATION_NAME, TEMPLATE_NAME, MAP_NAME, _MODEL_NAME)
+MULTIMODAL_NAME = "source_multimodal_config.json"
+"""Name -> text of a multimodal model's small files, which travel with its tokenizer from import to export."""
+COMPANIONS = (CONFIG_NAME, GENERATION_NAME, TEMPLATE_NAME, MAP_NAME, _MODEL_NAME, MULTIMODAL_NAME)
 """Files beside a tokenizer.json that are read here."""
 
 
@@ -71,6 +75,8 @@ class SpecialTokens:
     """The template for conversations with tools, if the model has one apart."""
     response_template: str = ""
     """Description of the format of the model's replies, in JSON; empty: the model has none."""
+    prompt_defaults: PromptDefaults = field(default_factory=PromptDefaults, compare=False)
+    """Those that an export has written into the template's file. The templates here are without them."""
 
     @property
     def prefix(self) -> tuple[int, ...]:
@@ -126,7 +132,8 @@ def read_special(
     if not added and (gemma_begin := _find_gemma_begin(tokenizer, configs)) is not None:
         begin_id = gemma_begin
         added = (gemma_begin,)
-    template = _template(names.get("chat_template"), files.get(TEMPLATE_NAME), where)
+    template, defaults = split_prelude(_template(names.get("chat_template"), files.get(TEMPLATE_NAME), where))
+    tool_template = "" if TEMPLATE_NAME in files else _named(names.get("chat_template"), "tool_use")
     call_ends = [tokenizer.token_to_id(token) for token in _CALL_ENDS if token in template]
     return SpecialTokens(
         end_id=end_id,
@@ -134,7 +141,8 @@ def read_special(
         begin_id=begin_id,
         begin=added,
         chat_template=template,
-        tool_template="" if TEMPLATE_NAME in files else _named(names.get("chat_template"), "tool_use"),
+        tool_template=split_prelude(tool_template)[0],
+        prompt_defaults=defaults,
         response_template=_description(configs.get(CONFIG_NAME, {}).get("response_template")),
     )
 
@@ -271,7 +279,22 @@ def companions(tokenizer: Any, special: SpecialTokens, files: Mapping[str, bytes
     own = json.loads(files.get(GENERATION_NAME, b"{}"))
     ids = token_ids(special)
     generation = {**ids, **own, "eos_token_id": ids["eos_token_id"]}
-    return {CONFIG_NAME: _dump(config), GENERATION_NAME: _dump(generation)}
+    carried = {MULTIMODAL_NAME: files[MULTIMODAL_NAME]} if MULTIMODAL_NAME in files else {}
+    # An import records an export's defaults in its checkpoint, where the next fine-tuning replaces them.
+    return {CONFIG_NAME: dump_config(config, PromptDefaults()), GENERATION_NAME: _dump(generation), **carried}
+
+
+def dump_config(config: Mapping[str, Any], defaults: PromptDefaults) -> bytes:
+    """Return the config file of a tokenizer or a processor, whose templates have exactly these defaults."""
+    templates = config.get("chat_template")
+    if isinstance(templates, str):
+        return _dump({**config, "chat_template": add_prelude(templates, defaults)})
+    if isinstance(templates, list):
+        named = [
+            {**each, "template": add_prelude(str(each.get("template") or ""), defaults)} for each in templates
+        ]
+        return _dump({**config, "chat_template": named})
+    return _dump(config)
 
 
 def token_ids(special: SpecialTokens) -> dict[str, Any]:

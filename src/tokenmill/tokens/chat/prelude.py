@@ -1,0 +1,102 @@
+"""A model's prompt defaults as lines of Jinja before its chat template, where other programs follow them.
+
+    export: add_prelude(template, defaults) ──► other programs run it
+                                            └─► split_prelude, wherever tokenmill reads a tokenizer
+
+So tokenmill renders only the original template, and the next export has one prelude again.
+
+llama.cpp and Ollama pass ``enable_thinking=true`` if the client says nothing (``common/chat.cpp``,
+``server/routes.go``), so there that value is no sign of a client's wish. It overrides a default of false only
+beside ``documents``, which transformers always defines, or beside a client's ``reasoning_effort``.
+"""
+
+import ast
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from tokenmill.tokens.chat.defaults import PromptDefaults
+
+__all__: list[str] = []
+
+THINKING = "enable_thinking"
+_BEGIN = "{#- tokenmill: defaults of the fine-tuning -#}\n"
+_END = "{#- tokenmill: end of the defaults "
+_SET_SYSTEM = (
+    '{%- if messages and messages[0]["role"] != "system" %}'
+    '{%- set messages = [{"role": "system", "content": ',
+    "}] + (messages | list) %}{%- endif %}",
+)
+"""The texts around the system prompt."""
+_SET_OPTION = r"\{%- if (\w+) is not defined[^%]*%\}\{%- set \1 = (.*) %\}\{%- endif %\}"
+_IS_SET_BY_SERVER = "(documents is not defined and reasoning_effort is not defined)"
+_ESCAPES = str.maketrans({"\\": "\\\\", '"': '\\"', "\n": "\\n", "\r": "\\r", "\t": "\\t"})
+"""llama.cpp's Jinja has no escapes by number, so all other characters stand as they are."""
+
+
+def add_prelude(template: str, defaults: PromptDefaults) -> str:
+    """Return a template that applies the defaults as ``PromptDefaults.apply`` does, in place of earlier ones.
+
+    >>> split_prelude(add_prelude("{{ messages }}", PromptDefaults(system_prompt='Say "Hi".')))
+    ('{{ messages }}', PromptDefaults(system_prompt='Say "Hi".', options={}))
+    """
+    template = split_prelude(template)[0]
+    lines = []
+    if defaults.system_prompt:
+        lines.append(_write_literal(defaults.system_prompt).join(_SET_SYSTEM))
+    # By the alphabet, enable_thinking is decided before reasoning_effort gets a default.
+    for name, value in sorted(defaults.options.items()):
+        if not name.isidentifier() or name not in template:  # the template cannot read it
+            continue
+        condition = f"{name} is not defined"
+        if name == THINKING and not value:
+            condition += f" or {_IS_SET_BY_SERVER}"
+        lines.append(f"{{%- if {condition} %}}{{%- set {name} = {_write_literal(value)} %}}{{%- endif %}}")
+    if not template or not lines:
+        return template
+    closing = "#}" if template[0].isspace() else "-#}"  # the minus would remove the template's own space
+    return _BEGIN + "\n".join([*lines, _END + closing, template])
+
+
+def split_prelude(template: str) -> tuple[str, PromptDefaults]:
+    """Return the original template and the defaults that ``add_prelude`` gave it.
+
+    A user may have edited the values. If more was edited, the prelude stays a part of the template.
+    """
+    unchanged = template, PromptDefaults()
+    if not template.startswith(_BEGIN.rstrip()):
+        return unchanged
+    prelude, found, rest = template.partition(f"\n{_END}")
+    system_prompt = ""
+    options = {}
+    try:
+        for line in prelude.replace("\r", "").split("\n")[1:]:
+            if match := re.fullmatch('(".*")'.join(map(re.escape, _SET_SYSTEM)), line):
+                system_prompt = str(_read_literal(match[1]))
+            elif match := re.fullmatch(_SET_OPTION, line):
+                options[match[1]] = _read_literal(match[2])
+            else:
+                return unchanged
+    except (ValueError, TypeError, SyntaxError, RecursionError, MemoryError):  # those of literal_eval
+        return unchanged
+    if not found:
+        return unchanged
+    return rest.partition("\n")[2], PromptDefaults(system_prompt=system_prompt, options=options)
+
+
+def _write_literal(value: Any) -> str:
+    """Return a JSON value in the notation that Python, Jinja and llama.cpp's Jinja have in common."""
+    if isinstance(value, str):
+        return f'"{value.translate(_ESCAPES)}"'
+    if isinstance(value, Mapping):
+        pairs = (f"{_write_literal(key)}: {_write_literal(each)}" for key, each in value.items())
+        return "{ " + ", ".join(pairs) + " }"
+    if isinstance(value, list | tuple):
+        return "[" + ", ".join(map(_write_literal, value)) + "]"
+    if isinstance(value, float) and "e" in repr(value):  # llama.cpp reads no exponents
+        return f"{value:.40f}"
+    return repr(value)
+
+
+def _read_literal(text: str) -> Any:
+    return ast.literal_eval(text.replace("\0", "\\x00"))
