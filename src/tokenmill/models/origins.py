@@ -243,8 +243,9 @@ def check_ids(model: KnownModel, tokenizer: Vocabulary, *, where: str) -> None:
 
 
 def check_import(config: Any, request: EstimateRequest) -> Findings:
-    """Refuse a model whose family or quantization is not supported, and say if transformers will run it."""
-    from tokenmill.models.stored import check_supported, find_model, read_model  # deferred, as above
+    """Refuse a model whose family or quantization is not supported; say how it will run, and what it loses."""
+    from tokenmill.models.huggingface.variants import has_encoders  # deferred, as above
+    from tokenmill.models.stored import check_supported, find_model, read_hf_config, read_model
 
     origin = request.origins.get("model")
     if not origin or not (stored := find_model(origin.files())):
@@ -252,7 +253,15 @@ def check_import(config: Any, request: EstimateRequest) -> Findings:
     implementation = getattr(config, "implementation", "auto")
     check_supported(stored, implementation)
     values = read_model(stored, implementation).sizes.get("transformers") if stored.is_external else None
-    return Findings(warnings=(TransformersModel(**values).describe(),) if values else ())
+    if values:
+        return Findings(warnings=(TransformersModel(**values).describe(),))
+    if stored.kind == "huggingface" and has_encoders(read_hf_config(stored.url)):
+        warning = (
+            "only the text decoder is read, so an exported model will lack the image or audio encoders; to "
+            "keep them, name the model as 'MODEL#implementation=transformers'"
+        )
+        return Findings(warnings=(warning,))
+    return Findings()
 
 
 def check_model_inputs(config: Any, request: EstimateRequest) -> Findings:

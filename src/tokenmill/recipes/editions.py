@@ -22,6 +22,7 @@ from tokenmill.run_folder.record.fields import EDITION
 
 __all__ = ["EDITION", "file_of_edition", "has_new_defaults", "write_new_defaults"]
 
+_PROMPT_DEFAULTS_EDITION = 6
 _EXACT_INTERVAL_EDITION = 6
 
 
@@ -38,7 +39,10 @@ def write_new_defaults(draft: RecipeDraft) -> RecipeDraft:
     if draft.edition == 1:
         return draft
     for name, job in draft.jobs.items():
-        if not isinstance(config := job.get("config"), Mapping):
+        config = job.get("config")
+        if isinstance(config, Mapping | None) and _exports_prompt_defaults(draft, name):
+            config = {"prompt_defaults": "template", **(config or {})}
+        if not isinstance(config, Mapping):
             continue
         if _find_versioned(config):
             blocks = [_with_new_defaults(block, draft.edition) for block in config["blocks"]]
@@ -59,6 +63,7 @@ def has_new_defaults(recipe: Recipe) -> bool:
         return True
     return any(
         "sources_as_listed" in job.config
+        or "prompt_defaults" in job.config
         or job.config.get("heldout_points") == 0
         or _find_versioned(job.config)
         for job in recipe.jobs
@@ -70,6 +75,11 @@ def _has_exact_interval(draft: RecipeDraft, job: str) -> bool:
     role = draft.role_of(job)
     is_tuning = JobKind(role=role).is_tuning and draft.is_built_in_for(job, role)
     return is_tuning and (draft.edition or EDITION) >= _EXACT_INTERVAL_EDITION
+
+
+def _exports_prompt_defaults(draft: RecipeDraft, job: str) -> bool:
+    """Return whether a job is an export that writes a training's defaults into the chat template."""
+    return (draft.edition or EDITION) >= _PROMPT_DEFAULTS_EDITION and draft.is_built_in_for(job, "export")
 
 
 def _find_versioned(config: Mapping[str, Any]) -> list[Mapping[str, Any]]:

@@ -1,8 +1,9 @@
 """The ``Modelfile`` with which Ollama builds the prompts that a model's chat template builds.
 
-Ollama does not run a GGUF file's Jinja template; it wants one in Go's language, and else picks a similar one
-of its own (docs.ollama.com/modelfile). So the chat template is rendered with markers as messages, and cut at
-them into the texts between the messages:
+From 0.30 on, Ollama runs a GGUF file's Jinja template if that has tools or thinking (``server/images.go``,
+``shouldPreferChatTemplate``). Otherwise, and in all earlier releases, it follows the Modelfile's template in
+Go's language (docs.ollama.com/modelfile). So the chat template is rendered with markers as messages, and cut
+at them into the texts between the messages:
 
     opening ─────────────────────────┐           ┌─ before_reply
                                      ├─► USER ───┤
@@ -42,6 +43,8 @@ class Modelfile:
     text: str
     differences: tuple[str, ...]
     """A sentence for each kind of conversation whose prompt in Ollama is not the chat template's."""
+    hub_files: Mapping[str, str]
+    """The same settings as the files that ``ollama run hf.co/…`` reads (huggingface.co/docs/hub/ollama)."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,37 +67,54 @@ class _Frame:
 
 
 def build_modelfile(
-    tokenizer: Tokenizer, gguf_name: str, system_prompt: str = "", options: Mapping[str, Any] | None = None
+    tokenizer: Tokenizer,
+    gguf_name: str,
+    system_prompt: str = "",
+    options: Mapping[str, Any] | None = None,
+    *,
+    is_fallback: bool = False,
 ) -> Modelfile:
     """Return the Modelfile for a GGUF file beside it; ``system_prompt`` holds where a client sends none.
 
     ``options`` are variables of the chat template, such as ``enable_thinking``. They hold for all requests.
+    ``is_fallback`` says that current releases of Ollama run the file's own template instead.
 
     Raises:
         FormatError: Ollama cannot build even the prompt of one question.
     """
-    lines = [f"FROM ./{gguf_name}"]
     differences: list[str] = []
+    files = {"template": "{{ .Prompt }}"}
     if tokenizer.special.chat_template:
-        is_quotable = _is_quotable(system_prompt)
-        render = functools.partial(_render, tokenizer, options or {})
+        render = functools.partial(render_turns, tokenizer, options or {})
         frame = _find_frame(tokenizer, render, system_prompt)
-        differences += _find_differences(tokenizer, render, frame, system_prompt)
-        lines.append(f'TEMPLATE """{_go_template(frame, _begin_text(tokenizer))}"""')
+        scope = " Ollama 0.30 and later do not have this limit." if is_fallback else ""
+        differences += [each + scope for each in _find_differences(tokenizer, render, frame, system_prompt)]
+        differences += _find_token_differences(tokenizer, frame, system_prompt)
+        files["template"] = _go_template(frame, _begin_text(tokenizer))
         # The template has this prompt as its default too, so SYSTEM serves to show it.
-        if is_quotable and frame.join(_TEXTS[:1], system_prompt) == frame.join(_TEXTS[:1], ""):
-            lines.append(f'SYSTEM """{system_prompt}"""')
-    else:
-        lines.append('TEMPLATE """{{ .Prompt }}"""')
-    for stop_id in tokenizer.special.stop_ids:
-        stop = tokenizer.decode([stop_id])
+        if _is_quotable(system_prompt) and frame.join(_TEXTS[:1], system_prompt) == frame.join(
+            _TEXTS[:1], ""
+        ):
+            files["system"] = system_prompt
+    lines = [f"FROM ./{gguf_name}", *(f'{name.upper()} """{text}"""' for name, text in files.items())]
+    stops = [tokenizer.decode([stop_id]) for stop_id in tokenizer.special.stop_ids]
+    for stop in stops:
         if _is_quotable(stop):
             lines.append(f'PARAMETER stop """{stop}"""')
         else:
             differences.append(f"A Modelfile cannot name the stop token {stop!r}.")
     lines.append("PARAMETER repeat_penalty 1")  # Ollama's default changes even greedy answers
+    files["params"] = json.dumps({"stop": stops, "repeat_penalty": 1})
     comments = [f"# {each}" for each in differences]
-    return Modelfile(text="\n".join([*comments, *lines, ""]), differences=tuple(differences))
+    return Modelfile(text="\n".join([*comments, *lines, ""]), differences=tuple(differences), hub_files=files)
+
+
+def prefers_jinja(template: str) -> bool:
+    """Return whether Ollama from 0.30 on finds tools or thinking in a GGUF file's template, and so runs it."""
+    if "tools" in template or "tool_call" in template or ("<think>" in template and "</think>" in template):
+        return True
+    cuts_reasoning = "content.split('</think>')" in template.replace('"', "'")
+    return cuts_reasoning and "reasoning_content" not in template and "<SPECIAL_12>" not in template
 
 
 def _is_quotable(text: str) -> bool:
@@ -104,7 +124,7 @@ def _is_quotable(text: str) -> bool:
     return text.replace("\n", "").isprintable()
 
 
-def _render(tokenizer: Tokenizer, options: Mapping[str, Any], turns: Sequence[str], system: str) -> str:
+def render_turns(tokenizer: Tokenizer, options: Mapping[str, Any], turns: Sequence[str], system: str) -> str:
     """Return the template's prompt, or nothing if it refuses the conversation."""
     messages = [Message("system", system)] if system else []
     messages += [Message("assistant" if index % 2 else "user", turn) for index, turn in enumerate(turns)]
@@ -173,6 +193,10 @@ def _find_differences(tokenizer: Tokenizer, render: _Render, frame: _Frame, defa
         yield "If the chat template puts the date into the prompt, in Ollama it stays that of the export."
     if "tools" in template or tokenizer.special.tool_template:
         yield "The Modelfile has no tools, so Ollama refuses requests with them."
+
+
+def _find_token_differences(tokenizer: Tokenizer, frame: _Frame, default: str) -> Iterator[str]:
+    """Yield the differences that remain whichever template Ollama follows."""
     begin = _begin_text(tokenizer)
     if not all(text.startswith(begin) for text in (frame.opening, *frame.around_system[:1])):
         yield f"Ollama begins every prompt with {begin!r}, unlike the chat template."

@@ -23,11 +23,16 @@ _PART_ROWS = 1024
 
 def stores_compactly(task: Task) -> bool:
     """Return false if an earlier release began the job or its original, whose bytes are written again."""
+    return find_revision(task) > 3
+
+
+def find_revision(task: Task) -> int:
+    """Return the revision of the code that began a job, or its original if it is a repetition."""
     folder = JobFolder(task.job_url)
     original = find_original(folder.run_url) if is_run(folder.run_url) else ""
     if original and is_run(original):
         folder = folders_of(original).get(task.job.name, folder)
-    return folder.revision > 3
+    return folder.revision
 
 
 def write_compact_shard(folder_url: str, rank: int, boxes: dict[str, Box]) -> dict[str, Any]:

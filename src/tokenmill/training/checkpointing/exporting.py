@@ -3,8 +3,7 @@
 import itertools
 import json
 import math
-import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
 
@@ -29,8 +28,10 @@ from tokenmill.models.huggingface.convert import (
 from tokenmill.models.huggingface.families import tensor_table
 from tokenmill.models.huggingface.quantise import Gptq, Nf4, QuantisedFormat
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.models.tuning import Tuning
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.telemetry import ProgressMeter
+from tokenmill.tokens.chat.defaults import PromptDefaults
 from tokenmill.tokens.chat.modelfile import MODELFILE_NAME
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.special import GENERATION_NAME, token_ids
@@ -39,6 +40,12 @@ from tokenmill.training.checkpointing.exportable import (
     check_exportable,
     check_format,
     unrounded_error,
+)
+from tokenmill.training.checkpointing.exported_prompt import (
+    ExportedPrompt,
+    build_tokenizer_files,
+    choose_prompt,
+    describe_defaults,
 )
 from tokenmill.training.checkpointing.gguf_export import GgufExport
 from tokenmill.training.checkpointing.masters import exact_name
@@ -54,7 +61,12 @@ from tokenmill.training.checkpointing.pretrained_config import (
     GGUF_NAME,
     ExportedModel,
     ModelExportConfig,
-    files_of,
+)
+from tokenmill.training.checkpointing.processor import (
+    build_processor_files,
+    is_multimodal,
+    keeps_encoders,
+    list_losses,
 )
 
 __all__: list[str] = []
@@ -75,8 +87,10 @@ def export_input(config: ModelExportConfig, task: Task) -> None:
     if done.note:
         title = f"{'Warnings' if done.loses_training else 'Notes'} of {task.job.name}"
         task.report.note(title, done.note)
+    if done.prompt_note:
+        task.report.note(f"Chat template of {task.job.name}", *done.prompt_note.splitlines())
     if done.warnings:
-        task.report.note(f"Warnings of {task.job.name} for Ollama", *done.warnings, kind="warning")
+        task.report.note(f"Warnings of {task.job.name} for other programs", *done.warnings, kind="warning")
 
 
 def export_model(
@@ -116,19 +130,19 @@ def export_model(
         config, sizes, seq_len=seq_len, gptq_bits=opened.state.extra.get("gptq", {}).get("bits", 0)
     )
     dtype = _exact_dtype(opened, sizes) if config.dtype == "auto" else config.dtype
+    prompt = ExportedPrompt()
+    if config.prompt_defaults == "template" or (config.prompt_defaults, config.format) == (
+        "modelfile",
+        "ollama",
+    ):
+        prompt = choose_prompt(tokenizer, Tuning.from_extra(opened.state.extra), is_tuned=_is_tuned(opened))
     if config.format != "folder":
         gguf = GgufExport(opened, tokenizer, storage.join(folder, gguf_name), seq_len)
-        done = _export_gguf(config, gguf, read, dtype, is_tuned=_is_tuned(opened))
+        done = _export_gguf(config, gguf, read, dtype, prompt.defaults)
     else:
-        packing = _packing(dtype, opened, sizes)
-        kind = torch.bfloat16 if packing else getattr(torch, dtype)
-        files = hf_files(
-            sizes, read, seq_len=seq_len, dtype=kind, file_bytes=config.file_bytes, packing=packing
-        )
-        names, beside = [], files_of(tokenizer) | {CARD_NAME: _card(opened, tokenizer)}
-        for name, data in itertools.chain(beside.items(), files):
-            content = _with_ids(data, tokenizer) if name == CONFIG_NAME else data
-            storage.write_atomic(storage.join(folder, name), content)
+        names = []
+        for name, data in _build_folder(config, opened, tokenizer, read, dtype, prompt.defaults):
+            storage.write_atomic(storage.join(folder, name), data)
             names.append(name)
         done = ExportedModel(names=tuple(names), dtype=dtype)
     if meter is not None:
@@ -137,7 +151,9 @@ def export_model(
         done = replace(done, note=_FLOAT32_NOTE.format(option=option) if dtype == "float32" else "")
     else:
         done = _with_rounding(done, opened, folder, option)
-    return _with_processor_note(done, sizes)
+    if config.prompt_defaults == "template":
+        done = replace(done, prompt_note=describe_defaults(tokenizer, prompt.defaults))
+    return replace(done, warnings=(*done.warnings, *prompt.warnings, *list_losses(sizes, tokenizer)))
 
 
 _FLOAT32_NOTE = (
@@ -146,15 +162,25 @@ _FLOAT32_NOTE = (
 )
 
 
-def _with_processor_note(done: ExportedModel, sizes: TransformerConfig) -> ExportedModel:
-    """Return the result with a note on the files that an encoder needs, if the model has one."""
-    if sizes.transformers is None or not re.search(r'"(vision|audio)_config": \{', sizes.transformers.config):
-        return done
-    note = (
-        "For images, video or audio, copy preprocessor_config.json, processor_config.json and "
-        "video_preprocessor_config.json from the published model, as far as it has them."
-    )
-    return replace(done, note=f"{done.note}\n{note}".strip())
+def _build_folder(
+    config: ModelExportConfig,
+    opened: Checkpoint,
+    tokenizer: Tokenizer | None,
+    read: Callable[[str], Tensor],
+    dtype: str,
+    defaults: PromptDefaults,
+) -> Iterator[tuple[str, bytes]]:
+    """Yield the name and the content of each file of a Hugging Face folder."""
+    sizes = TransformerConfig(**opened.state.model)
+    seq_len = opened.state.context_len or _UNKNOWN_SEQ_LEN
+    packing = _packing(dtype, opened, sizes)
+    kind = torch.bfloat16 if packing else getattr(torch, dtype)
+    files = hf_files(sizes, read, seq_len=seq_len, dtype=kind, file_bytes=config.file_bytes, packing=packing)
+    beside = build_tokenizer_files(tokenizer, defaults) | {CARD_NAME: _card(opened, tokenizer)}
+    if tokenizer is not None and keeps_encoders(sizes):
+        beside |= build_processor_files(tokenizer, defaults)
+    for name, data in itertools.chain(beside.items(), files):
+        yield name, _with_ids(data, tokenizer) if name == CONFIG_NAME else data
 
 
 def _weight_reader(opened: Checkpoint, total: int, meter: ProgressMeter | None) -> Callable[[str], Tensor]:
@@ -243,18 +269,26 @@ def _is_tuned(opened: Checkpoint) -> bool:
 
 
 def _export_gguf(
-    config: ModelExportConfig, gguf: GgufExport, read: Callable[[str], Tensor], dtype: str, *, is_tuned: bool
+    config: ModelExportConfig,
+    gguf: GgufExport,
+    read: Callable[[str], Tensor],
+    dtype: str,
+    defaults: PromptDefaults,
 ) -> ExportedModel:
     is_ollama = config.format == "ollama"
     beside: dict[str, bytes] = {}
-    warnings: tuple[str, ...] = ()
+    are_in_template = config.prompt_defaults != "modelfile"
     if is_ollama:  # first, since it may be refused
-        modelfile = gguf.build_modelfile(is_tuned=is_tuned)
+        modelfile = gguf.build_modelfile(defaults, are_in_template=are_in_template)
         beside[MODELFILE_NAME] = modelfile.text.encode()
+        if config.gguf_card and are_in_template:
+            beside |= {name: text.encode() for name, text in modelfile.hub_files.items()}
         warnings = modelfile.differences
+    else:
+        warnings = gguf.list_differences(defaults)
     if is_ollama or config.gguf_card:
         beside[CARD_NAME] = gguf.build_card(dtype, is_ollama=is_ollama)
-    gguf.write(read, dtype)
+    gguf.write(read, dtype, defaults if are_in_template else None)
     for name, data in beside.items():
         storage.write_atomic(storage.join(gguf.folder, name), data)
     return ExportedModel(names=(gguf.name, *beside), dtype=dtype, warnings=warnings)
@@ -275,6 +309,8 @@ def _with_ids(config: bytes, tokenizer: Tokenizer | None) -> bytes:
 def _card(opened: Checkpoint, tokenizer: Tokenizer | None) -> bytes:
     """Model card of a folder."""
     summary = describe_size(opened.state, opened.state.context_len or _UNKNOWN_SEQ_LEN)
+    if is_multimodal(tokenizer) and not keeps_encoders(TransformerConfig(**opened.state.model)):
+        summary += " It reads only text: the image or audio encoders of its base model are left out."
     usage = describe_use(is_chat=tokenizer is not None and bool(tokenizer.special.chat_template))
     metadata = {"library_name": "transformers", "pipeline_tag": "text-generation"}
     return build_card(summary, usage, metadata, read_tuning(opened.state.extra))

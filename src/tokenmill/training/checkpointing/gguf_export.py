@@ -6,7 +6,6 @@ import shlex
 import shutil
 import tempfile
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path, PurePath
 
 import torch
@@ -18,7 +17,15 @@ from tokenmill.errors import InputError
 from tokenmill.models.gguf.k_quants import K_QUANTS, find_quantizer, path_of, quantize
 from tokenmill.models.gguf.writer import PACKED, write_gguf
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.tokens.chat.modelfile import MODELFILE_NAME, Modelfile, build_modelfile
+from tokenmill.tokens.chat.defaults import PromptDefaults
+from tokenmill.tokens.chat.modelfile import (
+    MODELFILE_NAME,
+    Modelfile,
+    build_modelfile,
+    prefers_jinja,
+    render_turns,
+)
+from tokenmill.tokens.chat.prelude import add_prelude
 from tokenmill.tokens.gguf_vocabulary import vocabulary
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.checkpointing.model_card import build_card, describe_size, read_tuning
@@ -27,12 +34,6 @@ __all__: list[str] = []
 
 _RESERVED_TITLES = re.compile("phi-?3|modern-bert", re.IGNORECASE)
 """llama.cpp tokenizes by other rules if a model's ``general.name`` has one of these."""
-_UNKNOWN_SETTINGS = {
-    "system_prompt": "The training's system prompt is not recorded, or differs among its rows. Ollama uses "
-    "the chat template's default; if the model needs another one, send it with each request.",
-    "chat_template_kwargs": "The training's options of the chat template, such as enable_thinking, are not "
-    "recorded, or differ among its rows. Ollama uses the template's defaults.",
-}
 
 
 class GgufExport:
@@ -50,10 +51,17 @@ class GgufExport:
         self._tokenizer = tokenizer
         self._seq_len = seq_len
 
-    def write(self, read: Callable[[str], Tensor], dtype: str) -> None:
-        """Write the file, given a function that returns a weight by its name."""
+    def write(self, read: Callable[[str], Tensor], dtype: str, defaults: PromptDefaults | None) -> None:
+        """Write the file, given a function that returns a weight by its name, and its templates' defaults.
+
+        None in their place leaves the templates as runs before edition 6 wrote them.
+        """
         sizes = TransformerConfig(**self._state.model)
         metadata = vocabulary(self._tokenizer, sizes.vocab_size, where="inputs.tokenizer")
+        special = self._tokenizer.special
+        for suffix, template in (("", special.chat_template), (".tool_use", special.tool_template)):
+            if template and defaults is not None:
+                metadata[f"tokenizer.chat_template{suffix}"] = add_prelude(template, defaults)
         if not _RESERVED_TITLES.search(title := self._choose_title()):
             metadata["general.name"] = title
         kind: torch.dtype | str = torch.float32  # K-quants are made of the unrounded weights
@@ -75,19 +83,27 @@ class GgufExport:
             with storage.create(self._url) as target:
                 shutil.copyfileobj(file, target, 1 << 24)
 
-    def build_modelfile(self, *, is_tuned: bool) -> Modelfile:
+    def build_modelfile(self, defaults: PromptDefaults, *, are_in_template: bool) -> Modelfile:
         """Return the Modelfile, with the training's system prompt and options of the template.
 
         Raises:
             FormatError: Ollama cannot follow the chat template.
         """
-        system_prompt = self._tuning.get("system_prompt") or ""
-        options = self._tuning.get("chat_template_kwargs")
-        modelfile = build_modelfile(self._tokenizer, self.name, system_prompt, options)
-        if not is_tuned or not self._tokenizer.special.chat_template:
-            return modelfile
-        unknown = [text for name, text in _UNKNOWN_SETTINGS.items() if name not in self._tuning]
-        return replace(modelfile, differences=(*modelfile.differences, *unknown))
+        template = add_prelude(self._tokenizer.special.chat_template, defaults)
+        is_fallback = are_in_template and prefers_jinja(template)
+        return build_modelfile(
+            self._tokenizer, self.name, defaults.system_prompt, defaults.options, is_fallback=is_fallback
+        )
+
+    def list_differences(self, defaults: PromptDefaults) -> tuple[str, ...]:
+        """Return a warning if llama.cpp adds a begin token that the chat template does not write."""
+        begin = self._tokenizer.decode(self._tokenizer.special.begin)
+        if not begin or not self._tokenizer.special.chat_template:
+            return ()
+        prompt = render_turns(self._tokenizer, defaults.options, ["Hello."], defaults.system_prompt)
+        if not prompt or prompt.startswith(begin):
+            return ()
+        return (f"llama.cpp begins every prompt with {begin!r}, unlike the chat template.",)
 
     def build_card(self, dtype: str, *, is_ollama: bool) -> bytes:
         """Return the model card."""

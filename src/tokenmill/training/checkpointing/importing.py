@@ -2,14 +2,14 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
-from typing import Any
+from typing import Any, TypeGuard
 
 import torch
 from torch import Tensor
 
 from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Box, Checkpoint, State
-from tokenmill.checkpoint_index import ORIGIN_KEY
+from tokenmill.checkpoint_index import ORIGIN_KEY, TUNING_KEY
 from tokenmill.checkpoint_sources import SourceFiles
 from tokenmill.errors import InputError
 from tokenmill.inputs.model_names import name_in_transformers
@@ -27,11 +27,17 @@ from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.telemetry import ProgressMeter
 from tokenmill.tokens.files import load_gguf_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
-from tokenmill.training.checkpointing.compact import share_shards, stores_compactly, write_compact_shard
+from tokenmill.training.checkpointing.compact import (
+    find_revision,
+    share_shards,
+    stores_compactly,
+    write_compact_shard,
+)
 from tokenmill.training.checkpointing.pretrained_config import (
     ModelImportConfig,
     files_of,
 )
+from tokenmill.training.checkpointing.processor import keeps_encoders, pack_small_files
 
 __all__: list[str] = []
 
@@ -49,6 +55,8 @@ def import_input(config: ModelImportConfig, task: Task) -> None:
     written = importer.write(folder, tokenizer, task.progress_meter())
     _adopt(task, written)
     share_shards(task, written)
+    if _is_multimodal(model) and tokenizer is not None and find_revision(task) > 6:
+        tokenizer = pack_small_files(tokenizer, model.folder_url)
     for name, data in files_of(tokenizer).items():
         with task.output(f"tokenizer/{name}") as file:
             file.write(data)
@@ -70,7 +78,14 @@ def import_model(
     model, tokenizer = _open_pieces(pieces, tokenizer, implementation)
     sources = SourceFiles(folder, has_digests=False) if is_temporary else None
     importer = _Importer(model, ModelImportConfig(), sources, is_compact=is_temporary)
-    return importer.write(folder, tokenizer), tokenizer
+    written = importer.write(folder, tokenizer)
+    if _is_multimodal(model) and tokenizer is not None:
+        tokenizer = pack_small_files(tokenizer, model.folder_url)
+    return written, tokenizer
+
+
+def _is_multimodal(model: _External) -> TypeGuard[HfModel]:
+    return isinstance(model, HfModel) and (model.is_multimodal or keeps_encoders(model.config))
 
 
 def _open_pieces(
@@ -125,6 +140,11 @@ class _Importer:
         if tokenizer is not None:
             extra["tokenizer_sha256"] = tokenizer.sha256
             extra["vocabulary_sha256"] = tokenizer.vocabulary_sha256
+            if defaults := tokenizer.special.prompt_defaults:  # the model is an export of a fine-tuning
+                extra[TUNING_KEY] = {
+                    "system_prompt": defaults.system_prompt,
+                    "chat_template_kwargs": dict(defaults.options),
+                }
         if isinstance(model, HfModel) and model.is_multimodal:
             extra[MULTIMODAL_KEY] = True
         if isinstance(model, HfModel) and (origin := name_in_transformers(model.folder_url)):

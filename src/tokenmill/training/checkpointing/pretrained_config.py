@@ -61,7 +61,11 @@ class ModelExportConfig:
     """A Hugging Face folder; one GGUF file for llama.cpp and tools built on it; or such a file with a
     Modelfile for Ollama and a model card."""
     gguf_card: bool = added(False)
-    """Write a model card with the format gguf too."""
+    """Write the files for the Hub: a model card with the format gguf too, and with the format ollama the
+    files that ``ollama run hf.co/OWNER/NAME`` reads."""
+    prompt_defaults: Literal["template", "modelfile", "none"] = added("modelfile")
+    """Where the system prompt and the template options of the fine-tuning become defaults. template: in the
+    chat template and in Ollama's files; new runs get this value. modelfile: only in Ollama's Modelfile."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,7 +81,9 @@ class ExportedModel:
     note: str = ""
     """Reason for the dtype, or its cost."""
     warnings: tuple[str, ...] = ()
-    """Kinds of conversations for which Ollama builds another prompt than the chat template does."""
+    """Parts of the model that are lost, and cases in which a program builds other prompts than tokenmill."""
+    prompt_note: str = ""
+    """The defaults that its chat template has got from the fine-tuning."""
     kept_answers: str = ""
     """Result of a quantized GGUF file on the held-out questions; only the command measures it."""
     keeps_all_answers: bool = False

@@ -1,0 +1,116 @@
+"""The small files of a multimodal model, such as its processor's configs, from its import to its export.
+
+An import packs them into one companion of the tokenizer, which every job hands on. So an export has them
+after any number of trainings, even if the published folder is gone.
+"""
+
+import json
+import re
+from collections.abc import Mapping
+
+from tokenmill import storage
+from tokenmill.errors import FormatError
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.tokens.chat.defaults import PromptDefaults
+from tokenmill.tokens.chat.modelfile import render_turns
+from tokenmill.tokens.chat.prelude import add_prelude
+from tokenmill.tokens.special import MULTIMODAL_NAME, TEMPLATE_NAME, dump_config, parse_companion
+from tokenmill.tokens.tokenizer import Tokenizer
+
+__all__: list[str] = []
+
+_OLD_TEMPLATE_NAME = "chat_template.json"
+"""A processor reads its template from this file or from ``TEMPLATE_NAME``, never from the tokenizer's."""
+CARRIED_NAMES = (
+    r"(?!tokenizer_|generation_|adapter_|train|\w*quant)\w+_config\.json|chat_template\.json"
+    r"|(LICEN[CS]E|NOTICE|USE_POLICY)[\w-]*(\.md|\.txt)?"
+)
+"""Configs and terms of use, except those that an export writes anew or that describe the former weights.
+Other files may be a user's private notes or data, which must not reach the Hub."""
+_LOST_ENCODERS = (
+    "The export is a text model, without the image or audio encoders of the published model. To keep them, "
+    "start from 'MODEL#implementation=transformers', or export a LoRA run with --format adapter."
+)
+_LOST_PROCESSOR = (
+    "The export has no processor. For images, video or audio, copy preprocessor_config.json, "
+    "processor_config.json and video_preprocessor_config.json from the published model, as far as it has them."
+)
+_OTHER_TEMPLATE = (
+    "The processor keeps its own chat template, which builds other prompts than the tokenizer's. For the "
+    "prompts of a training, use the tokenizer's apply_chat_template."
+)
+
+
+def keeps_encoders(sizes: TransformerConfig) -> bool:
+    """Return whether a model's weights include an image or audio encoder."""
+    whole = sizes.transformers
+    return whole is not None and bool(re.search(r'"(vision|audio)_config": \{', whole.config))
+
+
+def pack_small_files(tokenizer: Tokenizer, folder: str) -> Tokenizer:
+    """Return a tokenizer that carries the small files of a multimodal model's folder."""
+    names = sorted(name for name in storage.list_names(folder) if re.fullmatch(CARRIED_NAMES, name))
+    urls = {name: storage.join(folder, name) for name in names}
+    # Latin-1 keeps every byte, whatever the encoding of a file is.
+    texts = {name: storage.read_bytes(url).decode("latin-1") for name, url in urls.items() if _is_file(url)}
+    files = {**tokenizer.companions(), MULTIMODAL_NAME: storage.dump_json(texts)}
+    return Tokenizer(tokenizer.data, files=files, is_lazy=True)
+
+
+def _is_file(url: str) -> bool:
+    return [each.url for each in storage.list_files(url)] == [url]
+
+
+def is_multimodal(tokenizer: Tokenizer | None) -> bool:
+    """Return whether a tokenizer was imported with a multimodal model."""
+    return tokenizer is not None and MULTIMODAL_NAME in tokenizer.companions()
+
+
+def build_processor_files(tokenizer: Tokenizer, defaults: PromptDefaults) -> dict[str, bytes]:
+    """Return name -> content of the carried files, and of a chat template that a processor finds."""
+    files = _unpack(tokenizer)
+    own = _find_templates(files)
+    files |= {name: dump_config(json.loads(files[name]), defaults) for name in own}
+    template = tokenizer.special.chat_template
+    if own or not template:
+        return files
+    if tokenizer.special.tool_template:  # the newer file would replace both templates of the tokenizer
+        return files | {_OLD_TEMPLATE_NAME: dump_config({"chat_template": template}, defaults)}
+    return files | {TEMPLATE_NAME: add_prelude(template, defaults).encode()}
+
+
+def list_losses(sizes: TransformerConfig, tokenizer: Tokenizer | None) -> tuple[str, ...]:
+    """Return warnings of what the export of a multimodal model lacks."""
+    if not keeps_encoders(sizes):
+        return (_LOST_ENCODERS,) if is_multimodal(tokenizer) else ()
+    files = _unpack(tokenizer) if tokenizer else {}
+    if tokenizer is None or not any("processor" in name for name in files):
+        return (_LOST_PROCESSOR,)
+    for template in _find_templates(files).values() if tokenizer.special.chat_template else ():
+        companions = {**tokenizer.companions(), TEMPLATE_NAME: template.encode()}
+        other = Tokenizer(tokenizer.data, files=companions, is_lazy=True)
+        if render_turns(other, {}, ["Hello."], "") != render_turns(tokenizer, {}, ["Hello."], ""):
+            return (_OTHER_TEMPLATE,)
+    return ()
+
+
+def _unpack(tokenizer: Tokenizer) -> dict[str, bytes]:
+    texts = json.loads(tokenizer.companions().get(MULTIMODAL_NAME, b"{}"))
+    for name, text in texts.items():
+        # These names become paths, and a downloaded folder may have a file of this name too.
+        if not re.fullmatch(CARRIED_NAMES, name) or not isinstance(text, str):
+            raise FormatError(
+                "the list of a model's small files is damaged",
+                where=MULTIMODAL_NAME,
+                expected="the names of configs and licences, with their texts",
+                got=name,
+                fix="remove this file from the tokenizer's folder",
+            )
+    return {name: text.encode("latin-1", "replace") for name, text in texts.items()}
+
+
+def _find_templates(files: Mapping[str, bytes]) -> dict[str, str]:
+    """Return name -> chat template of the configs that have one, as those of older processors do."""
+    names = [name for name, data in files.items() if name.endswith(".json") and b'"chat_template"' in data]
+    found = {name: parse_companion(name, files[name], "the model").get("chat_template") for name in names}
+    return {name: template for name, template in found.items() if template and isinstance(template, str)}
