@@ -243,7 +243,7 @@ def check_ids(model: KnownModel, tokenizer: Vocabulary, *, where: str) -> None:
 
 
 def check_import(config: Any, request: EstimateRequest) -> Findings:
-    """Refuse a model whose family or quantization is not supported; say how it will run, and what it loses."""
+    """Refuse a model whose family or quantization is not supported; say how it runs, and what it loses."""
     from tokenmill.models.huggingface.variants import has_encoders  # deferred, as above
     from tokenmill.models.stored import check_supported, find_model, read_hf_config, read_model
 

@@ -92,9 +92,8 @@ def build_modelfile(
         differences += _find_token_differences(tokenizer, frame, system_prompt)
         files["template"] = _go_template(frame, _begin_text(tokenizer))
         # The template has this prompt as its default too, so SYSTEM serves to show it.
-        if _is_quotable(system_prompt) and frame.join(_TEXTS[:1], system_prompt) == frame.join(
-            _TEXTS[:1], ""
-        ):
+        is_same = frame.join(_TEXTS[:1], system_prompt) == frame.join(_TEXTS[:1], "")
+        if is_same and _is_quotable(system_prompt):
             files["system"] = system_prompt
     lines = [f"FROM ./{gguf_name}", *(f'{name.upper()} """{text}"""' for name, text in files.items())]
     stops = [tokenizer.decode([stop_id]) for stop_id in tokenizer.special.stop_ids]
@@ -110,7 +109,7 @@ def build_modelfile(
 
 
 def prefers_jinja(template: str) -> bool:
-    """Return whether Ollama from 0.30 on finds tools or thinking in a GGUF file's template, and so runs it."""
+    """Return whether Ollama from 0.30 on finds tools or thinking in a GGUF file's template, and runs it."""
     if "tools" in template or "tool_call" in template or ("<think>" in template and "</think>" in template):
         return True
     cuts_reasoning = "content.split('</think>')" in template.replace('"', "'")

@@ -23,7 +23,7 @@ THINKING = "enable_thinking"
 _BEGIN = "{#- tokenmill: defaults of the fine-tuning -#}\n"
 _END = "{#- tokenmill: end of the defaults "
 _SET_SYSTEM = (
-    '{%- if messages and messages[0]["role"] != "system" %}'
+    '{%- if messages and messages[0]["role"] not in ["system", "developer"] %}'
     '{%- set messages = [{"role": "system", "content": ',
     "}] + (messages | list) %}{%- endif %}",
 )

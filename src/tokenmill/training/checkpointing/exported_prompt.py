@@ -1,7 +1,6 @@
 """The prompt defaults that an export hands to other programs, and the tokenizer's files with them."""
 
 import json
-import textwrap
 from dataclasses import dataclass, field, replace
 
 from tokenmill.models.tuning import Tuning
@@ -14,7 +13,6 @@ from tokenmill.training.checkpointing.pretrained_config import files_of
 
 __all__: list[str] = []
 
-_MAX_SHOWN_CHARACTERS = 80
 _UNKNOWN_SYSTEM = (
     "The training's system prompt is not recorded, or differs among its rows. The export uses the chat "
     "template's default; if the model needs another one, send it with each request."
@@ -23,9 +21,7 @@ _UNKNOWN_OPTIONS = (
     "The training's options of the chat template, such as enable_thinking, are not recorded, or differ among "
     "its rows. The export uses the template's defaults."
 )
-_SPECIAL_TOKEN = (
-    "The system prompt spells a special token. The training read it as plain text, and other programs do not."  # noqa: S105 - no password
-)
+_SPELLS_SPECIAL = "The system prompt spells a special token, which only tokenmill reads as plain text."
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,7 +48,7 @@ def choose_prompt(tokenizer: Tokenizer | None, tuning: Tuning, *, is_tuned: bool
     if any(
         each.special and each.content in defaults.system_prompt for each in tokenizer.added_tokens().values()
     ):
-        warnings.append(_SPECIAL_TOKEN)
+        warnings.append(_SPELLS_SPECIAL)
     return ExportedPrompt(defaults=defaults, warnings=tuple(warnings))
 
 
@@ -69,14 +65,7 @@ def _thinks_only_on_request(tokenizer: Tokenizer, defaults: PromptDefaults) -> b
 def describe_defaults(tokenizer: Tokenizer | None, defaults: PromptDefaults) -> str:
     """Return the lines that say which defaults an exported template has; empty if it has none."""
     _, written = split_prelude(add_prelude(tokenizer.special.chat_template if tokenizer else "", defaults))
-    lines = []
-    if written.system_prompt:
-        shown = textwrap.shorten(written.system_prompt, _MAX_SHOWN_CHARACTERS, placeholder=" …")
-        lines.append(f"default system prompt, as in the training: {shown}")
-    if written.options:
-        lines.append(
-            f"default template options, as in the training: {json.dumps(written.options, ensure_ascii=False)}"
-        )
+    lines = [f"As in the training, the chat template defaults to {written.describe()}."] if written else []
     if not written.options.get(THINKING, True):
         lines.append(
             "In llama.cpp and Ollama, a request that turns thinking on must name a reasoning effort too."

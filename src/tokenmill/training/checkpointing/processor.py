@@ -33,7 +33,7 @@ _LOST_ENCODERS = (
 )
 _LOST_PROCESSOR = (
     "The export has no processor. For images, video or audio, copy preprocessor_config.json, "
-    "processor_config.json and video_preprocessor_config.json from the published model, as far as it has them."
+    "processor_config.json and video_preprocessor_config.json from the published model, if it has them."
 )
 _OTHER_TEMPLATE = (
     "The processor keeps its own chat template, which builds other prompts than the tokenizer's. For the "
