@@ -24,11 +24,12 @@ from tokenmill.models.huggingface.convert import (
 from tokenmill.models.stored import find_model, load_own_tokenizer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.reading import find_output_revision
 from tokenmill.telemetry import ProgressMeter
 from tokenmill.tokens.files import load_gguf_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.checkpointing.compact import (
-    find_revision,
+    find_output_revision,
     share_shards,
     stores_compactly,
     write_compact_shard,
@@ -55,7 +56,7 @@ def import_input(config: ModelImportConfig, task: Task) -> None:
     written = importer.write(folder, tokenizer, task.progress_meter())
     _adopt(task, written)
     share_shards(task, written)
-    if _is_multimodal(model) and tokenizer is not None and find_revision(task) > 6:
+    if _is_multimodal(model) and tokenizer is not None and find_output_revision(task) > 6:
         tokenizer = pack_small_files(tokenizer, model.folder_url)
     for name, data in files_of(tokenizer).items():
         with task.output(f"tokenizer/{name}") as file:
