@@ -169,7 +169,7 @@ def _choose_writer(
 
     if kind == "adapter":
         return lambda folder, _: _copy_adapter(source, model, folder, dtype, tokenizer, is_upload=is_upload)
-    values = {"format": kind, "dtype": dtype, "gguf_card": is_upload}
+    values = {"format": kind, "dtype": dtype, "gguf_card": is_upload, "prompt_defaults": "template"}
     options = config.build(ModelExportConfig, values, "tokenmill export")
     check_format(options, "--")
     if dtype in K_QUANTS:
