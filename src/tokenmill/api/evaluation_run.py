@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field
 from typing import Annotated, Any
 
 import typer
@@ -31,7 +31,6 @@ from tokenmill.executors.machine_gpus import visible_gpus
 from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.endpoint import check_endpoint
 from tokenmill.inference.resolving import ResolvedModel, resolve_model
-from tokenmill.inference.trained_prompt import describe_unused, read_defaults
 from tokenmill.inputs.model_names import hub_name
 from tokenmill.inputs.other_runs import results_of
 from tokenmill.inputs.weights_origin import WeightsOrigin
@@ -112,7 +111,7 @@ class BenchmarkOptions:
         bool,
         typer.Option(
             "--trained-prompt",
-            help="Add the system prompt and template options of each model's training to chats that lack them.",
+            help="Add the system prompt and template options of a model's training to chats without them.",
         ),
     ] = False
     max_new_tokens: Annotated[
@@ -274,10 +273,8 @@ def score_models(
     }
     located = {name: _name_inputs(model, options.tokenizer) for name, model in models.items()}
     origins = {name: model.origin for name, model in models.items()}
-    for name, model in models.items():
-        print_origin(model.origin, output, label=f"weights of {name}")
-        if not (benchmarks.trained_prompt or benchmarks.chat is False or output.quiet):
-            _print_unused_prompt(name, model, section)
+    for name, origin in origins.items():
+        print_origin(origin, output, label=f"weights of {name}")
     overrides = parse_overrides(options.overrides)
     if options.allow_modules:  # what one job is allowed, all are
         overrides.append(Override.from_value(f"jobs.{RANKING_JOB}.allow_modules", options.allow_modules))
@@ -296,15 +293,6 @@ def score_models(
     if options.dry_run:
         return Evaluation(run_dir=run_dir)
     return _show(run_dir, origins, _warn_of_trained_rows(models, section), output)
-
-
-def _print_unused_prompt(name: str, model: ResolvedModel, section: Mapping[str, Any]) -> None:
-    """Say that a model gets the prompts as they are; that is the default, so that all models get the same."""
-    unused = read_defaults(model.tuning)
-    if section["chat_template_kwargs"] is not None:
-        unused = replace(unused, options={})
-    if unused:
-        print(f"{name}: {describe_unused(unused, '--trained-prompt')}", file=sys.stderr, flush=True)
 
 
 def _warn_of_trained_rows(models: Mapping[str, ResolvedModel], section: Mapping[str, Any]) -> list[str]:

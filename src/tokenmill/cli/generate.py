@@ -107,12 +107,7 @@ def generate(
     if prompts and file:
         print_note("warning: --file is not read, because prompts are given as arguments")
     inputs: list[str | Conversation] = list(prompts or _read_prompts(file))
-    system = getattr(text_options, "system", None)
-    choice = PromptChoice.from_flags(system, getattr(text_options, "chat_template_kwargs", ""))
-    if chat or system or choice.options:
-        inputs = [_build_chat(prompt, system or "") for prompt in inputs]
-    if all(isinstance(prompt, str) for prompt in inputs):
-        choice = replace(choice, options={}, opt_in="--chat")
+    inputs, choice = _choose_prompts(inputs, text_options, is_chat=chat)
     with importing_engine(output):
         from tokenmill.api.model import Model
 
@@ -199,6 +194,19 @@ def _print_accepted(batcher: "Batcher", options: ModelLoadOptions) -> None:
         accepted = batcher.num_guessed / batcher.num_steps
         text = f"draft: {accepted:.2f} accepted tokens a step, so a step gives {1 + accepted:.2f} tokens"
         print(text, file=sys.stderr)
+
+
+def _choose_prompts(
+    inputs: list[str | Conversation], options: TextOptions, *, is_chat: bool
+) -> tuple[list[str | Conversation], PromptChoice]:
+    """Return the prompts, as chats if an option asks for that, and the choice of their defaults."""
+    system = getattr(options, "system", None)
+    choice = PromptChoice.from_flags(system, getattr(options, "chat_template_kwargs", ""))
+    if is_chat or system or choice.options:
+        return [_build_chat(prompt, system or "") for prompt in inputs], choice
+    if all(isinstance(prompt, str) for prompt in inputs):
+        return inputs, replace(choice, options={}, opt_in="--chat")
+    return inputs, choice
 
 
 def _build_chat(prompt: str | Conversation, system: str) -> Conversation:

@@ -7,9 +7,10 @@ import secrets
 import socket
 import sys
 import threading
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -32,6 +33,7 @@ from tokenmill.tokens.chat.defaults import PromptDefaults
 if TYPE_CHECKING:  # --help works without the extras, so functions import what needs one
     from fastapi import FastAPI
 
+    from tokenmill.inference.loading import LoadedModel
     from tokenmill.serving.service import Service
 
 __all__: list[str] = []
@@ -116,6 +118,11 @@ class ServerOptions:
         ),
     ] = ""
 
+    def choose_prompt(self) -> PromptChoice:
+        """Return the defaults of chats. A client expects no system prompt that it has not sent."""
+        opt_in = "" if self.trained_prompt else "--trained-prompt"
+        return PromptChoice.from_flags(self.system, self.chat_template_kwargs, opt_in)
+
 
 @command
 def serve(
@@ -135,8 +142,7 @@ def serve(
         from tokenmill.serving.app import check_address, make_app
         from tokenmill.serving.service import Service
 
-    opt_in = "" if server_options.trained_prompt else "--trained-prompt"
-    prompt = PromptChoice.from_flags(server_options.system, server_options.chat_template_kwargs, opt_in)
+    prompt = server_options.choose_prompt()
     hosts, origins = _items(server_options.allowed_hosts), _origins(server_options.allowed_origins)
     model_options = _apply_gpus(model_options, resources)
     job_options = _apply_limits(job_options, resources)
@@ -162,21 +168,25 @@ def serve(
         )
         if (line := defaults.describe()) and not output.quiet:
             print(line, file=sys.stderr)
-        # The API applies the options itself, since a request can remove one with null.
-        chosen = loaded.tokenizer.prompt_defaults or PromptDefaults()
-        tokenizer = loaded.tokenizer.with_prompt_defaults(replace(chosen, options={}))
-        named = replace(loaded, tokenizer=tokenizer, name=server_options.served_model_name or loaded.name)
+        named, options = _split_options(replace(loaded, name=server_options.served_model_name or loaded.name))
         service = Service(named, max_requests=max_requests, batcher=batcher)
         _announce(service, server_options, listening.getsockname()[1])
         app = make_app(
             service,
             key=key,
-            template_options=chosen.options,
+            template_options=options,
             allowed_hosts=hosts,
             allowed_origins=origins,
             sampling_defaults=defaults,
         )
         _run(service, app, listening, "warning" if output.quiet else "info")
+
+
+def _split_options(model: "LoadedModel") -> "tuple[LoadedModel, Mapping[str, Any]]":
+    """Take the template options off a model. The API applies them, since a request's null removes one."""
+    chosen = model.tokenizer.prompt_defaults or PromptDefaults()
+    tokenizer = model.tokenizer.with_prompt_defaults(replace(chosen, options={}))
+    return replace(model, tokenizer=tokenizer), chosen.options
 
 
 def _check_typed_key(options: ServerOptions, *, is_job: bool) -> None:

@@ -1,5 +1,6 @@
 """Inference: log-likelihood scoring and text generation.
 
+    resolving      a user's name ─▶ ResolvedModel; trained_prompt: the defaults of its conversations
     loading        checkpoint, HF folder or GGUF ─▶ stored_weights ─▶ engine; memory_check, configs
                    unfinished_runs: the error for a training that has no result yet
     scoring        engine.loglikelihood ─▶ requests ─▶ packed_rows, prefix ─▶ stage (one rank's layers)

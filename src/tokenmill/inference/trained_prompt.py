@@ -18,8 +18,13 @@ from tokenmill.tokens.tokenizer import Tokenizer
 __all__: list[str] = []
 
 
-def read_defaults(tuning: Tuning) -> PromptDefaults:
-    """Return the system prompt and the template options that all rows of the last training shared."""
+def read_defaults(tuning: Tuning, tokenizer: Tokenizer | None = None) -> PromptDefaults:
+    """Return the system prompt and the template options that all rows of the last training shared.
+
+    A checkpoint has them in its record, and an export in the chat template of its tokenizer.
+    """
+    if tokenizer is not None and tuning == Tuning():
+        return tokenizer.special.prompt_defaults
     options = template_options(tuning.chat_template_kwargs)
     return PromptDefaults(system_prompt=tuning.system_prompt or "", options=options)
 
@@ -53,7 +58,7 @@ class PromptChoice:
 
     def apply(self, tuning: Tuning, tokenizer: Tokenizer) -> tuple[Tokenizer, list[str]]:
         """Return the tokenizer with the chosen defaults, and lines that say what comes from the training."""
-        chosen, notes = self.choose(read_defaults(tuning))
+        chosen, notes = self.choose(read_defaults(tuning, tokenizer))
         return tokenizer.with_prompt_defaults(chosen), notes
 
     def choose(self, trained: PromptDefaults) -> tuple[PromptDefaults, list[str]]:

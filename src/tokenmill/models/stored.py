@@ -26,6 +26,7 @@ from tokenmill.models.huggingface.value_types import check_layout
 from tokenmill.models.huggingface.variants import decoder_config
 from tokenmill.models.layers.protocol import load_with_torch
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.models.tuning import Tuning
 from tokenmill.object_store.git_lfs import refuse_pointer_file
 from tokenmill.object_store.model_files import choose_weights, read_weight_map
 from tokenmill.tokens.files import load_gguf_tokenizer, load_tokenizer
@@ -108,6 +109,8 @@ class ModelSummary:
     """Whether a checkpoint has added tokens that no training has seen yet."""
     vocabulary_sha256: str = ""
     """The digest of that tokenizer's mapping of ids to tokens, if the checkpoint records it."""
+    tuning: Tuning = field(default_factory=Tuning, compare=False)
+    """A checkpoint's record of its fine-tunings."""
 
 
 def find_model(files: Mapping[str, str]) -> StoredModel | None:
@@ -270,6 +273,7 @@ def read_model(model: StoredModel, implementation: str = "auto") -> ModelSummary
         tokenizer_sha256=state.extra.get("tokenizer_sha256", ""),
         vocabulary_sha256=state.extra.get("vocabulary_sha256", ""),
         has_new_tokens=NEW_TOKENS_KEY in state.extra,
+        tuning=Tuning.from_extra(state.extra),
     )
 
 

@@ -9,6 +9,7 @@ Without a suite or tasks the section adds nothing. ``tokenmill evaluate`` runs a
 section. Models that exist when the recipe is loaded are checked against the suite before any job starts.
 """
 
+import logging
 import math
 from collections.abc import Mapping
 from dataclasses import replace
@@ -32,6 +33,7 @@ from tokenmill.evaluation.tasks.manager import OTHERS, TaskManager
 from tokenmill.evaluation.tasks.own_files import TaskFiles, TaskKinds, check_task_files, sort_task_files
 from tokenmill.evaluation.tasks.suites import SUITES, Suite
 from tokenmill.evaluation.tasks.texts import PERPLEXITY
+from tokenmill.inference.trained_prompt import describe_unused
 from tokenmill.inputs.finder import InputFinder
 from tokenmill.listing.input_files import InputFile
 from tokenmill.models.import_memory import count_quantized_parameters
@@ -66,6 +68,7 @@ _TEMPERATURE = 0.6
 """The temperature for several samples, unless the suite or the user gives one."""
 _MEMORY_BYTES = 4_000_000_000
 """The memory that a task needs beside its model."""
+_log = logging.getLogger("tokenmill.driver")
 
 
 def add_benchmark_jobs(draft: RecipeDraft, options: BenchmarksConfig) -> RecipeDraft:
@@ -474,6 +477,7 @@ class Benchmarking:
             ConfigError: there is such a model, and ``truncate`` is not set.
         """
         for name, facts in self._facts.items():
+            self._note_unused_prompt(name, facts)
             if self._options.truncate or facts.tokenizer is None or not facts.context_tokens:
                 continue
             needed = self._tokens_needed(recipe, name, facts.tokenizer) if self._own else {}
@@ -484,6 +488,16 @@ class Benchmarking:
                 fixes += [f"accept left-truncated prompts: {self._option('truncate')}"]
                 length = max(needed.values())
                 raise _too_short(name, ", ".join(long), length, facts.context_tokens, ", or ".join(fixes))
+
+    def _note_unused_prompt(self, name: str, facts: ModelFacts) -> None:
+        """Say that a tuned model gets its chats as they are, which gives all models the same prompts."""
+        options = self._options
+        unused = facts.trained_prompt
+        if options.chat_template_kwargs is not None:
+            unused = replace(unused, options={})
+        has_chats = self._is_chat or (self._kinds.has_conversations and options.chat is None)
+        if unused and has_chats and not options.trained_prompt:
+            _log.warning("%s: %s", name, describe_unused(unused, self._option("trained_prompt")))
 
     def _tokens_needed(self, recipe: Recipe, name: str, tokenizer: Tokenizer) -> dict[str, int]:
         [job] = [job for job in recipe.jobs if job.name == f"evaluate-{job_name(name)}"]

@@ -3,7 +3,7 @@
 import itertools
 import json
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from tokenmill import storage
 from tokenmill.errors import InputError
@@ -11,9 +11,11 @@ from tokenmill.evaluation.harness.folder import MANIFEST, REQUESTS, ROLLING, rea
 from tokenmill.evaluation.tasks.core import CORE_TASKS
 from tokenmill.evaluation.tasks.items import Item, Problem
 from tokenmill.evaluation.tasks.manager import TaskManager
+from tokenmill.inference.trained_prompt import read_defaults
 from tokenmill.listing.input_files import InputFile
 from tokenmill.models.stored import find_model, load_own_tokenizer, read_model
 from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.tokens.chat.defaults import PromptDefaults
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -35,6 +37,8 @@ class ModelFacts:
     """Its tokenizer; None if that is unknown until a job has run."""
     num_bytes: int = 0
     """Size of its files."""
+    trained_prompt: PromptDefaults = field(default_factory=PromptDefaults)
+    """The system prompt and the template options of its fine-tuning."""
 
 
 def facts_of(files: Sequence[InputFile], tokenizer: Sequence[InputFile], where: str) -> ModelFacts:
@@ -60,9 +64,12 @@ def facts_of(files: Sequence[InputFile], tokenizer: Sequence[InputFile], where: 
             expected="a checkpoint, a run, a folder with config.json, or a GGUF file",
             got=", ".join(sorted({file.name.rpartition("/")[2] for file in files})[:8]),
         )
+    summary = read_model(stored)
+    used = given or load_own_tokenizer(stored)
     return ModelFacts(
-        context_tokens=read_model(stored).seq_len,
-        tokenizer=given or load_own_tokenizer(stored),
+        context_tokens=summary.seq_len,
+        tokenizer=used,
+        trained_prompt=read_defaults(summary.tuning, used),
         num_bytes=sum(file.num_bytes for file in files),
     )
 

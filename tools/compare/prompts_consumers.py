@@ -1,0 +1,162 @@
+"""The consumers of tools/compare/prompts. Each gets the bare question, and returns the ids that it builds."""
+
+import contextlib
+import functools
+import importlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+from compare.prompts_models import (
+    ASKED,
+    QUESTION,
+    CommandError,
+    Setting,
+    Tuned,
+    read_stored_ids,
+    run_recipe,
+    tokenmill,
+    tune,
+    write_chats,
+)
+from lib.alignment_jobs import write_rows
+from lib.exported_prompts import llama_cpp_prompts, ollama_prompts, transformers_prompts
+from lib.ollama_server import Ollama
+from lib.served_app import served_app
+
+from tokenmill.api.model import load_model
+from tokenmill.inference.configs import EndpointConfig
+from tokenmill.inference.endpoint import Endpoint
+from tokenmill.inference.generation.batching import Batcher
+
+Prompted = tuple[list[int], str]
+"""The ids of a prompt, and what the user has been shown."""
+Consumer = Callable[..., Prompted]
+SAME, ANNOUNCED, REFUSED, NO_TOOLS, WRONG = "same", "announced", "refused", "no tools", "WRONG"
+_WITHOUT_TOOLS = ("chat", "generate", "batch", "Ollama")
+_WITH_OPTION = ("evaluate", "serve", "batch file", "training")
+"""Consumers that take prompts as they are given, unless the user follows their note."""
+_SHORT = ("--max-new-tokens", 1)
+
+
+@contextlib.contextmanager
+def watch_prompt() -> Iterator[list[int]]:
+    """Yield a list that gets the ids of the only prompt which reaches the engine in a block."""
+    ids: list[int] = []
+    with mock.patch.object(Batcher, "add_text", autospec=True, side_effect=Batcher.add_text) as add:
+        yield ids
+    [call] = add.call_args_list
+    ids += call.args[1].request.ids
+
+
+def ask_command(*words: object, stdin: str = "") -> Prompted:
+    """Run a command that generates once."""
+    with watch_prompt() as ids:
+        text = tokenmill(*words, stdin=stdin)
+    return ids, text
+
+
+def _ask_python(model: Tuned, _: Path) -> Prompted:
+    with watch_prompt() as ids, load_model(model.place, quiet=True) as loaded:
+        loaded.chat(QUESTION, max_new_tokens=1, **model.setting.request)
+    return ids, ""
+
+
+def _ask_evaluate(model: Tuned, work: Path, *, follows_note: bool = False) -> Prompted:
+    rows = write_chats(work / "rows.jsonl", Setting(tools=model.setting.tools))
+    words = ["--tasks", rows, "--run-dir", work / "run", "--executor", "local", "--shards", 1, *_SHORT]
+    return ask_command("evaluate", model.place, *words, *(["--trained-prompt"] if follows_note else []))
+
+
+def _ask_server(model: Tuned, _: Path, *, follows_note: bool = False) -> Prompted:
+    def answer_once(_service: Any, app: Any, *_: Any) -> None:
+        with (
+            served_app(app) as url,
+            Endpoint(EndpointConfig(base_url=f"{url}/v1", model="m", api="chat")) as api,
+        ):
+            api.answer("0", {"messages": ASKED, "max_tokens": 1, **model.setting.request})
+
+    words = ["--port", 0, "--served-model-name", "m", *(["--trained-prompt"] if follows_note else [])]
+    with mock.patch.object(importlib.import_module("tokenmill.cli.serve"), "_run", answer_once):
+        return ask_command("serve", model.place, *words)
+
+
+def _ask_batch(model: Tuned, work: Path, *, form: str, follows_note: bool = False) -> Prompted:
+    body = {"model": "m", "messages": ASKED, **model.setting.request}
+    request = {"custom_id": "0", "method": "POST", "url": "/v1/chat/completions", "body": body}
+    write_rows(work / "rows.jsonl", [request if form == "openai" else {"text": QUESTION}])
+    config = {"format": form, "max_new_tokens": 1, **({"trained_prompt": True} if follows_note else {})}
+    inputs = {"model": model.place, "documents": work / "rows.jsonl"}
+    with watch_prompt() as ids:
+        text = run_recipe("batch", work / "run", inputs, answer=config)
+    return ids, text
+
+
+def _ask_training(model: Tuned, work: Path, *, follows_note: bool = False) -> Prompted:
+    own = model.setting if follows_note else Setting()
+    setting = Setting(system=own.system, options=own.options, tools=model.setting.tools)
+    text = tune(model.place, work / "run", setting)
+    return read_stored_ids(work / "run"), text
+
+
+def _ask_transformers(model: Tuned, work: Path) -> Prompted:
+    text = tokenmill("export", model.place, work / "export")
+    with transformers_prompts(work / "export") as prompt_ids:
+        return prompt_ids(ASKED, **model.setting.request), text
+
+
+def ask_llama_cpp(model: Tuned, work: Path) -> Prompted:
+    """Export a GGUF file, and ask ``llama-server``."""
+    text = tokenmill("export", model.place, work / "export.gguf")
+    with llama_cpp_prompts(work / "export.gguf", work) as prompt_ids:
+        return prompt_ids(ASKED, **model.setting.request), text
+
+
+def ask_ollama(ollama: Ollama, model: Tuned, work: Path) -> Prompted:
+    """Export for Ollama, and ask its server."""
+    text = tokenmill("export", model.place, work / model.place.stem, "--format", "ollama")
+    with ollama_prompts(work / model.place.stem, ollama) as prompt_ids:
+        return prompt_ids(ASKED), text
+
+
+CONSUMERS: dict[str, Consumer] = {
+    "chat": lambda model, _: ask_command("chat", model.place, *_SHORT, stdin=QUESTION),
+    "generate": lambda model, _: ask_command("generate", model.place, "--chat", QUESTION, *_SHORT),
+    "evaluate": _ask_evaluate,
+    "serve": _ask_server,
+    "batch": functools.partial(_ask_batch, form="documents"),
+    "batch file": functools.partial(_ask_batch, form="openai"),
+    "Python": _ask_python,
+    "training": _ask_training,
+    "transformers": _ask_transformers,
+}
+"""Those that need no other program."""
+
+
+def judge(name: str, consumer: Consumer, model: Tuned, work: Path) -> str:
+    """Return a cell of the table. A note counts only if following it gives the training's ids.
+
+    Raises:
+        CommandError: the consumer refuses the model.
+    """
+    if model.setting.tools and name in _WITHOUT_TOOLS:
+        return NO_TOOLS
+    for folder in ("plain", "followed"):
+        (work / folder).mkdir(parents=True)
+    ids, text = consumer(model, work / "plain")
+    if ids == model.ids:
+        return SAME
+    if name not in _WITH_OPTION or "The model was trained with" not in text:
+        return WRONG
+    return ANNOUNCED if consumer(model, work / "followed", follows_note=True)[0] == model.ids else WRONG
+
+
+def judge_refusal(error: CommandError, kind: str, state: str, consumer: str = "") -> str:
+    """Return a cell for a failed command; only the documented refusals are right, and they need a fix."""
+    lacks_gguf = kind == "transformers" and (state == "gguf" or consumer in ("llama.cpp", "Ollama"))
+    needs_result = state == "stopped" and consumer in ("batch", "batch file", "training")
+    if (lacks_gguf or needs_result) and " fix: " in str(error):
+        return REFUSED
+    print(f"{kind}, {state}, {consumer}: {str(error)[-600:]}")
+    return WRONG
