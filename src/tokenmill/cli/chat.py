@@ -65,7 +65,7 @@ def chat(
         if (line := defaults.describe()) and not output.quiet:
             print(line, file=sys.stderr)
         # The defaults move into the conversation, where /set changes them and /save writes them.
-        opening = (loaded.tokenizer.prompt_defaults or PromptDefaults()).apply(Chat(()))
+        opening = loaded.tokenizer.prompt_defaults.apply(Chat(()))
         bare = replace(loaded, tokenizer=loaded.tokenizer.with_prompt_defaults(PromptDefaults()))
         session = ChatSession(
             model=Model(bare, batcher),

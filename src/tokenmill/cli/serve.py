@@ -28,7 +28,6 @@ from tokenmill.inputs.model_names import path_or_hub
 from tokenmill.inputs.weights_origin import find_origin
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.secrets import exposure_warning
-from tokenmill.tokens.chat.defaults import PromptDefaults
 
 if TYPE_CHECKING:  # --help works without the extras, so functions import what needs one
     from fastapi import FastAPI
@@ -184,7 +183,7 @@ def serve(
 
 def _split_options(model: "LoadedModel") -> "tuple[LoadedModel, Mapping[str, Any]]":
     """Take the template options off a model. The API applies them, since a request's null removes one."""
-    chosen = model.tokenizer.prompt_defaults or PromptDefaults()
+    chosen = model.tokenizer.prompt_defaults
     tokenizer = model.tokenizer.with_prompt_defaults(replace(chosen, options={}))
     return replace(model, tokenizer=tokenizer), chosen.options
 

@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,14 +23,12 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError, FormatError, InputError, MissingExtraError
 from tokenmill.internals import require_internal
 from tokenmill.object_store.git_lfs import refuse_pointer
+from tokenmill.tokens.chat.defaults import PromptDefaults
 from tokenmill.tokens.engine import Encoded, FastEngine, has_huge_word, is_fast_safe
 from tokenmill.tokens.engine.windows import encode_in_windows, encode_texts
 from tokenmill.tokens.interruptible import interruptible
 from tokenmill.tokens.special import END_TOKEN, companions, read_special
 from tokenmill.values import check_range
-
-if TYPE_CHECKING:
-    from tokenmill.tokens.chat.defaults import PromptDefaults
 
 __all__ = ["END_TOKEN", "MAX_TRAINED_WORD", "Tokenizer", "TrainOptions", "tokenizers_package", "train"]
 
@@ -116,7 +114,8 @@ class Tokenizer:
         data: bytes of the ``tokenizer.json``.
         end_id: id of the token that ends a document.
         special: further special tokens, and the chat template.
-        prompt_defaults: what its conversations get where they state nothing; see ``with_prompt_defaults``.
+        prompt_defaults: what its conversations get where they state nothing. It is empty, also if
+            ``special`` has those of an export, until ``with_prompt_defaults`` chooses some.
         ignored_options: the truncation and padding that the file holds, in words; empty if it has none.
         encoder: name of the package that encodes.
         encoder_note: why it is not the fast one; empty if it is.
@@ -140,7 +139,7 @@ class Tokenizer:
             raise FormatError("this is not a tokenizer.json", where=where, got=str(error)) from error
         self.special = read_special(self._tokenizer, files, where=where, end_token=end_token)
         self.end_id = self.special.end_id
-        self.prompt_defaults: PromptDefaults | None = None
+        self.prompt_defaults = PromptDefaults()
         added = self._tokenizer.get_added_tokens_decoder().values()
         known = [re.escape(token.content) for token in added if not token.special]
         self._added = "|".join(known).replace("\u2581", "[ \u2581]")  # U+2581 represents a space
@@ -167,9 +166,9 @@ class Tokenizer:
         """Read a ``tokenizer.json``; raises what the constructor raises, and InputError for no file."""
         return cls(storage.read_bytes(url), where=url, end_token=end_token)
 
-    def with_prompt_defaults(self, defaults: "PromptDefaults") -> "Tokenizer":
+    def with_prompt_defaults(self, defaults: PromptDefaults) -> "Tokenizer":
         """Return the tokenizer with other defaults, which every conversation gets when it is rendered."""
-        if not (defaults or self.prompt_defaults):
+        if defaults == self.prompt_defaults:
             return self
         changed = copy.copy(self)
         changed.prompt_defaults = defaults

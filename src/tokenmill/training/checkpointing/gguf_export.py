@@ -36,6 +36,11 @@ _RESERVED_TITLES = re.compile("phi-?3|modern-bert", re.IGNORECASE)
 """llama.cpp tokenizes by other rules if a model's ``general.name`` has one of these."""
 
 
+def _for_llama_cpp(template: str) -> str:
+    """Replace the empty tuple of the templates plain and chatml, at which llama-server refuses to start."""
+    return template.replace(" in message.tool_calls or () %}", " in message.tool_calls or [] %}")
+
+
 class GgufExport:
     """The export of a checkpoint to the GGUF file ``url``; raises InputError without a tokenizer."""
 
@@ -61,7 +66,7 @@ class GgufExport:
         special = self._tokenizer.special
         for suffix, template in (("", special.chat_template), (".tool_use", special.tool_template)):
             if template and defaults is not None:
-                metadata[f"tokenizer.chat_template{suffix}"] = add_prelude(template, defaults)
+                metadata[f"tokenizer.chat_template{suffix}"] = add_prelude(_for_llama_cpp(template), defaults)
         if not _RESERVED_TITLES.search(title := self._choose_title()):
             metadata["general.name"] = title
         kind: torch.dtype | str = torch.float32  # K-quants are made of the unrounded weights
