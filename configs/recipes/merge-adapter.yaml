@@ -5,7 +5,7 @@
 #     tokenmill run merge-adapter --run-dir runs/merged --model MODEL --adapter FOLDER
 #     tokenmill chat runs/merged
 #
-# A QLoRA adapter: --set jobs.merge.config.nf4=true
+# A QLoRA adapter from PEFT or an earlier release: --set jobs.merge.config.nf4=true
 name: merge-adapter
 
 inputs:
@@ -17,5 +17,7 @@ jobs:
   merge:
     entry: tokenmill.alignment.adapters.run_merge
     inputs: {checkpoint: model, tokenizer: tokenizer, adapter: adapter}
+    config:
+      nf4: null        # as the adapter records
     sharding: {mode: whole}
     resources: {memory_bytes: 6_000_000_000}

@@ -105,7 +105,8 @@ def test_the_card_has_the_origin_and_nothing_private(tuned, tmp_path, monkeypatc
     for text in (r"Data: \<b\>rows.csv", "1,200", "| learning_rate | 0.0001 |", "got better", "@software"):
         assert text in card.text
     assert "2.5 before, 1.25 after; rows: 40; interval of the change: -1.5 to -1." in card.text
-    assert "Private" not in card.content
+    assert "Private question" not in card.content
+    assert "```text\nPrivate prompt.\n```" in card.text
     assert "/home" not in card.content
 
 

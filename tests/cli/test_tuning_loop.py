@@ -96,6 +96,33 @@ def test_a_stopped_run_has_the_model_of_its_newest_checkpoint(lora):
         assert "import-model" not in printed
 
 
+@pytest.mark.not_quick
+def test_a_stopped_run_has_the_adapter_of_its_newest_checkpoint():
+    lora = "{rank: 2, alpha: 6, modules_to_save: [embed]}"
+    common = f"jobs.sft.config+={{lora: {lora}, nf4: true, dtype: bfloat16, schedule: constant}}"
+    tune("one", common, "num_steps=1")
+    tune("two", common)
+    Path(folders_of("runs/two")["sft"].at("manifest.json")).unlink()
+    invoke("export", "runs/one", "one", "--format", "adapter")
+    assert "those of step 1 of" in invoke("export", "runs/two", "two", "--format", "adapter")
+    for name in ("adapter_model.safetensors", "adapter_config.json"):
+        assert Path("one", name).read_bytes() == Path("two", name).read_bytes()
+    one, two = (json.loads(Path(name, "tuning.json").read_text()) for name in ("one", "two"))
+    assert (two["trained_on"], two["nf4_dtype"]) == (one["trained_on"], "bfloat16")
+
+
+@pytest.mark.not_quick
+def test_the_merge_command_of_a_second_stage_names_its_base():
+    tune("one")
+    said = tune("two", "inputs.model=runs/one", "jobs.sft.config.lora={rank: 2, merge: false}")
+    assert "runs/one:sft.checkpoint --adapter runs/two:sft.adapter" in said
+    assert "runs/one:sft.checkpoint --adapter" in invoke("generate", "runs/two:sft.adapter", "a", code=1)
+    tune("one", "num_steps=1")  # its name now means other weights
+    said = invoke("generate", "runs/two:sft.adapter", "a", code=1)
+    command = said.partition("fix: tokenmill ")[2].partition(";")[0]
+    assert "Warnings" not in invoke(*command.split(), "--executor", "local")
+
+
 def test_the_prompt_of_the_training_reaches_chat_and_ollama_by_every_way(monkeypatch):
     template = "{% if enable_thinking is false %}NO THOUGHT{% endif %}" + PLAIN_TEMPLATE
     rows = [{"system": "Be brief.", "prompt": row["prompt"], "completion": row["chosen"]} for row in ROWS]
@@ -108,7 +135,7 @@ def test_the_prompt_of_the_training_reaches_chat_and_ollama_by_every_way(monkeyp
     invoke("run", "merge-adapter", "--run-dir", "runs/merged", "--executor", "local", "--set", inputs)
     invoke("export", "runs/a", "adapter", "--format", "adapter")
     assert "rows.jsonl" in Path("adapter/README.md").read_text()
-    assert not any(b"Be brief." in path.read_bytes() for path in Path("adapter").iterdir())
+    assert "Be brief." in Path("adapter/README.md").read_text()
     (Path(folders_of("runs/a")["sft"].url) / "manifest.json").unlink()
     for name in ("a", "merged"):
         assert "not recorded" not in invoke("export", f"runs/{name}", name, "--format", "ollama")

@@ -1,12 +1,10 @@
 """The weights below an adapter: their fingerprint, and the check that a merge is given the same ones.
 
-The digest of a file changes with every import and export, and to hash all weights would read the whole model.
-So a fingerprint hashes the values of one row of every matrix in the blocks. Any training of such a matrix,
-also by an adapter, changes all its rows. Embeddings are left out, since new tokens change them, and so are
-vectors, which GGUF stores with other values.
+A fingerprint is a sample of the weights of every matrix in the blocks. A digest would not do: that of a file
+changes with every export, and two merges of one adapter differ in their last bits. Embeddings are left out,
+since new tokens change them, and so are vectors, which GGUF stores with other values.
 """
 
-import hashlib
 from dataclasses import dataclass
 from typing import Literal
 
@@ -23,42 +21,50 @@ from tokenmill.training.checkpointing.masters import read_exact
 __all__: list[str] = []
 
 Likeness = Literal["same", "rounded", "other", "unknown"]
+_NUM_SAMPLED = 2048  # a training in bfloat16 at a low learning rate changes only a small share of the weights
+_MIN_PER_MATRIX = 4
+_TOLERANCE = 1e-6
+"""Relative difference up to which weights are the same: a few roundings in float32."""
 
 
 def take_fingerprint(source: Checkpoint) -> Fingerprint:
     """Return the fingerprint of the weights that an export of a checkpoint has."""
     config = TransformerConfig(**source.state.model)
     shapes = shapes_of(config)
+    roundable = shapes.keys() - exact_names_of(config)  # a copy in 16 bits leaves the others as they are
+    names = [name for name in sorted(roundable) if name.startswith("layers.") and len(shapes[name]) > 1]
+    count = max(_MIN_PER_MATRIX, _NUM_SAMPLED // max(1, len(names)))
 
-    def read_row(name: str) -> Tensor:
+    def read_sample(name: str) -> Tensor:
         *outer, width = shapes[name]
         offset = (*(size // 2 for size in outer), 0)
-        return read_exact(source, f"model.{name}", offset, (*(1 for _ in outer), width))
+        return read_exact(source, f"model.{name}", offset, (*(1 for _ in outer), min(count, width)))
 
-    read = fold_mup_factors(config, read_row)
-    names = shapes.keys() - exact_names_of(config)  # a copy in 16 bits leaves these unrounded
-    rows = [read(name) for name in sorted(names) if name.startswith("layers.") and len(shapes[name]) > 1]
-
-    def digest(dtype: torch.dtype) -> str:
-        # Sorted by value, since transformers' implementation has other names for the same matrices.
-        values = sorted(row.to(dtype).float().numpy().tobytes() for row in rows)
-        return hashlib.sha256(b"".join(values)).hexdigest()[:32]
-
-    return Fingerprint(
-        exact=digest(torch.float32),
-        rounded=(digest(torch.bfloat16), digest(torch.float16)),
-        implementation="tokenmill" if config.transformers is None else "transformers",
-    )
+    read = fold_mup_factors(config, read_sample)
+    sample = [value for name in names for value in read(name).float().nan_to_num(0, 0, 0).flatten().tolist()]
+    implementation = "tokenmill" if config.transformers is None else "transformers"
+    # Sorted by value, since transformers' implementation has other names for the same matrices.
+    return Fingerprint(sample=tuple(sorted(sample)), implementation=implementation)
 
 
 def compare_fingerprints(one: Fingerprint, other: Fingerprint) -> Likeness:
     """Return how the weights of two models are related."""
-    if one.exact == other.exact:
-        return "same"
-    if one.exact in other.rounded or other.exact in one.rounded:
-        return "rounded"
+    first, second = (torch.tensor(each.sample, dtype=torch.float32) for each in (one, other))
+    if len(first) == len(second):
+        if _is_copy(first, second, torch.float32):
+            return "same"
+        for dtype in (torch.bfloat16, torch.float16):
+            if _is_copy(first, second, dtype) or _is_copy(second, first, dtype):
+                return "rounded"
     # One implementation may join or transpose the matrices that the other keeps apart.
     return "other" if one.implementation == other.implementation else "unknown"
+
+
+def _is_copy(copy: Tensor, original: Tensor, dtype: torch.dtype) -> bool:
+    """Return whether values within the tolerance of ``original`` round to ``copy`` in a dtype."""
+    slack = _TOLERANCE * (original.abs() + original.abs().mean())
+    low, high = (original - slack).to(dtype), (original + slack).to(dtype)
+    return bool(((low <= copy) & (copy <= high) & (copy == copy.to(dtype))).all())
 
 
 @dataclass(frozen=True)

@@ -60,7 +60,7 @@ from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX, show_tokens
 from tokenmill.tokens.special import TOKENIZER_NAME, parse_companion
 from tokenmill.training.checkpointing.masters import exact_name
 from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
-from tokenmill.values import unknown
+from tokenmill.values import added, unknown
 
 __all__ = ["CONFIG_NAME", "WEIGHTS_NAME", "AdapterMergeConfig", "run_merge"]
 
@@ -400,9 +400,9 @@ def _scale(options: Mapping[str, Any], module: str, rank: int) -> float:
 class AdapterMergeConfig:
     """Config of ``run_merge``."""
 
-    nf4: bool | None = None
-    """Round the model's matrices to NF4 first, as QLoRA does. The default is what the adapter records."""
-    allow_other_base: bool = False
+    nf4: bool | None = False
+    """Round the model's matrices to NF4 first, as QLoRA does. Null: as the adapter records."""
+    allow_other_base: bool = added(False)
     """Merge with a warning even if the adapter records that it was trained on other weights."""
 
 
@@ -475,7 +475,7 @@ def _plan_merge(
     warnings = [checked.warning] if checked.warning else []
     option = f"--set jobs.{task.job.name}.config.nf4"
     is_nf4 = bool(adapter.nf4_dtype) if config.nf4 is None else config.nf4
-    if adapter.nf4_dtype is None and config.nf4 is None:
+    if adapter.nf4_dtype is None and not is_nf4:
         warnings.append(f"If the adapter is from QLoRA, which it does not record, add {option}=true.")
     elif adapter.nf4_dtype is not None and is_nf4 != bool(adapter.nf4_dtype):
         likeness = "rounded" if likeness == "same" else likeness

@@ -5,9 +5,9 @@ import shlex
 import signal
 import tempfile
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict, dataclass, replace
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -19,7 +19,6 @@ from tokenmill.cli.command import Output, command
 from tokenmill.cli.generate import ModelArgument
 from tokenmill.errors import ConfigError, IdentityError, InputError
 from tokenmill.html.units import rough_duration
-from tokenmill.inputs.other_runs import results_of
 from tokenmill.inputs.weights_origin import find_origin, refuse_adapter
 from tokenmill.listing.options import split_options
 from tokenmill.models.gguf.file import parts_of
@@ -347,46 +346,15 @@ def _copy_adapter(
     source: str, model: str, folder: str, dtype: str, tokenizer: str, *, is_upload: bool
 ) -> "ExportedModel":
     """Copy an adapter, with a model card and the tokenizer and chat template that it was trained with."""
-    from tokenmill.alignment import adapters
-    from tokenmill.alignment.adapter_card import build_card, drop_local_base
-    from tokenmill.alignment.new_tokens import TOKENS_NAME
+    from tokenmill.alignment.adapter_export import add_descriptions, collect_adapter
     from tokenmill.inference.loading import tokenizer_of
     from tokenmill.training.checkpointing.pretrained import ExportedModel, files_of
 
     if dtype != "auto":
         raise ConfigError("an adapter keeps its dtype", where="--dtype", got=dtype, fix="leave --dtype out")
-    names = (adapters.WEIGHTS_NAME, adapters.CONFIG_NAME)
-    if not set(names) <= set(storage.list_names(source)):
-        raise InputError(
-            "no adapter here",
-            where=model,
-            expected="a run that trained with lora, or RUN:job.adapter",
-            fix="leave --format out, for the whole model",
-        )
-    files = files_of(tokenizer_of(source, model, tokenizer))
-    listed = [name for name in storage.list_names(source) if name in (*names, TOKENS_NAME)]
-    files |= {name: storage.read_bytes(storage.join(source, name)) for name in listed}
-    where = storage.join(source, adapters.CONFIG_NAME)
-    files["README.md"] = build_card(files, where, _find_tuning(source, model), is_upload=is_upload)
-    if is_upload:
-        files[adapters.CONFIG_NAME] = drop_local_base(files[adapters.CONFIG_NAME], where)
+    files, tuning = collect_adapter(source, model)
+    files = files_of(tokenizer_of(source, model, tokenizer)) | files
+    files = add_descriptions(files, tuning, source, is_upload=is_upload)
     for name, data in files.items():
         storage.write_atomic(storage.join(folder, name), data)
     return ExportedModel(names=tuple(files), dtype="as trained")
-
-
-def _find_tuning(adapter_url: str, model: str) -> Mapping[str, Any]:
-    """Return the record of an adapter's training; only the merged checkpoint of its job has the verdict."""
-    from tokenmill import checkpoint
-    from tokenmill.alignment.adapters import TUNING_NAME, read_adapter_tuning
-    from tokenmill.inference.loading import folder_of
-    from tokenmill.training.checkpointing.model_card import read_tuning
-
-    run = model if is_run(storage.absolute(model)) else model.rpartition(":")[0]
-    jobs = folders_of(storage.absolute(run)) if run and is_run(storage.absolute(run)) else {}
-    for name, job in jobs.items():
-        if adapter_url.startswith(f"{job.url}/") and f"{name}.checkpoint" in results_of([job]):
-            merged = checkpoint.open_folder(folder_of(f"{run}:{name}.checkpoint", "checkpoint"))
-            return read_tuning(merged.state.extra)
-    url = storage.join(adapter_url, TUNING_NAME)
-    return read_adapter_tuning(url) if storage.exists(url) else {}

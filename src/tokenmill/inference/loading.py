@@ -355,7 +355,7 @@ def _find_folder(place: str, port: str, implementation: str) -> str:
 
 def _results(run: str, port: str, place: str, job: str = "") -> list[str]:
     """Folders that the complete jobs of a run have written to a port, in order of the jobs."""
-    from tokenmill.inference.newest_checkpoint import find_newest_checkpoint
+    from tokenmill.inference.newest_checkpoint import find_newest_adapter, find_newest_checkpoint
     from tokenmill.inference.unfinished_runs import refuse_unfinished_training
 
     if port == "tokenizer" and not job:
@@ -369,7 +369,12 @@ def _results(run: str, port: str, place: str, job: str = "") -> list[str]:
         last = name if paths else last
     if not job:
         refuse_swept(run, last, port)
-    if port == "checkpoint" and (newest := find_newest_checkpoint(run, place, job, last)):
+    newest = ""
+    if port == "checkpoint":
+        newest = find_newest_checkpoint(run, place, job, last)
+    elif port == "adapter":
+        newest = find_newest_adapter(run, job, last)
+    if newest:
         path = parse_job_path(newest)
         if path and not job:
             refuse_swept(run, path.job, port)

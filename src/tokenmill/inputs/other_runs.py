@@ -169,19 +169,20 @@ def merge_command_of_run(run: str, results: Sequence[str]) -> str:
     ):
         return ""
     tokenizer = _last_with_port(results, "tokenizer")
+    training = folders_of(storage.absolute(run))[adapter.partition(".")[0]]
     return merge_command(
-        name_base(folders_of(storage.absolute(run))[adapter.partition(".")[0]], run) or "BASE_MODEL",
+        name_input(training, "checkpoint", run) or "BASE_MODEL",
         f"{run}:{adapter}",
         f"{run}:{tokenizer}" if tokenizer else "",
     )
 
 
-def name_base(training: JobFolder, run: str) -> str:
-    """Return the model that a fine-tuning began with, as a value for ``--model``; empty if it is unknown.
+def name_input(training: JobFolder, key: str, run: str) -> str:
+    """Return the model or tokenizer that a training has read, as a user gives it; empty if it is unknown.
 
     ``run`` is the training's run as the user named it.
     """
-    source = training.sources.get("checkpoint")
+    source = training.sources.get(key)
     if source is None or len(source.urls) != 1:
         return ""
     if not source.results:

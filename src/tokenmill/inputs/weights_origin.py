@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from tokenmill import storage
 from tokenmill.errors import InputError
 from tokenmill.inputs.model_names import describe_commit
-from tokenmill.inputs.other_runs import merge_command, merge_command_of_run, name_base, results_of
+from tokenmill.inputs.other_runs import merge_command, merge_command_of_run, name_input, results_of
 from tokenmill.run_folder.files.paths import is_job, is_run
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import find_writer
@@ -107,11 +107,14 @@ def refuse_adapter(url: str, place: str) -> None:
     base = config.get("base_model_name_or_path") if isinstance(config, dict) else None
     if base and config.get("revision") and not storage.exists(storage.absolute(str(base))):
         base = f"{base}@{config['revision']}"
+    tokenizer = ""
     writer = None if base else find_writer(url)
     if writer and is_job(writer.job_url):
-        base = name_base(JobFolder(writer.job_url), writer.run_url)
+        training = JobFolder(writer.job_url)
+        base = name_input(training, "checkpoint", writer.run_url)
+        tokenizer = name_input(training, "tokenizer", writer.run_url)
     is_typed = storage.is_hub(url) or storage.absolute(place).rstrip("/") == url.rstrip("/")
-    command = merge_command(str(base or "BASE_MODEL"), place if is_typed else url)
+    command = merge_command(str(base or "BASE_MODEL"), place if is_typed else url, tokenizer)
     raise InputError(
         "an adapter is no whole model",
         where=place,

@@ -39,16 +39,15 @@ _TUNING_TYPES: dict[str, Any] = {
     "trained_on": Mapping,
     "nf4_dtype": str,
 }
-_FINGERPRINT_TYPES: dict[str, Any] = {"exact": str, "rounded": list | tuple, "implementation": str}
+_FINGERPRINT_TYPES: dict[str, Any] = {"sample": list | tuple, "implementation": str}
 
 
 @dataclass(frozen=True, kw_only=True)
 class Fingerprint:
     """The identity of a model's weights in any of their formats; ``alignment.adapter_base`` computes it."""
 
-    exact: str
-    rounded: tuple[str, ...]
-    """The values that ``exact`` has for copies in bfloat16 and in float16."""
+    sample: tuple[float, ...]
+    """A few weights of every matrix, sorted."""
     implementation: str
 
 
@@ -77,7 +76,7 @@ class Stage:
 
 @dataclass(frozen=True, kw_only=True)
 class Tuning:
-    """The recorded history of a model. An import has only a base, and a pretrained model has nothing."""
+    """The recorded history of a model. An import has no stages, and a pretrained model has nothing."""
 
     base_name: str = ""
     """The name by which transformers loads the model that the first stage began with."""
@@ -100,7 +99,8 @@ class Tuning:
     @classmethod
     def from_extra(cls, extra: Mapping[str, Any]) -> "Tuning":
         """Read the record in a checkpoint's ``extra``."""
-        return cls.from_record({"base": extra[ORIGIN_KEY]} if ORIGIN_KEY in extra else extra.get(TUNING_KEY))
+        origin = {"base": extra[ORIGIN_KEY]} if ORIGIN_KEY in extra else {}
+        return cls.from_record({**(extra.get(TUNING_KEY) or {}), **origin})
 
     @classmethod
     def from_record(cls, record: Mapping[str, Any] | None, where: str = TUNING_KEY) -> "Tuning":
@@ -118,6 +118,8 @@ class Tuning:
         values.setdefault("has_all_stages", not stages)
         if "trained_on" in values:
             known = _read_keys(values["trained_on"], _FINGERPRINT_TYPES, where, is_required=True)
+            if not all(isinstance(each, int | float) for each in known["sample"]):
+                raise _damaged_error(f"{where}, sample", known["sample"])
             values["trained_on"] = Fingerprint(**known)
         if values.get("nf4_dtype") not in (None, "", *STORED_DTYPES):
             raise _damaged_error(f"{where}, nf4_dtype", values["nf4_dtype"])

@@ -29,6 +29,7 @@ from tokenmill.models.huggingface.convert import (
 from tokenmill.models.huggingface.families import tensor_table
 from tokenmill.models.huggingface.quantise import Gptq, Nf4, QuantisedFormat
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.models.tuning import Tuning
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.telemetry import ProgressMeter
 from tokenmill.tokens.chat.modelfile import MODELFILE_NAME
@@ -47,7 +48,6 @@ from tokenmill.training.checkpointing.model_card import (
     build_card,
     describe_size,
     describe_use,
-    read_tuning,
 )
 from tokenmill.training.checkpointing.pretrained_config import (
     CHANGE_KEY,
@@ -277,4 +277,4 @@ def _card(opened: Checkpoint, tokenizer: Tokenizer | None) -> bytes:
     summary = describe_size(opened.state, opened.state.context_len or _UNKNOWN_SEQ_LEN)
     usage = describe_use(is_chat=tokenizer is not None and bool(tokenizer.special.chat_template))
     metadata = {"library_name": "transformers", "pipeline_tag": "text-generation"}
-    return build_card(summary, usage, metadata, read_tuning(opened.state.extra))
+    return build_card(summary, usage, metadata, Tuning.from_extra(opened.state.extra))

@@ -18,6 +18,7 @@ from tokenmill.errors import InputError
 from tokenmill.models.gguf.k_quants import K_QUANTS, find_quantizer, path_of, quantize
 from tokenmill.models.gguf.writer import PACKED, write_gguf
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.models.tuning import Tuning
 from tokenmill.tokens.chat.modelfile import MODELFILE_NAME, Modelfile, build_modelfile
 from tokenmill.tokens.gguf_vocabulary import vocabulary
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -96,7 +97,7 @@ class GgufExport:
         if is_ollama:
             commands = f"ollama create my-model -f {MODELFILE_NAME}\nollama run my-model"
         metadata = {"pipeline_tag": "text-generation", "tags": ["gguf"]}
-        return build_card(summary, f"```sh\n{commands}\n```", metadata, self._tuning)
+        return build_card(summary, f"```sh\n{commands}\n```", metadata, Tuning.from_extra(self._state.extra))
 
     def _choose_title(self) -> str:
         """Return the file's own name if the user has chosen one, else a name after the base model."""

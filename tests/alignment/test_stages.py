@@ -1,0 +1,200 @@
+"""An adapter knows the weights below it, and a model all its stages."""
+
+import json
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import huggingface_hub
+import pytest
+import torch
+import transformers
+from compare.families import options_of
+from lib.alignment_jobs import files, run_job, write_model
+
+from tokenmill.alignment.adapter_base import compare_fingerprints, take_fingerprint
+from tokenmill.alignment.adapter_export import add_descriptions, collect_adapter
+from tokenmill.alignment.stages import add_history
+from tokenmill.checkpoint import State, open_pieces
+from tokenmill.errors import FormatError, IdentityError
+from tokenmill.models.huggingface.families import read_config
+from tokenmill.models.presets import preset
+from tokenmill.models.tuning import Tuning
+from tokenmill.training.checkpointing.model_card import build_card
+
+SHORT = {"num_steps": 2, "batch_size": 2, "learning_rate": 0.01, "heldout_examples": 0, "lora": {"rank": 2}}
+JOBS = "tokenmill.training.checkpointing"
+IDS = torch.arange(3, 20)[None]
+
+
+def export(model, folder, **config):
+    return run_job(f"{JOBS}.pretrained.run_export", config, folder, **model)["model"]
+
+
+def reimport(model, folder, options=None, **config):
+    exported = export(model, folder / "export", **config)
+    imported = run_job(f"{JOBS}.pretrained.run_import", options or {}, folder / "import", model=exported)
+    return model | {"checkpoint": imported["checkpoint"]}
+
+
+def tune(model, folder, **config):
+    return model | run_job("sft", SHORT | config, folder, **model)
+
+
+def merge(model, adapter, folder, **config):
+    entry = "tokenmill.alignment.adapters.run_merge"
+    return run_job(entry, {"nf4": None} | config, folder, **model | {"adapter": adapter})
+
+
+def compare(*models):
+    return compare_fingerprints(*(take_fingerprint(open_pieces(each["checkpoint"])) for each in models))
+
+
+def history(model):
+    return Tuning.from_extra(open_pieces(model["checkpoint"]).state.extra)
+
+
+def parent(pieces):
+    return Path(pieces[0].url).parent
+
+
+def load(model, folder):
+    return transformers.AutoModelForCausalLM.from_pretrained(parent(export(model, folder, dtype="float32")))
+
+
+@pytest.fixture(scope="module")
+def chain(small, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("chain")
+    base = reimport(small["conversations"], folder)
+    first = tune(base, folder / "first", nf4=True, dtype="bfloat16")
+    return base, first, tune(first, folder / "second")
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("family", ["llama", "gpt2", "gemma4_text-experts", "mup"])
+def test_the_fingerprint_survives_export_and_import(family, tmp_path):
+    sizes = replace(preset("test", 320), mup_base_hidden_size=24)
+    if family != "mup":
+        theirs = transformers.AutoConfig.for_model(family.partition("-")[0], **options_of(family))
+        sizes = read_config(theirs.to_dict(), where=family)[0]
+    model = write_model(tmp_path, sizes)
+    assert compare(model, reimport(model, tmp_path / "a", {"in_place": True})) == "same"
+    narrow = reimport(model, tmp_path / "b", dtype="bfloat16")
+    assert compare(model, narrow) == compare(narrow, model) == "rounded"
+    assert compare(narrow, reimport(narrow, tmp_path / "c", dtype="float32")) == "same"
+
+
+@pytest.mark.not_quick
+def test_the_fingerprint_survives_gguf_and_the_other_implementation(chain, tmp_path):
+    assert compare(chain[0], reimport(chain[0], tmp_path / "a", format="gguf")) == "same"
+    theirs = reimport(chain[0], tmp_path / "b", {"implementation": "transformers"})
+    assert (compare(chain[0], theirs), compare(chain[1], theirs)) == ("same", "unknown")
+
+
+def test_the_fingerprint_shows_a_slight_tuning_of_one_layer(chain, tmp_path):
+    tuned = tune(chain[0], tmp_path, learning_rate=1e-6, lora={"rank": 1, "layers": ["value"]})
+    assert compare(chain[0], tuned) == "other"
+
+
+def test_another_base_is_refused_unless_it_is_allowed(chain, tmp_path, caplog):
+    base, _, second = chain
+    with pytest.raises(IdentityError, match=r"(?s)other weights.*model after SFT.*allow_other_base=true"):
+        merge(base, second["adapter"], tmp_path / "a")
+    [stage] = history(merge(base, second["adapter"], tmp_path / "b", allow_other_base=True)).stages
+    assert "merged into the other weights" in caplog.text
+    assert (stage.verdict, [each["kind"] for each in stage.doubts]) == ("", ["base"])
+
+
+def test_a_rounded_base_gives_a_warning(chain, tmp_path, caplog):
+    merge(reimport(chain[1], tmp_path, dtype="bfloat16"), chain[2]["adapter"], tmp_path / "merge")
+    assert "rounded to 16 bits" in caplog.text
+
+
+def test_qlora_is_merged_as_it_was_trained(chain, tmp_path, caplog):
+    base, first, _ = chain
+    merged = merge(base, first["adapter"], tmp_path / "a")
+    torch.testing.assert_close(*(open_pieces(each["checkpoint"]).tensors() for each in (merged, first)))
+    assert history(merged) == history(first)
+    assert "WARNING" not in caplog.text
+    assert compare(merged, first) == "same"  # so the adapter of a next stage fits either
+    assert compare(merge(base, first["adapter"], tmp_path / "b", nf4=False), merged) == "other"
+    assert "trained with NF4" in caplog.text
+
+
+@pytest.mark.not_quick
+def test_an_exported_adapter_merges_into_its_exported_base_as_in_peft(chain, tmp_path, caplog):
+    peft = pytest.importorskip("peft")
+    _, first, second = chain
+    url = str(parent(second["adapter"]))
+    for name, data in add_descriptions(*collect_adapter(url, url), url, is_upload=True).items():
+        assert str(tmp_path.parent).encode() not in data
+        (tmp_path / name).write_bytes(data)
+    assert "That is model after SFT" in (tmp_path / "README.md").read_text()
+    base = reimport(first, tmp_path / "base")
+    merged = merge(base, files(tmp_path), tmp_path / "merge")
+    assert "WARNING" not in caplog.text
+    assert [stage.options["nf4"] for stage in history(merged).stages] == [True, False]
+    theirs = peft.PeftModel.from_pretrained(load(base, tmp_path / "a"), tmp_path)
+    torch.testing.assert_close(load(merged, tmp_path / "b")(IDS).logits, theirs(IDS).logits)
+
+    theirs.save_pretrained(tmp_path / "peft", save_embedding_layers=False)
+    unchecked = merge(first, files(tmp_path / "peft"), tmp_path / "unchecked")
+    assert compare(unchecked, merged) == "same"
+    assert all(text in caplog.text for text in ("only their shapes", "model after SFT", "nf4=true"))
+    assert [stage.method for stage in history(unchecked).stages] == ["SFT", "an unrecorded fine-tuning"]
+
+
+def test_a_job_that_an_earlier_release_began_keeps_its_record(chain, tmp_path, monkeypatch, caplog):
+    with monkeypatch.context() as patch:
+        patch.setattr("tokenmill.run_folder.ledger._REVISION", 6)
+        old = tune(chain[1], tmp_path / "old")
+        assert len(history(merge(chain[1], old["adapter"], tmp_path / "a")).stages) == 1
+    record = json.loads((parent(old["adapter"]) / "tuning.json").read_text())
+    assert record.keys() <= {"method", "num_rows", "base", "data", "system_prompt", "chat_template_kwargs"}
+    assert len(history(merge(chain[1], old["adapter"], tmp_path / "b")).stages) == 2
+    assert "only their shapes were checked. It names no base" in caplog.text
+
+
+def test_new_tokens_keep_the_stages_and_the_fingerprint(chain, tmp_path):
+    grown = run_job(f"{JOBS}.new_tokens.run", {"tokens": ["xyzzy"]}, tmp_path, **chain[2])
+    assert history(grown) == history(chain[2])
+    assert compare(grown, chain[2]) == "same"
+
+
+@pytest.mark.parametrize(
+    "record",
+    [
+        [],
+        {"trained_on": {"sample": ["a"], "implementation": ""}},
+        {"nf4_dtype": "load"},
+        {"earlier": [3]},
+        {"doubts": ["a"]},
+    ],
+)
+def test_a_damaged_record_is_refused(chain, tmp_path, record):
+    folder = shutil.copytree(parent(chain[2]["adapter"]), tmp_path / "adapter")
+    (folder / "tuning.json").write_text(json.dumps(record))
+    with pytest.raises(FormatError, match=r"tuning\.json"):
+        merge(chain[1], files(folder), tmp_path / "merge")
+
+
+def test_the_card_has_all_stages_their_doubts_and_the_last_prompt():
+    record = {"method": "SFT", "base": {"name": "team/small"}, "system_prompt": "Old.", "verdict": "Better."}
+    doubts = [{"kind": "a", "text": "It overfits."}, {"kind": "b", "text": "It forgot."}]
+    for stage in (
+        {"method": "DPO", "verdict": "Mixed. It overfits.", "doubts": doubts},
+        {"method": "GRPO", "system_prompt": "Use\n```\nblocks.", "chat_template_kwargs": {"think": False}},
+    ):
+        record = add_history(stage, State(step=0, consumed_tokens=0, model={}, extra={"tuning": record}))
+    card = huggingface_hub.ModelCard(build_card("", "", {}, Tuning.from_record(record)).decode())
+    assert card.data.base_model == "team/small"
+    assert "SFT, then DPO, then GRPO; any stages before these were not recorded" in card.text
+    for text in (
+        "Better.",
+        "It overfits.",
+        "It forgot.",
+        "````text\nUse\n```\nblocks.\n````",
+        '"think": false',
+    ):
+        assert card.text.count(text) == 1
+    assert "Old." not in card.text
