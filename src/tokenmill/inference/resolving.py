@@ -200,28 +200,31 @@ def _find_in_run(run: str, port: str, place: str, job: str = "", *, must_stay: b
         if paths:
             model = replace(model, url=folder.at(max(paths)), job=name, result=f"{run}:{name}.{port}")
             unfinished = []
-        elif manifest is None and port == "checkpoint" and is_training(folder):
+        elif manifest is None and port in ("checkpoint", "adapter") and is_training(folder):
             unfinished.append(folder)
     if not job:
         refuse_swept(run_url, model.job, port)
     if unfinished:
         if must_stay:
             _refuse_running(model, unfinished)
-        model = _find_newest(model, job)
+        model = _find_newest(model, job, port)
     if not model.url:
         _refuse_missing(run, port, place, job)
     return model
 
 
-def _find_newest(last: ResolvedModel, job: str) -> ResolvedModel:
+def _find_newest(last: ResolvedModel, job: str, port: str) -> ResolvedModel:
     """Return the newest checkpoint of the trainings after a run's last result, or else that result."""
-    from tokenmill.inference.newest_checkpoint import find_newest_checkpoint  # only this needs torch
+    from tokenmill.inference.newest_checkpoint import find_newest_adapter, find_newest_checkpoint  # torch
 
     run_url = storage.absolute(last.run)
-    url = find_newest_checkpoint(run_url, last.place, job, last.job)
+    if port == "adapter":
+        url = find_newest_adapter(run_url, job, last.job)
+    else:
+        url = find_newest_checkpoint(run_url, last.place, job, last.job)
     path = parse_job_path(url)
     if path and not job:
-        refuse_swept(run_url, path.job, "checkpoint")
+        refuse_swept(run_url, path.job, port)
     return replace(last, url=url, job=path.job if path else job, result="") if url else last
 
 

@@ -54,7 +54,6 @@ from tokenmill.training.checkpointing.model_card import (
     build_card,
     describe_size,
     describe_use,
-    read_tuning,
 )
 from tokenmill.training.checkpointing.pretrained_config import (
     CHANGE_KEY,
@@ -313,4 +312,4 @@ def _card(opened: Checkpoint, tokenizer: Tokenizer | None) -> bytes:
         summary += " It reads only text: the image or audio encoders of its base model are left out."
     usage = describe_use(is_chat=tokenizer is not None and bool(tokenizer.special.chat_template))
     metadata = {"library_name": "transformers", "pipeline_tag": "text-generation"}
-    return build_card(summary, usage, metadata, read_tuning(opened.state.extra))
+    return build_card(summary, usage, metadata, Tuning.from_extra(opened.state.extra))
