@@ -9,6 +9,7 @@ import tempfile
 from dataclasses import replace
 
 import huggingface_hub
+import jinja2
 import pytest
 import torch
 import transformers
@@ -246,3 +247,36 @@ def test_only_a_public_upload_goes_to_a_public_repository(tuned, tmp_path, writa
     writable.token = "another"
     assert "hf auth login" in invoke("export", tuned, "hf://me/other", code=1)
     assert writable.created == {"me/open": False}
+
+
+@pytest.mark.parametrize(
+    ("flags", "is_published", "said"),
+    [
+        ("", True, "can read the repository"),
+        ("--public", False, "left out of a public upload"),
+        ("--public --trained-prompt --format gguf", True, "can read the repository"),
+        ("--no-trained-prompt --format ollama", False, ""),
+    ],
+)
+def test_a_system_prompt_is_never_uploaded_in_silence(tuned, writable, flags, is_published, said):
+    assert said in invoke("export", tuned, "hf://me/mine", *flags.split())
+    assert any(b"Private prompt" in data for data in writable.files("me/mine").values()) == is_published
+
+
+def test_an_upload_has_the_files_that_ollama_reads_from_the_hub(tuned, writable):
+    invoke("export", tuned, "hf://me/mine", "--format", "ollama")
+    files = writable.files("me/mine")
+    assert files["system"] == b"Private prompt."
+    assert b'TEMPLATE """' + files["template"] + b'"""' in files["Modelfile"]
+    assert json.loads(files["params"]) == {"stop": ["<|endoftext|>"], "repeat_penalty": 1}
+
+
+def test_thinking_stays_off_if_that_was_the_templates_default(tmp_path):
+    model = write_tuned(tmp_path, TUNING)
+    template = TEMPLATE + "{% if not enable_thinking %}<think></think>{% endif %}"
+    (tmp_path / "tokenizer/chat_template.jinja").write_text(template)
+    said = invoke("export", model, tmp_path / "out", "--format", "ollama")
+    assert "removes. Ollama 0.30 and later do not have this limit." in said
+    exported = jinja2.Template(GgufModel(f"{tmp_path}/out/model.gguf").metadata["tokenizer.chat_template"])
+    prompt = exported.render(messages=[{"role": "user", "content": "Hi"}], enable_thinking=True)
+    assert prompt == "system: Private prompt.\nuser: Hi\nassistant:<think></think>"

@@ -7,7 +7,7 @@ import tempfile
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict, dataclass, replace
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
@@ -22,6 +22,7 @@ from tokenmill.html.units import rough_duration
 from tokenmill.inputs.weights_origin import find_origin, refuse_adapter
 from tokenmill.listing.options import split_options
 from tokenmill.models.gguf.file import parts_of
+from tokenmill.models.tuning import Tuning
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.jobs.job import Piece
@@ -34,7 +35,7 @@ if TYPE_CHECKING:  # --help works without the extras, so functions import what n
 
 __all__ = ["export"]
 
-_EXPORTED = r".+\.(safetensors|gguf|json|jinja|model)|README\.md|Modelfile"
+_EXPORTED = r".+\.(safetensors|gguf|json|jinja|model)|README\.md|Modelfile|(LICEN[CS]E|NOTICE|USE_POLICY).*"
 """Pattern of the files of an export; a user may have put others into the folder meanwhile."""
 _FORMATS = ("folder", "adapter", "gguf", "ollama")
 _OTHER_FORMAT_NAMES = {
@@ -45,8 +46,12 @@ _OTHER_FORMAT_NAMES = {
     "lora": "adapter",
 }
 _PUBLISHED_PROMPT = (
-    "warning: The Modelfile has the training's system prompt or texts among its template options, so anyone "
-    "who can read the repository can read them. To upload the model without them: --format gguf"
+    "warning: The export has the training's system prompt or texts among its template options, so anyone "
+    "who can read the repository can read them. To upload the model without them: --no-trained-prompt"
+)
+_WITHHELD_PROMPT = (
+    "warning: The training's system prompt and template options are left out of a public upload, and the "
+    "model may answer worse without them. To publish them too: --trained-prompt"
 )
 _Writer = Callable[[str, str], "ExportedModel"]
 """Exports into a folder, given that and the name for a GGUF file."""
@@ -57,7 +62,29 @@ class _Permissions:
     public: Annotated[bool, typer.Option("--public", help="Let everyone read the repository on the Hub.")] = (
         False
     )
+    trained_prompt: Annotated[
+        bool | None,
+        typer.Option(
+            "--trained-prompt/--no-trained-prompt",
+            help="Make the training's system prompt and template options the defaults of the chat template. "
+            "This is on, unless --public would publish their texts in another format than ollama.",
+        ),
+    ] = None
     allow_modules: AllowModulesOption = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Request:
+    """The arguments of the command that decide the content of an export."""
+
+    model: str
+    source: str
+    """The folder or the file that ``model`` names."""
+    kind: str
+    dtype: str
+    tokenizer: str
+    is_upload: bool
+    permissions: _Permissions
 
 
 _NO_PERMISSIONS = _Permissions()
@@ -115,7 +142,16 @@ def export(
     source = _source(model, port)
     if not output.json:  # its value names the source
         print_origin(find_origin(model, source, port), output)
-    write = _choose_writer(source, model, kind, dtype, tokenizer, output, is_upload=storage.is_hub(url))
+    request = _Request(
+        model=model,
+        source=source,
+        kind=kind,
+        dtype=dtype,
+        tokenizer=tokenizer,
+        is_upload=storage.is_hub(url),
+        permissions=permissions,
+    )
+    write = _choose_writer(request, output)
     with _interrupted_by_sigterm():
         if storage.is_hub(url):
             done, num_bytes = _upload(write, url, public=permissions.public)
@@ -140,7 +176,7 @@ def _advise(done: "ExportedModel", kind: str, model: str, folder: str) -> list[s
         lines.append(f"next: ollama create NAME -f {shlex.quote(storage.join(folder, 'Modelfile'))}")
     elif kind == "gguf":
         lines.append(
-            "For Ollama, which does not read this file's chat template, export with --format ollama."
+            "For Ollama, which may not follow this file's chat template, export with --format ollama."
         )
     return lines
 
@@ -150,7 +186,7 @@ def _is_at_risk(done: "ExportedModel") -> bool:
 
 
 def _list_notes(done: "ExportedModel") -> list[str]:
-    return list(filter(None, [done.kept_answers, "" if _is_at_risk(done) else done.note]))
+    return list(filter(None, [done.prompt_note, done.kept_answers, "" if _is_at_risk(done) else done.note]))
 
 
 def _list_warnings(done: "ExportedModel") -> list[str]:
@@ -158,23 +194,35 @@ def _list_warnings(done: "ExportedModel") -> list[str]:
     return [f"warning: {text}" for text in texts]
 
 
-def _choose_writer(
-    source: str, model: str, kind: str, dtype: str, tokenizer: str, output: Output, *, is_upload: bool
-) -> _Writer:
+def _choose_writer(request: _Request, output: Output) -> _Writer:
     """Return the function that exports; the options are checked now, before anything is created."""
     from tokenmill.models.gguf.k_quants import K_QUANTS, find_quantizer
     from tokenmill.training.checkpointing.exportable import check_format
     from tokenmill.training.checkpointing.pretrained import ModelExportConfig
 
-    if kind == "adapter":
-        return lambda folder, _: _copy_adapter(source, model, folder, dtype, tokenizer, is_upload=is_upload)
-    values = {"format": kind, "dtype": dtype, "gguf_card": is_upload, "prompt_defaults": "template"}
+    if request.kind == "adapter":
+        return lambda folder, _: _copy_adapter(request, folder)
+    values = {"format": request.kind, "dtype": request.dtype, "gguf_card": request.is_upload}
     options = config.build(ModelExportConfig, values, "tokenmill export")
     check_format(options, "--")
-    if dtype in K_QUANTS:
-        find_quantizer(dtype, "--")
+    if request.dtype in K_QUANTS:
+        find_quantizer(request.dtype, "--")
     meter = None if output.quiet or output.json else ProgressMeter(_print_progress)
-    return lambda folder, name: _convert(options, source, model, folder, name, tokenizer, meter)
+    return lambda folder, name: _convert(options, request, folder, name, meter)
+
+
+def _decide_on_prompt(request: _Request, tuning: Tuning) -> Literal["template", "none"]:
+    """Return where the training's prompt goes, and warn before an upload, which can still be stopped."""
+    wish = request.permissions.trained_prompt
+    if wish is False:
+        return "none"
+    values = [tuning.system_prompt, *(tuning.chat_template_kwargs or {}).values()]
+    if not request.is_upload or not any(each and not isinstance(each, int | float) for each in values):
+        return "template"
+    # Scripts may rely on earlier releases, which published these texts only in a Modelfile.
+    is_withheld = wish is None and request.permissions.public and request.kind != "ollama"
+    typer.echo(_WITHHELD_PROMPT if is_withheld else _PUBLISHED_PROMPT, err=True)
+    return "none" if is_withheld else "template"
 
 
 @contextlib.contextmanager
@@ -289,13 +337,7 @@ def _source(model: str, port: str) -> str:
 
 
 def _convert(
-    options: "ModelExportConfig",
-    source: str,
-    model: str,
-    folder: str,
-    gguf_name: str,
-    tokenizer: str,
-    meter: ProgressMeter | None,
+    options: "ModelExportConfig", request: _Request, folder: str, gguf_name: str, meter: ProgressMeter | None
 ) -> "ExportedModel":
     """Export a checkpoint; an external model is read in place, through a temporary index."""
     from tokenmill import checkpoint
@@ -307,15 +349,15 @@ def _convert(
     from tokenmill.training.checkpointing.importing import import_model
     from tokenmill.training.checkpointing.model_card import read_tuning
 
+    source, model, tokenizer = request.source, request.model, request.tokenizer
     names = [] if source.endswith(".gguf") else storage.list_names(source)
     if checkpoint.INDEX_NAME in names:
         own = tokenizer_of(source, model, tokenizer)
         opened = checkpoint.open_folder(source)
         tuning = read_tuning(opened.state.extra)
-        texts = [tuning.get("system_prompt"), *(tuning.get("chat_template_kwargs") or {}).values()]
-        has_text = any(each and not isinstance(each, bool | int | float) for each in texts)
-        if options.format == "ollama" and options.gguf_card and has_text:
-            typer.echo(_PUBLISHED_PROMPT, err=True)  # before the upload, which can still be stopped
+        options = replace(
+            options, prompt_defaults=_decide_on_prompt(request, Tuning.from_extra(opened.state.extra))
+        )
         done = export_model(options, opened, own, folder, gguf_name=gguf_name, meter=meter)
         if done.dtype not in PACKED + K_QUANTS:
             return done
@@ -339,22 +381,35 @@ def _convert(
                 expected=TOKENIZER_NAME,
                 fix="name it: --tokenizer FILE",
             )
+        options = replace(
+            options, prompt_defaults=_decide_on_prompt(request, Tuning.from_extra(opened.state.extra))
+        )
         return export_model(options, opened, found, folder, gguf_name=gguf_name, meter=meter)
 
 
-def _copy_adapter(
-    source: str, model: str, folder: str, dtype: str, tokenizer: str, *, is_upload: bool
-) -> "ExportedModel":
+def _copy_adapter(request: _Request, folder: str) -> "ExportedModel":
     """Copy an adapter, with a model card and the tokenizer and chat template that it was trained with."""
     from tokenmill.alignment.adapter_export import add_descriptions, collect_adapter
     from tokenmill.inference.loading import tokenizer_of
-    from tokenmill.training.checkpointing.pretrained import ExportedModel, files_of
+    from tokenmill.training.checkpointing import exported_prompt, processor
+    from tokenmill.training.checkpointing.pretrained import ExportedModel
 
-    if dtype != "auto":
-        raise ConfigError("an adapter keeps its dtype", where="--dtype", got=dtype, fix="leave --dtype out")
-    files, tuning = collect_adapter(source, model)
-    files = files_of(tokenizer_of(source, model, tokenizer)) | files
-    files = add_descriptions(files, tuning, source, is_upload=is_upload)
+    if request.dtype != "auto":
+        raise ConfigError(
+            "an adapter keeps its dtype", where="--dtype", got=request.dtype, fix="leave --dtype out"
+        )
+    files, tuning = collect_adapter(request.source, request.model)
+    tokenizer = tokenizer_of(request.source, request.model, request.tokenizer)
+    if _decide_on_prompt(request, tuning) == "none":
+        tuning = exported_prompt.without_prompt(tuning)
+        prompt = exported_prompt.ExportedPrompt()
+    else:
+        prompt = exported_prompt.choose_prompt(tokenizer, tuning, is_tuned=True)
+    files = exported_prompt.build_tokenizer_files(tokenizer, prompt.defaults) | files
+    if processor.is_multimodal(tokenizer):  # the adapter fits the published model with its encoders
+        files |= processor.build_processor_files(tokenizer, prompt.defaults)
+    files = add_descriptions(files, tuning, request.source, is_upload=request.is_upload)
     for name, data in files.items():
         storage.write_atomic(storage.join(folder, name), data)
-    return ExportedModel(names=tuple(files), dtype="as trained")
+    note = exported_prompt.describe_defaults(tokenizer, prompt.defaults)
+    return ExportedModel(names=tuple(files), dtype="as trained", warnings=prompt.warnings, prompt_note=note)

@@ -52,6 +52,11 @@ def choose_prompt(tokenizer: Tokenizer | None, tuning: Tuning, *, is_tuned: bool
     return ExportedPrompt(defaults=defaults, warnings=tuple(warnings))
 
 
+def without_prompt(tuning: Tuning) -> Tuning:
+    """Return the record for an export that must not show the training's system prompt and options."""
+    return replace(tuning, system_prompt=None, chat_template_kwargs=None)
+
+
 def _thinks_only_on_request(tokenizer: Tokenizer, defaults: PromptDefaults) -> bool:
     if THINKING in defaults.options or THINKING not in tokenizer.special.chat_template:
         return False

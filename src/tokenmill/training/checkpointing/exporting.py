@@ -46,6 +46,7 @@ from tokenmill.training.checkpointing.exported_prompt import (
     build_tokenizer_files,
     choose_prompt,
     describe_defaults,
+    without_prompt,
 )
 from tokenmill.training.checkpointing.gguf_export import GgufExport
 from tokenmill.training.checkpointing.masters import exact_name
@@ -129,14 +130,11 @@ def export_model(
         config, sizes, seq_len=seq_len, gptq_bits=opened.state.extra.get("gptq", {}).get("bits", 0)
     )
     dtype = _exact_dtype(opened, sizes) if config.dtype == "auto" else config.dtype
-    prompt = ExportedPrompt()
-    if config.prompt_defaults == "template" or (config.prompt_defaults, config.format) == (
-        "modelfile",
-        "ollama",
-    ):
-        prompt = choose_prompt(tokenizer, Tuning.from_extra(opened.state.extra), is_tuned=_is_tuned(opened))
+    prompt = _choose_prompt(config, opened, tokenizer)
     if config.format != "folder":
-        gguf = GgufExport(opened, tokenizer, storage.join(folder, gguf_name), seq_len)
+        gguf = GgufExport(
+            opened, tokenizer, storage.join(folder, gguf_name), seq_len, _tuning_for_card(config, opened)
+        )
         done = _export_gguf(config, gguf, read, dtype, prompt.defaults)
     else:
         names = []
@@ -161,6 +159,20 @@ _FLOAT32_NOTE = (
 )
 
 
+def _choose_prompt(
+    config: ModelExportConfig, opened: Checkpoint, tokenizer: Tokenizer | None
+) -> ExportedPrompt:
+    is_in_modelfile = config.prompt_defaults == "modelfile" and config.format == "ollama"
+    if config.prompt_defaults != "template" and not is_in_modelfile:
+        return ExportedPrompt()
+    return choose_prompt(tokenizer, Tuning.from_extra(opened.state.extra), is_tuned=_is_tuned(opened))
+
+
+def _tuning_for_card(config: ModelExportConfig, opened: Checkpoint) -> Tuning:
+    tuning = Tuning.from_extra(opened.state.extra)
+    return tuning if config.prompt_defaults == "template" else without_prompt(tuning)
+
+
 def _build_folder(
     config: ModelExportConfig,
     opened: Checkpoint,
@@ -175,7 +187,7 @@ def _build_folder(
     packing = _packing(dtype, opened, sizes)
     kind = torch.bfloat16 if packing else getattr(torch, dtype)
     files = hf_files(sizes, read, seq_len=seq_len, dtype=kind, file_bytes=config.file_bytes, packing=packing)
-    beside = build_tokenizer_files(tokenizer, defaults) | {CARD_NAME: _card(opened, tokenizer)}
+    beside = build_tokenizer_files(tokenizer, defaults) | {CARD_NAME: _card(config, opened, tokenizer)}
     if tokenizer is not None and keeps_encoders(sizes):
         beside |= build_processor_files(tokenizer, defaults)
     for name, data in itertools.chain(beside.items(), files):
@@ -305,11 +317,11 @@ def _with_ids(config: bytes, tokenizer: Tokenizer | None) -> bytes:
     return (json.dumps({**json.loads(config), **ids}, indent=2) + "\n").encode()
 
 
-def _card(opened: Checkpoint, tokenizer: Tokenizer | None) -> bytes:
+def _card(config: ModelExportConfig, opened: Checkpoint, tokenizer: Tokenizer | None) -> bytes:
     """Model card of a folder."""
     summary = describe_size(opened.state, opened.state.context_len or _UNKNOWN_SEQ_LEN)
     if is_multimodal(tokenizer) and not keeps_encoders(TransformerConfig(**opened.state.model)):
         summary += " It reads only text: the image or audio encoders of its base model are left out."
     usage = describe_use(is_chat=tokenizer is not None and bool(tokenizer.special.chat_template))
     metadata = {"library_name": "transformers", "pipeline_tag": "text-generation"}
-    return build_card(summary, usage, metadata, Tuning.from_extra(opened.state.extra))
+    return build_card(summary, usage, metadata, _tuning_for_card(config, opened))

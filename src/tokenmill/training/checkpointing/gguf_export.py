@@ -29,7 +29,7 @@ from tokenmill.tokens.chat.modelfile import (
 from tokenmill.tokens.chat.prelude import add_prelude
 from tokenmill.tokens.gguf_vocabulary import vocabulary
 from tokenmill.tokens.tokenizer import Tokenizer
-from tokenmill.training.checkpointing.model_card import build_card, describe_size, read_tuning
+from tokenmill.training.checkpointing.model_card import build_card, describe_size
 
 __all__: list[str] = []
 
@@ -45,7 +45,9 @@ def _for_llama_cpp(template: str) -> str:
 class GgufExport:
     """The export of a checkpoint to the GGUF file ``url``; raises InputError without a tokenizer."""
 
-    def __init__(self, opened: Checkpoint, tokenizer: Tokenizer | None, url: str, seq_len: int) -> None:
+    def __init__(
+        self, opened: Checkpoint, tokenizer: Tokenizer | None, url: str, seq_len: int, tuning: Tuning
+    ) -> None:
         if tokenizer is None:
             raise InputError(
                 "a GGUF file needs the tokenizer", where="inputs.tokenizer", expected="tokenizer.json"
@@ -53,7 +55,7 @@ class GgufExport:
         self.folder, _, self.name = url.rpartition("/")
         self._url = url
         self._state = opened.state
-        self._tuning = read_tuning(opened.state.extra)
+        self._tuning = tuning
         self._tokenizer = tokenizer
         self._seq_len = seq_len
 
@@ -118,12 +120,13 @@ class GgufExport:
         if is_ollama:
             commands = f"ollama create my-model -f {MODELFILE_NAME}\nollama run my-model"
         metadata = {"pipeline_tag": "text-generation", "tags": ["gguf"]}
-        return build_card(summary, f"```sh\n{commands}\n```", metadata, Tuning.from_extra(self._state.extra))
+        return build_card(summary, f"```sh\n{commands}\n```", metadata, self._tuning)
 
     def _choose_title(self) -> str:
         """Return the file's own name if the user has chosen one, else a name after the base model."""
         stem = self.name.removesuffix(".gguf")
-        base = PurePath((self._tuning.get("base") or {}).get("name") or "").name
+        base = PurePath(self._tuning.base_name).name
         if stem != "model" or not base:
             return stem
-        return f"{base} {self._tuning.get('method') or ''}".strip()
+        stages = self._tuning.stages
+        return f"{base} {stages[-1].method}".strip() if stages else base

@@ -29,7 +29,6 @@ from tokenmill.telemetry import ProgressMeter
 from tokenmill.tokens.files import load_gguf_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.checkpointing.compact import (
-    find_output_revision,
     share_shards,
     stores_compactly,
     write_compact_shard,
@@ -42,6 +41,7 @@ from tokenmill.training.checkpointing.processor import keeps_encoders, pack_smal
 
 __all__: list[str] = []
 
+_PROCESSOR_REVISION = 7
 _External = HfModel | GgufModel
 
 
@@ -56,7 +56,7 @@ def import_input(config: ModelImportConfig, task: Task) -> None:
     written = importer.write(folder, tokenizer, task.progress_meter())
     _adopt(task, written)
     share_shards(task, written)
-    if _is_multimodal(model) and tokenizer is not None and find_output_revision(task) > 6:
+    if _is_multimodal(model) and tokenizer is not None and find_output_revision(task) >= _PROCESSOR_REVISION:
         tokenizer = pack_small_files(tokenizer, model.folder_url)
     for name, data in files_of(tokenizer).items():
         with task.output(f"tokenizer/{name}") as file:

@@ -1,0 +1,115 @@
+"""What an export hands on through imports and trainings: the prompt, and a multimodal model's processor."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+import transformers
+from lib.alignment_jobs import write_rows
+from lib.chat_checkpoints import tokenmill, write_model
+from PIL import Image
+
+from tokenmill.recipes.draft import RecipeDraft
+from tokenmill.recipes.editions import write_new_defaults
+
+TEMPLATE = (
+    "{% for m in messages %}[{{ m.role }}]{% if m.content is string %}{{ m.content }}{% else %}"
+    "{% for part in m.content %}{{ part.text or '<|head|>' }}{% endfor %}{% endif %}<|im_end|>{% endfor %}"
+    "{% if add_generation_prompt %}[assistant]{% endif %}"
+)
+USER = {"role": "user", "content": "Hi"}
+
+
+@pytest.fixture(autouse=True)
+def exported(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write_model(tmp_path, TEMPLATE, "First", {})
+    tokenmill("export", "checkpoint", "first")
+
+
+def tune(model, system):
+    start = [{"role": "system", "content": system}] if system else []
+    write_rows(Path("rows.jsonl"), [{"messages": [*start, USER, {"role": "assistant", "content": "Yes"}]}])
+    settings = [f"inputs.model={model}", "inputs.conversations=rows.jsonl"]
+    settings += ["jobs.sft.config+={num_steps: 1, seq_len: 64, lora: {rank: 2}}"]
+    words = ["sft", "--run-dir", "run", "--executor", "local", *(f"--set={each}" for each in settings)]
+    planned = tokenmill("plan", *words)
+    tokenmill("run", *words)
+    return " ".join(planned.split())
+
+
+def prompt_in(folder):
+    return transformers.AutoTokenizer.from_pretrained(folder).apply_chat_template([USER], tokenize=False)
+
+
+def publish_gemma():
+    names = {"boi_token": "<|head|>", "eoi_token": "<|body|>", "image_token": "<|im_start|>"}
+    tokenizer = transformers.AutoTokenizer.from_pretrained("tokenizer", extra_special_tokens=names)
+    images = transformers.Gemma3ImageProcessorPil(size={"height": 8, "width": 8})
+    processor = transformers.Gemma3Processor(images, tokenizer, chat_template=TEMPLATE, image_seq_length=4)
+    processor.save_pretrained("gemma")
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+    config = transformers.Gemma3Config(
+        text_config=sizes | {"vocab_size": len(tokenizer), "num_key_value_heads": 1, "head_dim": 8},
+        vision_config=sizes | {"image_size": 8, "patch_size": 4},
+        mm_tokens_per_image=4,
+        image_token_index=tokenizer.image_token_id,
+    )
+    transformers.Gemma3ForConditionalGeneration(config).save_pretrained("gemma")
+    Path("gemma/LICENSE").write_bytes(b"\xa9 Authors")
+    Path("gemma/notes.json").write_text("{}")
+
+
+def encode_image(folder):
+    processor = transformers.AutoProcessor.from_pretrained(folder)
+    chat = [{"role": "user", "content": [{"type": "image", "image": Image.new("RGB", (9, 9))}]}]
+    inputs = processor.apply_chat_template(chat, tokenize=True, return_dict=True, return_tensors="pt")
+    assert processor.decode(inputs["input_ids"][0]).startswith("[system]Second<|im_end|>[user]")
+    return inputs
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize(("model", "system"), [("first", "Second"), ("first.gguf", "")])
+def test_the_next_training_replaces_the_defaults(model, system):
+    tokenmill("export", "first", "first.gguf")
+    tokenmill("run", "export", "--model", model, "--run-dir", "job", "--executor", "local")
+    assert prompt_in("job/latest/export/model") == "[system]First<|im_end|>[user]Hi<|im_end|>"
+    tune(model, system)
+    for kind in ("folder", "adapter"):
+        tokenmill("export", "run", kind, "--format", kind)
+        assert prompt_in(kind) == ("[system]Second<|im_end|>" if system else "") + "[user]Hi<|im_end|>"
+        assert "First" not in Path(kind, "tokenizer_config.json").read_text()
+
+
+@pytest.mark.parametrize(("edition", "config"), [(5, None), (6, {"prompt_defaults": "template"})])
+def test_an_export_of_an_earlier_edition_keeps_its_config(edition, config):
+    jobs = {"out": {"entry": "tokenmill.training.checkpointing.pretrained.run_export"}}
+    draft = write_new_defaults(RecipeDraft(jobs=jobs, inputs={}, place="recipe", edition=edition))
+    assert draft.jobs["out"].get("config") == config
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("has_old_template", [False, True])
+def test_a_vision_language_model_comes_back_with_its_processor(has_old_template):
+    publish_gemma()
+    if has_old_template:
+        Path("gemma/chat_template.json").write_text(json.dumps({"chat_template": TEMPLATE + "."}))
+    tune("gemma#implementation=transformers", "Second")
+    shutil.rmtree("gemma")
+    assert ("keeps its own chat template" in tokenmill("export", "run", "out")) == has_old_template
+    model = transformers.AutoModelForImageTextToText.from_pretrained("out")
+    assert model(**encode_image("out")).logits.isfinite().all()
+    assert Path("out/LICENSE").read_bytes() == b"\xa9 Authors"
+    assert not Path("out/notes.json").exists()
+
+
+@pytest.mark.not_quick
+def test_the_loss_of_an_encoder_is_announced():
+    publish_gemma()
+    assert "will lack the image or audio encoders" in tune("gemma", "Second")
+    assert "warning: The export is a text model" in tokenmill("export", "run", "out")
+    assert "It reads only text" in Path("out/README.md").read_text()
+    assert not list(Path("out").glob("*processor*"))
+    tokenmill("export", "run", "adapter", "--format", "adapter")
+    encode_image("adapter")
