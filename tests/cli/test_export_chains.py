@@ -32,7 +32,7 @@ def tune(model, system):
     start = [{"role": "system", "content": system}] if system else []
     write_rows(Path("rows.jsonl"), [{"messages": [*start, USER, {"role": "assistant", "content": "Yes"}]}])
     settings = [f"inputs.model={model}", "inputs.conversations=rows.jsonl"]
-    settings += ["jobs.sft.config+={num_steps: 1, seq_len: 64, lora: {rank: 2}}"]
+    settings += ["jobs.sft.config+={num_steps: 1, lora: {rank: 2}}"]
     words = ["sft", "--run-dir", "run", "--executor", "local", *(f"--set={each}" for each in settings)]
     planned = tokenmill("plan", *words)
     tokenmill("run", *words)

@@ -271,12 +271,13 @@ def test_an_upload_has_the_files_that_ollama_reads_from_the_hub(tuned, writable)
     assert json.loads(files["params"]) == {"stop": ["<|endoftext|>"], "repeat_penalty": 1}
 
 
-def test_thinking_stays_off_if_that_was_the_templates_default(tmp_path):
+def test_the_templates_own_defaults_hold_against_those_of_llama_cpp(tmp_path):
     model = write_tuned(tmp_path, TUNING)
-    template = TEMPLATE + "{% if not enable_thinking %}<think></think>{% endif %}"
+    template = TEMPLATE + "{% if not enable_thinking %}<think></think>{% endif %}{{ date_string or 'May' }}"
     (tmp_path / "tokenizer/chat_template.jinja").write_text(template)
     said = invoke("export", model, tmp_path / "out", "--format", "ollama")
     assert "removes. Ollama 0.30 and later do not have this limit." in said
     exported = jinja2.Template(GgufModel(f"{tmp_path}/out/model.gguf").metadata["tokenizer.chat_template"])
-    prompt = exported.render(messages=[{"role": "user", "content": "Hi"}], enable_thinking=True)
-    assert prompt == "system: Private prompt.\nuser: Hi\nassistant:<think></think>"
+    server = {"enable_thinking": True, "date_string": "today", "strftime_now": lambda _: "today"}
+    prompt = exported.render(messages=[{"role": "user", "content": "Hi"}], **server)
+    assert prompt == "system: Private prompt.\nuser: Hi\nassistant:<think></think>May"

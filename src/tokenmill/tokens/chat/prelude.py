@@ -7,7 +7,8 @@ So tokenmill renders only the original template, and the next export has one pre
 
 llama.cpp and Ollama pass ``enable_thinking=true`` if the client says nothing (``common/chat.cpp``,
 ``server/routes.go``), so there that value is no sign of a client's wish. It overrides a default of false only
-beside ``documents``, which transformers always defines, or beside a client's ``reasoning_effort``.
+beside ``documents``, which transformers always defines, or beside a client's ``reasoning_effort``. Likewise
+llama.cpp passes today's ``date_string``, so there only another date is a client's.
 """
 
 import ast
@@ -20,6 +21,7 @@ from tokenmill.tokens.chat.defaults import PromptDefaults
 __all__: list[str] = []
 
 THINKING = "enable_thinking"
+DATE = "date_string"
 _BEGIN = "{#- tokenmill: defaults of the fine-tuning -#}\n"
 _END = "{#- tokenmill: end of the defaults "
 _SET_SYSTEM = (
@@ -28,8 +30,11 @@ _SET_SYSTEM = (
     "}] + (messages | list) %}{%- endif %}",
 )
 """The texts around the system prompt."""
-_SET_OPTION = r"\{%- if (\w+) is not defined[^%]*%\}\{%- set \1 = (.*) %\}\{%- endif %\}"
-_IS_SET_BY_SERVER = "(documents is not defined and reasoning_effort is not defined)"
+_SET_OPTION = r"\{%- if (\w+) is not defined[^{]*%\}\{%- set \1 = (.*) %\}\{%- endif %\}"
+_IS_SERVERS_DATE = (
+    '(documents is not defined and strftime_now is defined and date_string == strftime_now("%d %b %Y"))'
+)
+_IS_SERVERS_THINKING = "(documents is not defined and reasoning_effort is not defined)"
 _ESCAPES = str.maketrans({"\\": "\\\\", '"': '\\"', "\n": "\\n", "\r": "\\r", "\t": "\\t"})
 """llama.cpp's Jinja has no escapes by number, so all other characters stand as they are."""
 
@@ -50,7 +55,9 @@ def add_prelude(template: str, defaults: PromptDefaults) -> str:
             continue
         condition = f"{name} is not defined"
         if name == THINKING and not value:
-            condition += f" or {_IS_SET_BY_SERVER}"
+            condition += f" or {_IS_SERVERS_THINKING}"
+        elif name == DATE:
+            condition += f" or {_IS_SERVERS_DATE}"
         lines.append(f"{{%- if {condition} %}}{{%- set {name} = {_write_literal(value)} %}}{{%- endif %}}")
     if not template or not lines:
         return template

@@ -1,12 +1,14 @@
 """The prompt defaults that an export hands to other programs, and the tokenizer's files with them."""
 
 import json
+import re
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 from tokenmill.models.tuning import Tuning
 from tokenmill.tokens.chat.defaults import PromptDefaults
 from tokenmill.tokens.chat.modelfile import render_turns
-from tokenmill.tokens.chat.prelude import THINKING, add_prelude, split_prelude
+from tokenmill.tokens.chat.prelude import DATE, THINKING, add_prelude, split_prelude
 from tokenmill.tokens.special import CONFIG_NAME, MULTIMODAL_NAME, dump_config
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.checkpointing.pretrained_config import files_of
@@ -43,8 +45,10 @@ def choose_prompt(tokenizer: Tokenizer | None, tuning: Tuning, *, is_tuned: bool
     warnings = [_UNKNOWN_SYSTEM] if tuning.system_prompt is None else []
     if tuning.chat_template_kwargs is None:
         warnings.append(_UNKNOWN_OPTIONS)
-    elif _thinks_only_on_request(tokenizer, defaults):  # llama.cpp and Ollama would request it
-        defaults = replace(defaults, options={**defaults.options, THINKING: False})
+    else:
+        defaults = replace(
+            defaults, options={**_find_implied_options(tokenizer, defaults), **defaults.options}
+        )
     if any(
         each.special and each.content in defaults.system_prompt for each in tokenizer.added_tokens().values()
     ):
@@ -57,14 +61,22 @@ def without_prompt(tuning: Tuning) -> Tuning:
     return replace(tuning, system_prompt=None, chat_template_kwargs=None)
 
 
-def _thinks_only_on_request(tokenizer: Tokenizer, defaults: PromptDefaults) -> bool:
-    if THINKING in defaults.options or THINKING not in tokenizer.special.chat_template:
-        return False
-    unset, off, on = (
-        render_turns(tokenizer, {**defaults.options, **more}, ["Hello."], defaults.system_prompt)
-        for more in ({}, {THINKING: False}, {THINKING: True})
-    )
-    return unset == off != on
+def _find_implied_options(tokenizer: Tokenizer, defaults: PromptDefaults) -> dict[str, Any]:
+    """Return the template's own defaults for those options that llama.cpp and Ollama would set otherwise."""
+
+    def render(more: dict[str, Any]) -> str:
+        return render_turns(tokenizer, {**defaults.options, **more}, ["Hello."], defaults.system_prompt)
+
+    template = tokenizer.special.chat_template
+    implied: dict[str, Any] = {}
+    if THINKING in template and render({}) == render({THINKING: False}) != render({THINKING: True}):
+        implied[THINKING] = False
+    if DATE in template and "strftime_now" not in template:  # a fixed date, as in Llama 3.1
+        around = render({DATE: "MarkerDateText"}).split("MarkerDateText")
+        match = re.fullmatch("(.*)".join(map(re.escape, around)), render({}))
+        if match and match.groups():
+            implied[DATE] = match[1]
+    return implied
 
 
 def describe_defaults(tokenizer: Tokenizer | None, defaults: PromptDefaults) -> str:
