@@ -23,6 +23,7 @@ from tokenmill.cli import app
 from tokenmill.inference.loading import tokenizer_of
 from tokenmill.inference.quantization.kept_answers import describe_kept_answers
 from tokenmill.models.gguf.reader import GgufModel
+from tokenmill.models.tuning import Tuning
 from tokenmill.tokens.prompts import prompt_ids
 from tokenmill.training.checkpointing.importing import write_checkpoint
 from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
@@ -170,8 +171,8 @@ def test_the_answers_of_a_quantized_file_are_counted(tuned, tmp_path):
     kept = sampled | {"prompt_ids": ids}
     undone = kept | {"expected": "x", "before": cut, "after": "x"}
     path = f"{tmp_path}/a.gguf"
-    assert describe_kept_answers(path, TUNING | {"examples": [kept]}).are_all_kept
-    said, are_all_kept = describe_kept_answers(path, TUNING | {"examples": [kept, kept, undone, sampled]})
+    assert describe_kept_answers(path, Tuning(examples=(kept,))).are_all_kept
+    said, are_all_kept = describe_kept_answers(path, Tuning(examples=(kept, kept, undone, sampled)))
     assert not are_all_kept
     assert "answers 2 word for word as the fine-tuned model did, 1 as before the fine-tuning, and 0" in said
     assert "2 of the expected answers, the fine-tuned model 3." in said

@@ -23,6 +23,7 @@ from tokenmill.cli import app
 from tokenmill.commit import find_commit
 from tokenmill.executors import attempt
 from tokenmill.executors.control import trust
+from tokenmill.inference.resolving import resolve_model
 from tokenmill.operations.repeating import list_changed_modules
 from tokenmill.recipes import repetition
 from tokenmill.run_folder.jobs.job import Job
@@ -333,7 +334,8 @@ def test_a_lengthened_training_is_named_and_its_repetition_finds_the_tokenizer(c
     )
     assert change in caplog.text
     mill("export copy-repeat exported")
-    assert evaluation_run._locate("copy-repeat", "", is_dry_run=True)[1].endswith("/copy:tokenizer.tokenizer")
+    _, tokenizer = evaluation_run._name_inputs(resolve_model("copy-repeat"), "")
+    assert tokenizer.endswith("/copy:tokenizer.tokenizer")
     for path in Path("copy").glob("jobs/train-*/starts.json"):
         path.write_text("{")
     assert "changed training" not in mill("record copy").stdout

@@ -7,11 +7,11 @@ import pytest
 from trainings_by_hand import make_training
 
 from tokenmill import storage
-from tokenmill.api.evaluation_run import _locate
 from tokenmill.backends.slurm.commands.queue_view import QueueView
 from tokenmill.errors import InputError
 from tokenmill.executors.waiting.submissions import QueuedJob
 from tokenmill.inference.loading import folder_of
+from tokenmill.inference.resolving import resolve_model
 
 
 @pytest.mark.parametrize(
@@ -19,7 +19,7 @@ from tokenmill.inference.loading import folder_of
     [
         (lambda run: folder_of(run, "checkpoint"), True),
         (lambda run: folder_of(f"{run}:train.checkpoint", "checkpoint"), True),
-        (lambda run: _locate(run, "", is_dry_run=True), False),
+        (lambda run: resolve_model(run, must_stay=True), False),
     ],
 )
 def test_the_newest_complete_checkpoint_is_named(find, takes_it, tmp_path):
@@ -76,4 +76,4 @@ def test_a_detached_training_needs_no_resume_while_it_is_in_the_queue(state, com
     ledgers.launch(folder, "aa", "slurm")
     ledgers.write(folder, "progress/step-000100/index.json")
     with pytest.raises(InputError, match=f"or tokenmill {command} "):
-        _locate(str(tmp_path), "", is_dry_run=True)
+        resolve_model(str(tmp_path), must_stay=True)

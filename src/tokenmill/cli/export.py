@@ -19,11 +19,8 @@ from tokenmill.cli.command import Output, command
 from tokenmill.cli.generate import ModelArgument
 from tokenmill.errors import ConfigError, IdentityError, InputError
 from tokenmill.html.units import rough_duration
-from tokenmill.inputs.weights_origin import find_origin, refuse_adapter
-from tokenmill.listing.options import split_options
 from tokenmill.models.gguf.file import parts_of
 from tokenmill.models.tuning import Tuning
-from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.reading import folders_of
@@ -31,6 +28,7 @@ from tokenmill.telemetry import ProgressMeter
 from tokenmill.tokens.special import TOKENIZER_NAME
 
 if TYPE_CHECKING:  # --help works without the extras, so functions import what needs one
+    from tokenmill.inference.resolving import ResolvedModel
     from tokenmill.training.checkpointing.pretrained import ExportedModel, ModelExportConfig
 
 __all__ = ["export"]
@@ -77,12 +75,9 @@ class _Permissions:
 class _Request:
     """The arguments of the command that decide the content of an export."""
 
-    model: str
-    source: str
-    """The folder or the file that ``model`` names."""
+    model: "ResolvedModel"
     kind: str
     dtype: str
-    tokenizer: str
     is_upload: bool
     permissions: _Permissions
 
@@ -139,15 +134,13 @@ def export(
     kind = _OTHER_FORMAT_NAMES.get(kind, kind) or ("gguf" if is_file else "folder")
     _check_target(url, kind, is_file=is_file, public=permissions.public)
     port = "adapter" if kind == "adapter" else "checkpoint"
-    source = _source(model, port)
+    source = _resolve_source(model, tokenizer, port)
     if not output.json:  # its value names the source
-        print_origin(find_origin(model, source, port), output)
+        print_origin(source.origin, output)
     request = _Request(
-        model=model,
-        source=source,
+        model=source,
         kind=kind,
         dtype=dtype,
-        tokenizer=tokenizer,
         is_upload=storage.is_hub(url),
         permissions=permissions,
     )
@@ -157,10 +150,10 @@ def export(
             done, num_bytes = _upload(write, url, public=permissions.public)
         else:
             done, num_bytes = _store(write, url, is_file=is_file)
-    lines = [f"{source} -> {folder}: {kind}, {done.dtype}, {num_bytes / 1e6:,.1f} MB"]
+    lines = [f"{source.url} -> {folder}: {kind}, {done.dtype}, {num_bytes / 1e6:,.1f} MB"]
     warnings = _list_warnings(done)
     lines += [*_list_notes(done), *warnings, *_advise(done, kind, model, folder)]
-    value = {"source": source, "url": url, "format": kind, "num_bytes": num_bytes, **asdict(done)}
+    value = {"source": source.url, "url": url, "format": kind, "num_bytes": num_bytes, **asdict(done)}
     output.show(value, lambda: print("\n".join(lines)), quiet=url)
     if output.quiet and warnings:
         typer.echo("\n".join(warnings), err=True)
@@ -305,22 +298,21 @@ def _overwrite_error(url: str, names: Iterable[str]) -> IdentityError:
     )
 
 
-def _source(model: str, port: str) -> str:
-    """Folder or file of a model. Of a run its last one, unless a later job's model would be passed over."""
-    from tokenmill.inference.loading import folder_of
+def _resolve_source(model: str, tokenizer: str, port: str) -> "ResolvedModel":
+    """Return a model or an adapter. Of a run its last one, unless a later job's would be passed over."""
+    from tokenmill.inference.resolving import resolve_model
 
-    url = folder_of(model, port)
-    if not storage.list_files(url):
+    source = resolve_model(model, tokenizer, port=port)
+    if not storage.list_files(source.url):
         raise InputError("no model here", where=model, got="nothing", fix="check the path")
-    if not is_run(storage.absolute(model)):
-        return url
-    jobs = folders_of(storage.absolute(model))
+    # Without a result it is no run, or the newest checkpoint of a training, which the caller warns of.
+    if source.run != source.place or not source.result:
+        return source
+    jobs = folders_of(storage.absolute(source.run))
     names = list(jobs)
-    own = next(name for name in names if url.startswith(f"{jobs[name].url}/"))
-    if jobs[own].manifest() is None:  # the newest checkpoint of a training, which the caller warns of
-        return url
+    own = source.job
     for name in names[names.index(own) + 1 :]:
-        manifest, named = jobs[name].manifest(), shlex.quote(f"{model}:{own}.{port}")
+        manifest, named = jobs[name].manifest(), shlex.quote(source.result)
         if manifest is None:
             raise InputError(
                 f"the job {name} of the run is not complete",
@@ -333,7 +325,7 @@ def _source(model: str, port: str) -> str:
                 where=model,
                 fix="--format adapter; or merge it first: tokenmill recipes merge-adapter",
             )
-    return url
+    return source
 
 
 def _convert(
@@ -341,43 +333,35 @@ def _convert(
 ) -> "ExportedModel":
     """Export a checkpoint; an external model is read in place, through a temporary index."""
     from tokenmill import checkpoint
-    from tokenmill.inference.loading import tokenizer_of
     from tokenmill.inference.quantization.kept_answers import describe_kept_answers
     from tokenmill.models.gguf.k_quants import K_QUANTS
     from tokenmill.models.gguf.writer import PACKED
     from tokenmill.training.checkpointing.exporting import export_model
     from tokenmill.training.checkpointing.importing import import_model
-    from tokenmill.training.checkpointing.model_card import read_tuning
 
-    source, model, tokenizer = request.source, request.model, request.tokenizer
-    names = [] if source.endswith(".gguf") else storage.list_names(source)
-    if checkpoint.INDEX_NAME in names:
-        own = tokenizer_of(source, model, tokenizer)
-        opened = checkpoint.open_folder(source)
-        tuning = read_tuning(opened.state.extra)
-        options = replace(
-            options, prompt_defaults=_decide_on_prompt(request, Tuning.from_extra(opened.state.extra))
-        )
+    source = request.model
+    if source.state is not None:
+        own = source.load_tokenizer()
+        opened = checkpoint.open_folder(source.url)
+        options = replace(options, prompt_defaults=_decide_on_prompt(request, source.tuning))
         done = export_model(options, opened, own, folder, gguf_name=gguf_name, meter=meter)
         if done.dtype not in PACKED + K_QUANTS:
             return done
-        kept = describe_kept_answers(storage.join(folder, gguf_name), tuning)
+        kept = describe_kept_answers(storage.join(folder, gguf_name), source.tuning)
         if kept.are_all_kept and done.loses_training:
             done = replace(done, note=f"{done.describe_rounding()} These answers have survived that.")
         return replace(done, kept_answers=kept.text, keeps_all_answers=kept.are_all_kept)
-    refuse_adapter(source, model)
-    urls = [storage.join(source, name) for name in names] or parts_of(source)
+    urls = list(source.files.values()) or parts_of(source.url)
     pieces = [
         Piece(url=url, name=url.rpartition("/")[2], file_index=0, start=0, end=0, num_bytes=0) for url in urls
     ]
     with tempfile.TemporaryDirectory(prefix="tokenmill-export-") as temporary:
-        given = tokenizer_of(source, model, tokenizer) if tokenizer else None
-        implementation = split_options(model)[1].implementation or "auto"
-        opened, found = import_model(pieces, temporary, given, implementation, is_temporary=True)
+        given = source.load_tokenizer() if source.tokenizer_url else None
+        opened, found = import_model(pieces, temporary, given, source.implementation, is_temporary=True)
         if found is None:
             raise InputError(
                 "a model without its tokenizer",
-                where=model,
+                where=source.place,
                 expected=TOKENIZER_NAME,
                 fix="name it: --tokenizer FILE",
             )
@@ -390,7 +374,6 @@ def _convert(
 def _copy_adapter(request: _Request, folder: str) -> "ExportedModel":
     """Copy an adapter, with a model card and the tokenizer and chat template that it was trained with."""
     from tokenmill.alignment.adapter_export import add_descriptions, collect_adapter
-    from tokenmill.inference.loading import tokenizer_of
     from tokenmill.training.checkpointing import exported_prompt, processor
     from tokenmill.training.checkpointing.pretrained import ExportedModel
 
@@ -398,8 +381,8 @@ def _copy_adapter(request: _Request, folder: str) -> "ExportedModel":
         raise ConfigError(
             "an adapter keeps its dtype", where="--dtype", got=request.dtype, fix="leave --dtype out"
         )
-    files, tuning = collect_adapter(request.source, request.model)
-    tokenizer = tokenizer_of(request.source, request.model, request.tokenizer)
+    files, tuning = collect_adapter(request.model.url, request.model.place)
+    tokenizer = request.model.load_tokenizer()
     if _decide_on_prompt(request, tuning) == "none":
         tuning = exported_prompt.without_prompt(tuning)
         prompt = exported_prompt.ExportedPrompt()
@@ -408,7 +391,7 @@ def _copy_adapter(request: _Request, folder: str) -> "ExportedModel":
     files = exported_prompt.build_tokenizer_files(tokenizer, prompt.defaults) | files
     if processor.is_multimodal(tokenizer):  # the adapter fits the published model with its encoders
         files |= processor.build_processor_files(tokenizer, prompt.defaults)
-    files = add_descriptions(files, tuning, request.source, is_upload=request.is_upload)
+    files = add_descriptions(files, tuning, request.model.url, is_upload=request.is_upload)
     for name, data in files.items():
         storage.write_atomic(storage.join(folder, name), data)
     note = exported_prompt.describe_defaults(tokenizer, prompt.defaults)

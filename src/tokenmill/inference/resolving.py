@@ -54,6 +54,8 @@ class ResolvedModel:
     """The name as the user typed it, without options; for messages."""
     url: str
     """The folder of its weights, or a GGUF file."""
+    port: str = "checkpoint"
+    """The kind of output that was asked for: a whole model, or for example an ``adapter``."""
     run: str = ""
     """The run by which it was named; empty if it was named by its files."""
     job: str = ""
@@ -78,7 +80,7 @@ class ResolvedModel:
     @functools.cached_property
     def files(self) -> Mapping[str, str]:
         """The URL of each file in its folder, by name; none for a GGUF file."""
-        return {name: f"{self.url}/{name}" for name in storage.list_names(self.url)}
+        return {name: storage.join(self.url, name) for name in storage.list_names(self.url)}
 
     @functools.cached_property
     def stored(self) -> StoredModel:
@@ -112,20 +114,25 @@ class ResolvedModel:
     @functools.cached_property
     def origin(self) -> WeightsOrigin:
         """The source of its weights in words, with a warning if the user may mean others."""
-        return find_origin(self.place, self.url)
+        return find_origin(self.place, self.url, self.port)
 
     def load_tokenizer(self, *, is_lazy: bool = False) -> Tokenizer:
         """Load the given tokenizer or else the model's own; raises InputError if there is none."""
         if self.tokenizer_url:
             return _tokenizer_at(self.tokenizer_url)
-        if self.stored.kind == "checkpoint":
+        if self.port == "adapter" or self.stored.kind == "checkpoint":
             return _tokenizer_of_training(self.url, self.place)
         inside = load_own_tokenizer(self.stored) if self.stored.kind == "gguf" else None
         return inside or _tokenizer_at(self.url, is_lazy=is_lazy)
 
 
 def resolve_model(
-    place: str, tokenizer: str = "", *, is_dry_run: bool = False, must_stay: bool = False
+    place: str,
+    tokenizer: str = "",
+    *,
+    port: str = "checkpoint",
+    is_dry_run: bool = False,
+    must_stay: bool = False,
 ) -> ResolvedModel:
     """Resolve the name of a whole model; one on the Hub becomes its copy in the cache, which is filled first.
 
@@ -133,15 +140,18 @@ def resolve_model(
         place: a checkpoint, a run folder, ``RUN:job.port``, a Hugging Face folder, a GGUF file, or
             ``OWNER/NAME`` on the Hub.
         tokenizer: its file, its folder or ``RUN:job.port``; empty: the model's own.
+        port: ``adapter`` asks for a LoRA adapter instead.
         is_dry_run: as in ``fetch_model``.
-        must_stay: jobs read the weights later, so a running training's checkpoint is refused.
+        must_stay: jobs read the weights later, so a run must have a result, and no training may be running
+            that removes its checkpoints.
 
     Raises:
         InputError: a run has no model, a name is neither a path nor on the Hub, or it is only an adapter.
         ConfigError: an option after ``#`` does not apply.
     """
-    model = _resolve(place, "checkpoint", is_dry_run=is_dry_run, must_stay=must_stay)
-    refuse_adapter(model.url, model.place)
+    model = _resolve(place, port, is_dry_run=is_dry_run, must_stay=must_stay)
+    if port == "checkpoint":
+        refuse_adapter(model.url, model.place)
     return replace(model, tokenizer_url=folder_of(tokenizer, "tokenizer")) if tokenizer else model
 
 
@@ -175,7 +185,9 @@ def _resolve(place: str, port: str, *, is_dry_run: bool = False, must_stay: bool
             expected="#implementation on a Hugging Face folder; a checkpoint keeps that of its import",
             fix=f"give the model as {location}",
         )
-    return replace(model, typed_options=place.removeprefix(location), implementation=implementation)
+    return replace(
+        model, port=port, typed_options=place.removeprefix(location), implementation=implementation
+    )
 
 
 def _fetch(place: str, port: str, implementation: str, *, is_dry_run: bool) -> str:
@@ -204,7 +216,7 @@ def _find_in_run(run: str, port: str, place: str, job: str = "", *, must_stay: b
             unfinished.append(folder)
     if not job:
         refuse_swept(run_url, model.job, port)
-    if unfinished:
+    if unfinished and (model.url or not must_stay):
         if must_stay:
             _refuse_running(model, unfinished)
         model = _find_newest(model, job, port)
@@ -234,10 +246,8 @@ def _refuse_running(last: ResolvedModel, trainings: Sequence[JobFolder]) -> None
     run_url = storage.absolute(last.run)
     if not any(list_steps(each.at("progress")) and may_be_running(run_url, each) for each in trainings):
         return
-    fix = "wait for it, or stop it"
-    if last.result:
-        which = "untrained" if is_untrained(folders_of(run_url)[last.job]) else "earlier"
-        fix += f"; or score the {which} model: {shlex.quote(last.result)}"
+    which = "untrained" if is_untrained(folders_of(run_url)[last.job]) else "earlier"
+    fix = f"wait for it, or stop it; or score the {which} model: {shlex.quote(last.result)}"
     raise InputError(
         "the run is still training, and may remove a checkpoint before it is scored", where=last.run, fix=fix
     )

@@ -23,6 +23,7 @@ from tokenmill.inference.generation.detokenise import new_text, stop_condition
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.ranks import model_ranks
 from tokenmill.inference.ranks.model_ranks import open_ranks
+from tokenmill.inference.resolving import resolve_model
 from tokenmill.models.huggingface.convert import hf_files
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
@@ -96,7 +97,7 @@ def served(ranks):
     "options", [{"weights": "int4", "draft": "ngram"}, pytest.param({}, marks=pytest.mark.slow)]
 )
 def test_two_ranks_answer_as_one(folder, options):
-    load = functools.partial(ModelLoadOptions(threads=1, **options)._load_rank, str(folder))
+    load = functools.partial(ModelLoadOptions(threads=1, **options)._load_rank, resolve_model(str(folder)))
     found = []
     before = list_listeners(os.getpid())
     for tp in (1, 2):

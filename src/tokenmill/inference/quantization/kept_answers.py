@@ -8,6 +8,7 @@ from tokenmill.inference.engine import EngineConfig
 from tokenmill.inference.generation.decoding import Prompt, StoppingCriteria
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.loading import load_model
+from tokenmill.models.tuning import Tuning
 
 __all__: list[str] = []
 
@@ -26,15 +27,15 @@ class KeptAnswers(NamedTuple):
     """Whether the fine-tuning has changed some of the answers, and the file repeats all of them."""
 
 
-def describe_kept_answers(url: str, tuning: Mapping[str, Any]) -> KeptAnswers:
+def describe_kept_answers(url: str, tuning: Tuning) -> KeptAnswers:
     """Answer the recorded questions greedily with a GGUF file, and describe that; no text without questions.
 
     Args:
         url: the file.
         tuning: what the checkpoint records of its fine-tuning.
     """
-    examples = [each for each in tuning.get("examples") or () if all(key in each for key in _KEYS)]
-    if not examples and tuning.get("examples"):
+    examples = [each for each in tuning.examples if all(key in each for key in _KEYS)]
+    if not examples and tuning.examples:
         return KeptAnswers(
             "The file's answers were not checked: the training has recorded no prompts with greedy answers."
         )
