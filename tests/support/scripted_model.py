@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from tokenmill.inference.generation.batching import SequenceState, TextRequest, TokenScore
+from tokenmill.inference.loading import LoadedModel
 from tokenmill.tokens.chat.template import chat_encoder
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -25,10 +26,8 @@ class ScriptedBatcher:
         self._running: dict[SequenceState, list[int]] = {}
         self._random = random.Random(0)
         stage = SimpleNamespace(device=SimpleNamespace(type="cpu"))
-        engine = SimpleNamespace(vocab_size=tokenizer.vocab_size, stage=stage)
-        self.model: Any = SimpleNamespace(
-            engine=engine, tokenizer=tokenizer, name="scripted", generation_config={}, tuning={}
-        )
+        engine: Any = SimpleNamespace(vocab_size=tokenizer.vocab_size, stage=stage)
+        self.model: Any = LoadedModel(engine=engine, tokenizer=tokenizer, name="scripted")
 
     def check(self, request: TextRequest) -> None:
         """Accept every request."""

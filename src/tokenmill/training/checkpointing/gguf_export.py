@@ -39,7 +39,7 @@ _RESERVED_TITLES = re.compile("phi-?3|modern-bert", re.IGNORECASE)
 
 def _for_llama_cpp(template: str) -> str:
     """Replace the empty tuple of the templates plain and chatml, at which llama-server refuses to start."""
-    return template.replace(" in message.tool_calls or () %}", " in message.tool_calls or [] %}")
+    return template.replace("message.tool_calls or () %}", "message.tool_calls or [] %}")
 
 
 class GgufExport:
