@@ -281,3 +281,13 @@ def test_the_templates_own_defaults_hold_against_those_of_llama_cpp(tmp_path):
     server = {"enable_thinking": True, "date_string": "today", "strftime_now": lambda _: "today"}
     prompt = exported.render(messages=[{"role": "user", "content": "Hi"}], **server)
     assert prompt == "system: Private prompt.\nuser: Hi\nassistant:<think></think>May"
+
+
+def test_what_llama_cpp_adds_to_a_prompt_is_announced(tmp_path):
+    model = write_tuned(tmp_path, TUNING | {"system_prompt": "Stop at <|endoftext|>."})
+    config = {"bos_token": "<|endoftext|>", "add_bos_token": True}
+    config["chat_template"] = TEMPLATE + "{{ preserve_thinking }}"
+    (tmp_path / "tokenizer/tokenizer_config.json").write_text(json.dumps(config))
+    said = invoke("export", model, tmp_path / "a.gguf")
+    for text in ("llama.cpp begins every prompt", "--no-reasoning-preserve", "spells a special token"):
+        assert text in said

@@ -296,7 +296,8 @@ def _export_gguf(
             beside |= {name: text.encode() for name, text in modelfile.hub_files.items()}
         warnings = modelfile.differences
     else:
-        warnings = gguf.list_differences(defaults)
+        warnings = gguf.compare_begin(defaults)
+    warnings += gguf.compare_reasoning(defaults)
     if is_ollama or config.gguf_card:
         beside[CARD_NAME] = gguf.build_card(dtype, is_ollama=is_ollama)
     gguf.write(read, dtype, defaults if are_in_template else None)

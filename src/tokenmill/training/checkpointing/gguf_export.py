@@ -35,6 +35,13 @@ __all__: list[str] = []
 
 _RESERVED_TITLES = re.compile("phi-?3|modern-bert", re.IGNORECASE)
 """llama.cpp tokenizes by other rules if a model's ``general.name`` has one of these."""
+_KEPT_REASONING = {
+    "preserve_thinking": True,
+    "clear_thinking": False,
+    "truncate_history_thinking": False,
+    "drop_thinking": False,
+}
+"""Options that recent releases of llama.cpp set by themselves (``common/jinja/caps.cpp``)."""
 
 
 def _for_llama_cpp(template: str) -> str:
@@ -103,7 +110,22 @@ class GgufExport:
             self._tokenizer, self.name, defaults.system_prompt, defaults.options, is_fallback=is_fallback
         )
 
-    def list_differences(self, defaults: PromptDefaults) -> tuple[str, ...]:
+    def compare_reasoning(self, defaults: PromptDefaults) -> tuple[str, ...]:
+        """Return a warning if llama.cpp makes the chat template keep reasoning that the training left out."""
+        if not any(name in self._tokenizer.special.chat_template for name in _KEPT_REASONING):
+            return ()
+        turns = ["Hello.", "<think>Hm.</think>Hi.", "Why?"]
+        ours, theirs = (
+            render_turns(self._tokenizer, {**defaults.options, **more}, turns, defaults.system_prompt)
+            for more in ({}, _KEPT_REASONING)
+        )
+        warning = (
+            "Recent releases of llama.cpp keep the reasoning of earlier answers in the prompt, unlike the "
+            "chat template. To turn that off: llama-server --no-reasoning-preserve"
+        )
+        return () if ours == theirs else (warning,)
+
+    def compare_begin(self, defaults: PromptDefaults) -> tuple[str, ...]:
         """Return a warning if llama.cpp adds a begin token that the chat template does not write."""
         begin = self._tokenizer.decode(self._tokenizer.special.begin)
         if not begin or not self._tokenizer.special.chat_template:
