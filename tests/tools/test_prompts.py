@@ -90,6 +90,13 @@ def test_a_name_is_resolved_once_and_without_torch(models):
     subprocess.run([sys.executable, "-c", program, place], check=True)
 
 
+def test_a_port_may_be_left_out_and_a_wrong_one_gets_the_choices(models):
+    run = models["finished"].place
+    assert resolving.resolve_model(f"{run}:sft").result == f"{run}:sft.checkpoint"
+    with pytest.raises(CommandError, match=r"name one of: \S+:sft\.checkpoint"):
+        tokenmill("generate", f"{run}:sft.chekpoint", QUESTION)
+
+
 def test_a_gguf_template_has_no_empty_tuple_which_llama_cpp_cannot_parse(models):
     template = resolving.resolve_model(str(models["gguf"].place)).load_tokenizer().special.chat_template
     assert "tool_calls or []" in template

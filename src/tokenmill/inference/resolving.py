@@ -18,6 +18,7 @@ from tokenmill import storage
 from tokenmill.checkpoint_index import INDEX_NAME, State, list_steps, read_index, state_of
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inputs.model_names import hub_name, open_hub_model, path_or_hub
+from tokenmill.inputs.other_runs import results_of
 from tokenmill.inputs.weights_origin import WeightsOrigin, find_origin, refuse_adapter
 from tokenmill.listing.options import InputOptions, split_options
 from tokenmill.models.by_name import fetch_model
@@ -42,7 +43,7 @@ from tokenmill.tokens.tokenizer import Tokenizer
 __all__: list[str] = []
 
 _CONFIG_NAME = "config.json"
-_RESULT = re.compile(r"(.+):([\w-]+)\.([\w-]+)")
+_RESULT = re.compile(r"(.+):([\w-]+)(?:\.([\w-]+))?")
 _RUN = re.compile(r"(.+)/(?:jobs|latest)/[\w-]+/.+")
 
 
@@ -170,8 +171,8 @@ def _resolve(place: str, port: str, *, is_dry_run: bool = False, must_stay: bool
     location, options = split_options(place)
     implementation = options.implementation or "auto"
     match = _RESULT.fullmatch(location)
-    if match and is_run(match[1]):
-        model = _find_in_run(match[1], match[3], location, match[2], must_stay=must_stay)
+    if match and is_run(match[1]) and (match[3] or not storage.exists(location)):
+        model = _find_in_run(match[1], match[3] or port, location, match[2], must_stay=must_stay)
     else:
         url = _fetch(location, port, implementation, is_dry_run=is_dry_run)
         model = ResolvedModel(place=location, url=url)
@@ -263,6 +264,12 @@ def _refuse_missing(run: str, port: str, place: str, job: str) -> None:
             "the run has no adapter: it was trained without --lora, or the training is not complete",
             where=place,
             fix=f"for the whole model: tokenmill export {place} FOLDER; for an adapter, train with --lora",
+        )
+    if job and (results := results_of(folders_of(run, job).values())):
+        raise InputError(
+            f"the run has no {port} from the job {job}",
+            where=place,
+            fix=f"name one of: {', '.join(shlex.quote(f'{run}:{each}') for each in results)}",
         )
     raise InputError(
         f"the run has no {port} yet",
