@@ -88,8 +88,9 @@ def _ask_batch(model: Tuned, work: Path, *, form: str, follows_note: bool = Fals
     write_rows(work / "rows.jsonl", [request if form == "openai" else {"text": QUESTION}])
     config = {"format": form, "max_new_tokens": 1, **({"trained_prompt": True} if follows_note else {})}
     inputs = {"model": model.place, "documents": work / "rows.jsonl"}
+    tolerant = "--set=jobs.answer.tolerance.broken_share=1"  # a random model's answer may be white space
     with watch_prompt() as ids:
-        text = run_recipe("batch", work / "run", inputs, answer=config)
+        text = run_recipe("batch", work / "run", inputs, tolerant, answer=config)
     return ids, text
 
 

@@ -93,11 +93,13 @@ def tokenmill(*words: object, stdin: str = "") -> str:
     return text
 
 
-def run_recipe(recipe: str, run: Path, inputs: Mapping[str, object], **configs: Mapping[str, Any]) -> str:
+def run_recipe(
+    recipe: str, run: Path, inputs: Mapping[str, object], *words: str, **configs: Mapping[str, Any]
+) -> str:
     """Run a recipe with some options of its jobs, and return what it prints."""
     values = [f"--set=inputs.{name}={path}" for name, path in inputs.items()]
     values += [f"--set=jobs.{job}.config+={json.dumps(config)}" for job, config in configs.items()]
-    return tokenmill("run", recipe, "--run-dir", run, "--executor", "local", *values)
+    return tokenmill("run", recipe, "--run-dir", run, "--executor", "local", *values, *words)
 
 
 def write_chats(file: Path, setting: Setting, count: int = 1) -> Path:
