@@ -1,4 +1,4 @@
-"""What an export hands on through imports and trainings: the prompt, and a multimodal model's processor."""
+"""The prompt and a multimodal model's processor survive chains of imports, trainings and exports."""
 
 import json
 import shutil

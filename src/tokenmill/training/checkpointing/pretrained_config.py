@@ -64,7 +64,7 @@ class ModelExportConfig:
     """Write the files for the Hub: a model card with the format gguf too, and with the format ollama the
     files that ``ollama run hf.co/OWNER/NAME`` reads."""
     prompt_defaults: Literal["template", "modelfile", "none"] = added("modelfile")
-    """Where the system prompt and the template options of the fine-tuning become defaults. template: in the
+    """The place of the fine-tuning's system prompt and template options, as defaults. template: in the
     chat template and in Ollama's files; new runs get this value. modelfile: only in Ollama's Modelfile."""
 
 
