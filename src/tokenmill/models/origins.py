@@ -244,8 +244,8 @@ def check_ids(model: KnownModel, tokenizer: Vocabulary, *, where: str) -> None:
 
 def check_import(config: Any, request: EstimateRequest) -> Findings:
     """Refuse a model whose family or quantization is not supported; say how it runs, and what it loses."""
-    from tokenmill.models.huggingface.variants import has_encoders  # deferred, as above
-    from tokenmill.models.stored import check_supported, find_model, read_hf_config, read_model
+    # Deferred, as above.
+    from tokenmill.models.stored import check_supported, find_model, is_multimodal, read_model
 
     origin = request.origins.get("model")
     if not origin or not (stored := find_model(origin.files())):
@@ -255,7 +255,7 @@ def check_import(config: Any, request: EstimateRequest) -> Findings:
     values = read_model(stored, implementation).sizes.get("transformers") if stored.is_external else None
     if values:
         return Findings(warnings=(TransformersModel(**values).describe(),))
-    if stored.kind == "huggingface" and has_encoders(read_hf_config(stored.url)):
+    if is_multimodal(stored):
         warning = (
             "only the text decoder is read, so an exported model will lack the image or audio encoders; to "
             "keep them, name the model as 'MODEL#implementation=transformers'"
