@@ -303,8 +303,9 @@ def test_the_best_step_is_the_result_across_a_stop(options, noise, tmp_path):
     short = run_job("sft", config | {"num_steps": best, "keep_best": False}, tmp_path / "short", **noise)
     torch.testing.assert_close(opened(whole).tensors(), opened(short).tensors(), rtol=0, atol=0)
     if options:
-        assert [Path(each.url).read_bytes() for each in whole["adapter"]] == [
-            Path(each.url).read_bytes() for each in short["adapter"]
+        # The third file has the verdict, which names the choice of the step.
+        assert [Path(each.url).read_bytes() for each in whole["adapter"][:2]] == [
+            Path(each.url).read_bytes() for each in short["adapter"][:2]
         ]
         return
     task = task_of(tmp_path / "stopped", noise)

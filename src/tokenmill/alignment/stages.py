@@ -6,12 +6,12 @@ from typing import Any
 
 from tokenmill.alignment.adapter_base import Likeness
 from tokenmill.checkpoint_index import State
-from tokenmill.models.tuning import Stage, Tuning
+from tokenmill.models.tuning import Tuning, TuningStage
 from tokenmill.training.checkpointing.pretrained_config import CHANGE_KEY
 
 __all__: list[str] = []
 
-UNRECORDED = Stage(method="an unrecorded fine-tuning")
+UNRECORDED = TuningStage(method="an unrecorded fine-tuning")
 _MERGE_DOUBTS = {
     "rounded": "The adapter was merged into weights that are rounded differently than in its training.",
     "other": "The adapter was merged into other weights than it was trained on.",

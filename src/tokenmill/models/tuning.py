@@ -52,7 +52,7 @@ class Fingerprint:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Stage:
+class TuningStage:
     """One training of a model. Only a finished one has options and a verdict."""
 
     method: str = ""
@@ -81,7 +81,7 @@ class Tuning:
     base_name: str = ""
     """The name by which transformers loads the model that the first stage began with."""
     base_revision: str = ""
-    stages: tuple[Stage, ...] = ()
+    stages: tuple[TuningStage, ...] = ()
     """The trainings since then, oldest first."""
     system_prompt: str | None = None
     """That of the last stage. Empty: it had none. None: it is unknown, or differs among the rows."""
@@ -113,7 +113,7 @@ class Tuning:
         values = _read_keys(record or {}, _TUNING_TYPES, where)
         base = _read_keys(values.pop("base", {}), {"name": str, "revision": str}, where)
         stages = [_read_stage(each, where) for each in values.pop("earlier", ())]
-        if (last := _read_stage(record or {}, where)) != Stage():
+        if (last := _read_stage(record or {}, where)) != TuningStage():
             stages.append(last)
         values.setdefault("has_all_stages", not stages)
         if "trained_on" in values:
@@ -159,7 +159,8 @@ class Tuning:
     def describe(self) -> str:
         """Return the model in a few words; empty if nothing is known.
 
-        >>> Tuning(base_name="team/small", stages=(Stage(method="SFT"), Stage(method="DPO"))).describe()
+        >>> stages = (TuningStage(method="SFT"), TuningStage(method="DPO"))
+        >>> Tuning(base_name="team/small", stages=stages).describe()
         'team/small after SFT and DPO'
         """
         name = f"{self.base_name}@{self.base_revision}" if self.base_revision else self.base_name
@@ -167,8 +168,8 @@ class Tuning:
         return f"{name or 'a model'} after {methods}" if methods else name
 
 
-def _read_stage(record: Any, where: str) -> Stage:
-    stage = Stage(**_read_keys(record, _STAGE_TYPES, where))
+def _read_stage(record: Any, where: str) -> TuningStage:
+    stage = TuningStage(**_read_keys(record, _STAGE_TYPES, where))
     for doubt in stage.doubts:
         _read_keys(doubt, {"text": str}, f"{where}, doubts", is_required=True)
     return stage

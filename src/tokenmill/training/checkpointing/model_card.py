@@ -16,7 +16,7 @@ from tokenmill.checkpoint_index import ORIGIN_KEY, TUNING_KEY, State
 from tokenmill.errors import TokenmillError
 from tokenmill.html.markdown import escape_markdown, read_front_matter, write_front_matter
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.models.tuning import Stage, Tuning
+from tokenmill.models.tuning import Tuning, TuningStage
 
 __all__: list[str] = []
 
@@ -129,7 +129,7 @@ def _describe_history(tuning: Tuning, licence: Mapping[str, str]) -> dict[str, s
     """Return the sections on the base and the stages, by their titles."""
     facts = _describe_base(tuning, licence)
     if len(tuning.stages) <= 1:
-        stage = tuning.stages[0] if tuning.stages else Stage()
+        stage = tuning.stages[0] if tuning.stages else TuningStage()
         return {
             "Origin": _list_facts(facts | _describe_stage(stage)),
             "Options": _list_options(stage.options),
@@ -156,7 +156,7 @@ def _describe_base(tuning: Tuning, licence: Mapping[str, str]) -> dict[str, str]
     }
 
 
-def _describe_stage(stage: Stage) -> dict[str, str]:
+def _describe_stage(stage: TuningStage) -> dict[str, str]:
     rows = f"{stage.num_rows:,}" if stage.num_rows else ""
     return {"Method": stage.method, "Data": ", ".join(stage.data), "Rows": rows}
 
@@ -173,7 +173,7 @@ def _list_options(options: Mapping[str, Any]) -> str:
     return "\n".join(["| option | value |", "|---|---|", *rows]) if rows else ""
 
 
-def _describe_result(stage: Stage) -> str:
+def _describe_result(stage: TuningStage) -> str:
     doubts = [each["text"] for each in stage.doubts if each["text"] not in stage.verdict]
     paragraphs = [escape_markdown(stage.verdict), "\n".join(f"- {escape_markdown(each)}" for each in doubts)]
     heldout = stage.heldout
