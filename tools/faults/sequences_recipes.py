@@ -92,7 +92,11 @@ RECIPES: dict[str, dict[str, Any]] = {
         "encoder": _job("data.trained.encoder_files.run_import", model="export.model"),
         "size": _job("training.planning.sizing.run", {"flops": 1e10, "min_tokens": 1}, tokens="shards"),
         "convert": _job(
-            "alignment.adapters.run_merge", checkpoint="model", tokenizer="copy.tokenizer", adapter="lora"
+            "alignment.adapters.run_merge",
+            {"allow_other_base": True},  # a sequence may train the base again after its adapter
+            checkpoint="model",
+            tokenizer="copy.tokenizer",
+            adapter="lora",
         ),
         "export": _job(
             "training.checkpointing.pretrained.run_export",
