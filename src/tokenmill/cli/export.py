@@ -5,9 +5,9 @@ import shlex
 import signal
 import tempfile
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict, dataclass, replace
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
@@ -19,11 +19,8 @@ from tokenmill.cli.command import Output, command
 from tokenmill.cli.generate import ModelArgument
 from tokenmill.errors import ConfigError, IdentityError, InputError
 from tokenmill.html.units import rough_duration
-from tokenmill.inputs.other_runs import results_of
-from tokenmill.inputs.weights_origin import find_origin, refuse_adapter
-from tokenmill.listing.options import split_options
 from tokenmill.models.gguf.file import parts_of
-from tokenmill.run_folder.files.paths import is_run
+from tokenmill.models.tuning import Tuning
 from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.reading import folders_of
@@ -31,11 +28,12 @@ from tokenmill.telemetry import ProgressMeter
 from tokenmill.tokens.special import TOKENIZER_NAME
 
 if TYPE_CHECKING:  # --help works without the extras, so functions import what needs one
+    from tokenmill.inference.resolving import ResolvedModel
     from tokenmill.training.checkpointing.pretrained import ExportedModel, ModelExportConfig
 
 __all__ = ["export"]
 
-_EXPORTED = r".+\.(safetensors|gguf|json|jinja|model)|README\.md|Modelfile"
+_EXPORTED = r".+\.(safetensors|gguf|json|jinja|model)|README\.md|Modelfile|(LICEN[CS]E|NOTICE|USE_POLICY).*"
 """Pattern of the files of an export; a user may have put others into the folder meanwhile."""
 _FORMATS = ("folder", "adapter", "gguf", "ollama")
 _OTHER_FORMAT_NAMES = {
@@ -46,8 +44,12 @@ _OTHER_FORMAT_NAMES = {
     "lora": "adapter",
 }
 _PUBLISHED_PROMPT = (
-    "warning: The Modelfile has the training's system prompt or texts among its template options, so anyone "
-    "who can read the repository can read them. To upload the model without them: --format gguf"
+    "warning: The export has the training's system prompt or texts among its template options, so anyone "
+    "who can read the repository can read them. To upload the model without them: --no-trained-prompt"
+)
+_WITHHELD_PROMPT = (
+    "warning: The training's system prompt and template options are left out of a public upload, and the "
+    "model may answer worse without them. To publish them too: --trained-prompt"
 )
 _Writer = Callable[[str, str], "ExportedModel"]
 """Exports into a folder, given that and the name for a GGUF file."""
@@ -58,7 +60,26 @@ class _Permissions:
     public: Annotated[bool, typer.Option("--public", help="Let everyone read the repository on the Hub.")] = (
         False
     )
+    trained_prompt: Annotated[
+        bool | None,
+        typer.Option(
+            "--trained-prompt/--no-trained-prompt",
+            help="Make the training's system prompt and template options the defaults of the chat template. "
+            "This is on, unless --public would publish their texts in another format than ollama.",
+        ),
+    ] = None
     allow_modules: AllowModulesOption = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Request:
+    """The arguments of the command that decide the content of an export."""
+
+    model: "ResolvedModel"
+    kind: str
+    dtype: str
+    is_upload: bool
+    permissions: _Permissions
 
 
 _NO_PERMISSIONS = _Permissions()
@@ -113,19 +134,26 @@ def export(
     kind = _OTHER_FORMAT_NAMES.get(kind, kind) or ("gguf" if is_file else "folder")
     _check_target(url, kind, is_file=is_file, public=permissions.public)
     port = "adapter" if kind == "adapter" else "checkpoint"
-    source = _source(model, port)
+    source = _resolve_source(model, tokenizer, port)
     if not output.json:  # its value names the source
-        print_origin(find_origin(model, source, port), output)
-    write = _choose_writer(source, model, kind, dtype, tokenizer, output, is_upload=storage.is_hub(url))
+        print_origin(source.origin, output)
+    request = _Request(
+        model=source,
+        kind=kind,
+        dtype=dtype,
+        is_upload=storage.is_hub(url),
+        permissions=permissions,
+    )
+    write = _choose_writer(request, output)
     with _interrupted_by_sigterm():
         if storage.is_hub(url):
             done, num_bytes = _upload(write, url, public=permissions.public)
         else:
             done, num_bytes = _store(write, url, is_file=is_file)
-    lines = [f"{source} -> {folder}: {kind}, {done.dtype}, {num_bytes / 1e6:,.1f} MB"]
+    lines = [f"{source.url} -> {folder}: {kind}, {done.dtype}, {num_bytes / 1e6:,.1f} MB"]
     warnings = _list_warnings(done)
     lines += [*_list_notes(done), *warnings, *_advise(done, kind, model, folder)]
-    value = {"source": source, "url": url, "format": kind, "num_bytes": num_bytes, **asdict(done)}
+    value = {"source": source.url, "url": url, "format": kind, "num_bytes": num_bytes, **asdict(done)}
     output.show(value, lambda: print("\n".join(lines)), quiet=url)
     if output.quiet and warnings:
         typer.echo("\n".join(warnings), err=True)
@@ -141,7 +169,7 @@ def _advise(done: "ExportedModel", kind: str, model: str, folder: str) -> list[s
         lines.append(f"next: ollama create NAME -f {shlex.quote(storage.join(folder, 'Modelfile'))}")
     elif kind == "gguf":
         lines.append(
-            "For Ollama, which does not read this file's chat template, export with --format ollama."
+            "For Ollama, which may not follow this file's chat template, export with --format ollama."
         )
     return lines
 
@@ -151,7 +179,7 @@ def _is_at_risk(done: "ExportedModel") -> bool:
 
 
 def _list_notes(done: "ExportedModel") -> list[str]:
-    return list(filter(None, [done.kept_answers, "" if _is_at_risk(done) else done.note]))
+    return list(filter(None, [done.prompt_note, done.kept_answers, "" if _is_at_risk(done) else done.note]))
 
 
 def _list_warnings(done: "ExportedModel") -> list[str]:
@@ -159,23 +187,35 @@ def _list_warnings(done: "ExportedModel") -> list[str]:
     return [f"warning: {text}" for text in texts]
 
 
-def _choose_writer(
-    source: str, model: str, kind: str, dtype: str, tokenizer: str, output: Output, *, is_upload: bool
-) -> _Writer:
+def _choose_writer(request: _Request, output: Output) -> _Writer:
     """Return the function that exports; the options are checked now, before anything is created."""
     from tokenmill.models.gguf.k_quants import K_QUANTS, find_quantizer
     from tokenmill.training.checkpointing.exportable import check_format
     from tokenmill.training.checkpointing.pretrained import ModelExportConfig
 
-    if kind == "adapter":
-        return lambda folder, _: _copy_adapter(source, model, folder, dtype, tokenizer, is_upload=is_upload)
-    values = {"format": kind, "dtype": dtype, "gguf_card": is_upload}
+    if request.kind == "adapter":
+        return lambda folder, _: _copy_adapter(request, folder)
+    values = {"format": request.kind, "dtype": request.dtype, "gguf_card": request.is_upload}
     options = config.build(ModelExportConfig, values, "tokenmill export")
     check_format(options, "--")
-    if dtype in K_QUANTS:
-        find_quantizer(dtype, "--")
+    if request.dtype in K_QUANTS:
+        find_quantizer(request.dtype, "--")
     meter = None if output.quiet or output.json else ProgressMeter(_print_progress)
-    return lambda folder, name: _convert(options, source, model, folder, name, tokenizer, meter)
+    return lambda folder, name: _convert(options, request, folder, name, meter)
+
+
+def _decide_on_prompt(request: _Request, tuning: Tuning) -> Literal["template", "none"]:
+    """Return where the training's prompt goes, and warn before an upload, which can still be stopped."""
+    wish = request.permissions.trained_prompt
+    if wish is False:
+        return "none"
+    values = [tuning.system_prompt, *(tuning.chat_template_kwargs or {}).values()]
+    if not request.is_upload or not any(each and not isinstance(each, int | float) for each in values):
+        return "template"
+    # Scripts may rely on earlier releases, which published these texts only in a Modelfile.
+    is_withheld = wish is None and request.permissions.public and request.kind != "ollama"
+    typer.echo(_WITHHELD_PROMPT if is_withheld else _PUBLISHED_PROMPT, err=True)
+    return "none" if is_withheld else "template"
 
 
 @contextlib.contextmanager
@@ -258,22 +298,21 @@ def _overwrite_error(url: str, names: Iterable[str]) -> IdentityError:
     )
 
 
-def _source(model: str, port: str) -> str:
-    """Folder or file of a model. Of a run its last one, unless a later job's model would be passed over."""
-    from tokenmill.inference.loading import folder_of
+def _resolve_source(model: str, tokenizer: str, port: str) -> "ResolvedModel":
+    """Return a model or an adapter. Of a run its last one, unless a later job's would be passed over."""
+    from tokenmill.inference.resolving import resolve_model
 
-    url = folder_of(model, port)
-    if not storage.list_files(url):
+    source = resolve_model(model, tokenizer, port=port)
+    if not storage.list_files(source.url):
         raise InputError("no model here", where=model, got="nothing", fix="check the path")
-    if not is_run(storage.absolute(model)):
-        return url
-    jobs = folders_of(storage.absolute(model))
+    # Without a result it is no run, or the newest checkpoint of a training, which the caller warns of.
+    if source.run != source.place or not source.result:
+        return source
+    jobs = folders_of(storage.absolute(source.run))
     names = list(jobs)
-    own = next(name for name in names if url.startswith(f"{jobs[name].url}/"))
-    if jobs[own].manifest() is None:  # the newest checkpoint of a training, which the caller warns of
-        return url
+    own = source.job
     for name in names[names.index(own) + 1 :]:
-        manifest, named = jobs[name].manifest(), shlex.quote(f"{model}:{own}.{port}")
+        manifest, named = jobs[name].manifest(), shlex.quote(source.result)
         if manifest is None:
             raise InputError(
                 f"the job {name} of the run is not complete",
@@ -286,107 +325,74 @@ def _source(model: str, port: str) -> str:
                 where=model,
                 fix="--format adapter; or merge it first: tokenmill recipes merge-adapter",
             )
-    return url
+    return source
 
 
 def _convert(
-    options: "ModelExportConfig",
-    source: str,
-    model: str,
-    folder: str,
-    gguf_name: str,
-    tokenizer: str,
-    meter: ProgressMeter | None,
+    options: "ModelExportConfig", request: _Request, folder: str, gguf_name: str, meter: ProgressMeter | None
 ) -> "ExportedModel":
     """Export a checkpoint; an external model is read in place, through a temporary index."""
     from tokenmill import checkpoint
-    from tokenmill.inference.loading import tokenizer_of
     from tokenmill.inference.quantization.kept_answers import describe_kept_answers
     from tokenmill.models.gguf.k_quants import K_QUANTS
     from tokenmill.models.gguf.writer import PACKED
     from tokenmill.training.checkpointing.exporting import export_model
     from tokenmill.training.checkpointing.importing import import_model
-    from tokenmill.training.checkpointing.model_card import read_tuning
 
-    names = [] if source.endswith(".gguf") else storage.list_names(source)
-    if checkpoint.INDEX_NAME in names:
-        own = tokenizer_of(source, model, tokenizer)
-        opened = checkpoint.open_folder(source)
-        tuning = read_tuning(opened.state.extra)
-        texts = [tuning.get("system_prompt"), *(tuning.get("chat_template_kwargs") or {}).values()]
-        has_text = any(each and not isinstance(each, bool | int | float) for each in texts)
-        if options.format == "ollama" and options.gguf_card and has_text:
-            typer.echo(_PUBLISHED_PROMPT, err=True)  # before the upload, which can still be stopped
+    source = request.model
+    if source.state is not None:
+        own = source.load_tokenizer()
+        opened = checkpoint.open_folder(source.url)
+        options = replace(options, prompt_defaults=_decide_on_prompt(request, source.tuning))
         done = export_model(options, opened, own, folder, gguf_name=gguf_name, meter=meter)
         if done.dtype not in PACKED + K_QUANTS:
             return done
-        kept = describe_kept_answers(storage.join(folder, gguf_name), tuning)
+        kept = describe_kept_answers(storage.join(folder, gguf_name), source.tuning)
         if kept.are_all_kept and done.loses_training:
             done = replace(done, note=f"{done.describe_rounding()} These answers have survived that.")
         return replace(done, kept_answers=kept.text, keeps_all_answers=kept.are_all_kept)
-    refuse_adapter(source, model)
-    urls = [storage.join(source, name) for name in names] or parts_of(source)
+    urls = list(source.files.values()) or parts_of(source.url)
     pieces = [
         Piece(url=url, name=url.rpartition("/")[2], file_index=0, start=0, end=0, num_bytes=0) for url in urls
     ]
     with tempfile.TemporaryDirectory(prefix="tokenmill-export-") as temporary:
-        given = tokenizer_of(source, model, tokenizer) if tokenizer else None
-        implementation = split_options(model)[1].implementation or "auto"
-        opened, found = import_model(pieces, temporary, given, implementation, is_temporary=True)
+        given = source.load_tokenizer() if source.tokenizer_url else None
+        opened, found = import_model(pieces, temporary, given, source.implementation, is_temporary=True)
         if found is None:
             raise InputError(
                 "a model without its tokenizer",
-                where=model,
+                where=source.place,
                 expected=TOKENIZER_NAME,
                 fix="name it: --tokenizer FILE",
             )
+        options = replace(
+            options, prompt_defaults=_decide_on_prompt(request, Tuning.from_extra(opened.state.extra))
+        )
         return export_model(options, opened, found, folder, gguf_name=gguf_name, meter=meter)
 
 
-def _copy_adapter(
-    source: str, model: str, folder: str, dtype: str, tokenizer: str, *, is_upload: bool
-) -> "ExportedModel":
+def _copy_adapter(request: _Request, folder: str) -> "ExportedModel":
     """Copy an adapter, with a model card and the tokenizer and chat template that it was trained with."""
-    from tokenmill.alignment import adapters
-    from tokenmill.alignment.adapter_card import build_card, drop_local_base
-    from tokenmill.alignment.new_tokens import TOKENS_NAME
-    from tokenmill.inference.loading import tokenizer_of
-    from tokenmill.training.checkpointing.pretrained import ExportedModel, files_of
+    from tokenmill.alignment.adapter_export import add_descriptions, collect_adapter
+    from tokenmill.training.checkpointing import exported_prompt, processor
+    from tokenmill.training.checkpointing.pretrained import ExportedModel
 
-    if dtype != "auto":
-        raise ConfigError("an adapter keeps its dtype", where="--dtype", got=dtype, fix="leave --dtype out")
-    names = (adapters.WEIGHTS_NAME, adapters.CONFIG_NAME)
-    if not set(names) <= set(storage.list_names(source)):
-        raise InputError(
-            "no adapter here",
-            where=model,
-            expected="a run that trained with lora, or RUN:job.adapter",
-            fix="leave --format out, for the whole model",
+    if request.dtype != "auto":
+        raise ConfigError(
+            "an adapter keeps its dtype", where="--dtype", got=request.dtype, fix="leave --dtype out"
         )
-    files = files_of(tokenizer_of(source, model, tokenizer))
-    listed = [name for name in storage.list_names(source) if name in (*names, TOKENS_NAME)]
-    files |= {name: storage.read_bytes(storage.join(source, name)) for name in listed}
-    where = storage.join(source, adapters.CONFIG_NAME)
-    files["README.md"] = build_card(files, where, _find_tuning(source, model), is_upload=is_upload)
-    if is_upload:
-        files[adapters.CONFIG_NAME] = drop_local_base(files[adapters.CONFIG_NAME], where)
+    files, tuning = collect_adapter(request.model.url, request.model.place)
+    tokenizer = request.model.load_tokenizer()
+    if _decide_on_prompt(request, tuning) == "none":
+        tuning = exported_prompt.without_prompt(tuning)
+        prompt = exported_prompt.ExportedPrompt()
+    else:
+        prompt = exported_prompt.choose_prompt(tokenizer, tuning, is_tuned=True)
+    files = exported_prompt.build_tokenizer_files(tokenizer, prompt.defaults) | files
+    if processor.is_multimodal(tokenizer):  # the adapter fits the published model with its encoders
+        files |= processor.build_processor_files(tokenizer, prompt.defaults)
+    files = add_descriptions(files, tuning, request.model.url, is_upload=request.is_upload)
     for name, data in files.items():
         storage.write_atomic(storage.join(folder, name), data)
-    return ExportedModel(names=tuple(files), dtype="as trained")
-
-
-def _find_tuning(adapter_url: str, model: str) -> Mapping[str, Any]:
-    """Return the record of an adapter's training; only the merged checkpoint of its job has the verdict."""
-    from tokenmill import checkpoint
-    from tokenmill.alignment.adapters import TUNING_NAME, read_adapter_tuning
-    from tokenmill.inference.loading import folder_of
-    from tokenmill.training.checkpointing.model_card import read_tuning
-
-    run = model if is_run(storage.absolute(model)) else model.rpartition(":")[0]
-    jobs = folders_of(storage.absolute(run)) if run and is_run(storage.absolute(run)) else {}
-    for name, job in jobs.items():
-        if adapter_url.startswith(f"{job.url}/") and f"{name}.checkpoint" in results_of([job]):
-            merged = checkpoint.open_folder(folder_of(f"{run}:{name}.checkpoint", "checkpoint"))
-            return read_tuning(merged.state.extra)
-    url = storage.join(adapter_url, TUNING_NAME)
-    return read_adapter_tuning(url) if storage.exists(url) else {}
+    note = exported_prompt.describe_defaults(tokenizer, prompt.defaults)
+    return ExportedModel(names=tuple(files), dtype="as trained", warnings=prompt.warnings, prompt_note=note)

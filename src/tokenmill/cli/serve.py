@@ -7,9 +7,10 @@ import secrets
 import socket
 import sys
 import threading
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -20,18 +21,18 @@ from tokenmill.cli.command import Output, command
 from tokenmill.cli.generate import ModelArgument, TemplateOption, importing_engine
 from tokenmill.cli.resources import NO_RESOURCES, ResourceOptions, with_resources
 from tokenmill.cli.serve_job import JobOptions, arguments_of, submit
-from tokenmill.cli.trained_prompt import choose_template_options
 from tokenmill.errors import ConfigError, EndpointError, GangError, InputError
 from tokenmill.inference.api.sampling_defaults import read_sampling_defaults
+from tokenmill.inference.trained_prompt import PromptChoice, read_defaults
 from tokenmill.inputs.model_names import path_or_hub
 from tokenmill.inputs.weights_origin import find_origin
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.secrets import exposure_warning
-from tokenmill.tokens.chat.messages import template_options
 
 if TYPE_CHECKING:  # --help works without the extras, so functions import what needs one
     from fastapi import FastAPI
 
+    from tokenmill.inference.loading import LoadedModel
     from tokenmill.serving.service import Service
 
 __all__: list[str] = []
@@ -93,6 +94,16 @@ class ServerOptions:
         ),
     ] = ""
     chat_template_kwargs: TemplateOption = ""
+    system: Annotated[
+        str | None,
+        typer.Option("--system", help='Add this system prompt to chats that have none, or "" to add none.'),
+    ] = None
+    trained_prompt: Annotated[
+        bool,
+        typer.Option(
+            "--trained-prompt", help="Add the system prompt of the model's training to chats that have none."
+        ),
+    ] = False
     no_generation_config: Annotated[
         bool, typer.Option("--no-generation-config", help="Ignore the model's own sampling defaults.")
     ] = False
@@ -105,6 +116,11 @@ class ServerOptions:
             help="For a job: file that gets the port when the model is loaded.",
         ),
     ] = ""
+
+    def choose_prompt(self) -> PromptChoice:
+        """Return the defaults of chats. A client expects no system prompt that it has not sent."""
+        opt_in = "" if self.trained_prompt else "--trained-prompt"
+        return PromptChoice.from_flags(self.system, self.chat_template_kwargs, opt_in)
 
 
 @command
@@ -125,13 +141,13 @@ def serve(
         from tokenmill.serving.app import check_address, make_app
         from tokenmill.serving.service import Service
 
-    template_options(server_options.chat_template_kwargs)  # refuses a mistake before the model is loaded
+    prompt = server_options.choose_prompt()
     hosts, origins = _items(server_options.allowed_hosts), _origins(server_options.allowed_origins)
     model_options = _apply_gpus(model_options, resources)
     job_options = _apply_limits(job_options, resources)
     _check_typed_key(server_options, is_job=job_options.check())
     if job_options.check():
-        _print_run_origin(model, output)
+        _print_run_origin(model, prompt, output)
         if not job_options.dry_run:
             _download_for_nodes(model, model_options, output)
         words = [model, *arguments_of(server_options), *arguments_of(model_options)]
@@ -142,16 +158,16 @@ def serve(
     key = _key_of(key_file) if key_file else (server_options.api_key or "").strip()
     listening = _listen(host, port)  # before the model is loaded, which takes longer
     max_requests = server_options.max_requests
-    with listening, model_options.open(model, output, max_rows=max_requests) as (loaded, batcher):
+    with (
+        listening,
+        model_options.open(model, output, max_rows=max_requests, prompt=prompt) as (loaded, batcher),
+    ):
         defaults = read_sampling_defaults(
             {} if server_options.no_generation_config else loaded.generation_config
         )
         if (line := defaults.describe()) and not output.quiet:
             print(line, file=sys.stderr)
-        options = choose_template_options(server_options.chat_template_kwargs, loaded.tuning, output)
-        if loaded.tuning.get("system_prompt") and not output.quiet:
-            print("The model was trained with a system prompt, which clients must send.", file=sys.stderr)
-        named = replace(loaded, name=server_options.served_model_name or loaded.name)
+        named, options = _split_options(replace(loaded, name=server_options.served_model_name or loaded.name))
         service = Service(named, max_requests=max_requests, batcher=batcher)
         _announce(service, server_options, listening.getsockname()[1])
         app = make_app(
@@ -163,6 +179,13 @@ def serve(
             sampling_defaults=defaults,
         )
         _run(service, app, listening, "warning" if output.quiet else "info")
+
+
+def _split_options(model: "LoadedModel") -> "tuple[LoadedModel, Mapping[str, Any]]":
+    """Take the template options off a model. The API applies them, since a request's null removes one."""
+    chosen = model.tokenizer.prompt_defaults
+    tokenizer = model.tokenizer.with_prompt_defaults(replace(chosen, options={}))
+    return replace(model, tokenizer=tokenizer), chosen.options
 
 
 def _check_typed_key(options: ServerOptions, *, is_job: bool) -> None:
@@ -216,18 +239,21 @@ def _apply_limits(options: JobOptions, resources: ResourceOptions) -> JobOptions
     return replace(options, overrides=with_resources("jobs.serve", limits, options.overrides))
 
 
-def _print_run_origin(model: str, output: Output) -> None:
-    """Name the job that a run's weights come from now; a submitted server prints that only to its log."""
-    from tokenmill.inference.loading import folder_of
+def _print_run_origin(model: str, prompt: PromptChoice, output: Output) -> None:
+    """Name a run's present weights and its prompt; a submitted server prints them only to its log."""
+    from tokenmill.inference.resolving import resolve_model
 
     if is_run(storage.absolute(model)):
         with contextlib.suppress(InputError):  # the run may have a checkpoint by the time the server starts
-            print_origin(find_origin(model, folder_of(model, "checkpoint")), output)
+            source = resolve_model(model)
+            print_origin(source.origin, output)
+            for note in () if output.quiet else prompt.choose(read_defaults(source.tuning))[1]:
+                print(note, file=sys.stderr)
 
 
 def _download_for_nodes(model: str, options: ModelLoadOptions, output: Output) -> None:
     """Download what a submitted server takes from the Hub, since its node may have no internet."""
-    from tokenmill.inference.loading import folder_of
+    from tokenmill.inference.resolving import folder_of
     from tokenmill.inference.speculative.drafts import NGRAM
 
     draft = "" if options.draft == NGRAM else options.draft

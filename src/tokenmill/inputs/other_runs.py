@@ -169,11 +169,32 @@ def merge_command_of_run(run: str, results: Sequence[str]) -> str:
     ):
         return ""
     tokenizer = _last_with_port(results, "tokenizer")
+    training = folders_of(storage.absolute(run))[adapter.partition(".")[0]]
     return merge_command(
-        f"{run}:{model}" if model else "BASE_MODEL",
+        name_input(training, "checkpoint", run) or "BASE_MODEL",
         f"{run}:{adapter}",
         f"{run}:{tokenizer}" if tokenizer else "",
     )
+
+
+def name_input(training: JobFolder, key: str, run: str) -> str:
+    """Return the model or tokenizer that a training has read, as a user gives it; empty if it is unknown.
+
+    ``run`` is the training's run as the user named it.
+    """
+    source = training.sources.get(key)
+    if source is None or len(source.urls) != 1:
+        return ""
+    if not source.results:
+        return source.urls[0]
+    writer, port = JobFolder(source.results[0].folder), source.results[0].port
+    for name, current in (folders_of(writer.run_url) if is_run(writer.run_url) else {}).items():
+        if current.url == writer.url:
+            return f"{run if writer.run_url == training.run_url else writer.run_url}:{name}.{port}"
+    # That run was trained again, so RUN:job.port now means other weights.
+    outputs = (writer.manifest() or {}).get("outputs", ())
+    paths = [each["path"] for each in outputs if each["name"].startswith(f"{port}/")]
+    return writer.at(paths[0].rpartition("/")[0]) if paths else ""
 
 
 def _suggest_result(name: str, run: str, results: Sequence[str], spell: FormatOption) -> str:

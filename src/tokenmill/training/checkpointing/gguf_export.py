@@ -6,7 +6,6 @@ import shlex
 import shutil
 import tempfile
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path, PurePath
 
 import torch
@@ -18,27 +17,44 @@ from tokenmill.errors import InputError
 from tokenmill.models.gguf.k_quants import K_QUANTS, find_quantizer, path_of, quantize
 from tokenmill.models.gguf.writer import PACKED, write_gguf
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.tokens.chat.modelfile import MODELFILE_NAME, Modelfile, build_modelfile
+from tokenmill.models.tuning import Tuning
+from tokenmill.tokens.chat.defaults import PromptDefaults
+from tokenmill.tokens.chat.modelfile import (
+    MODELFILE_NAME,
+    Modelfile,
+    build_modelfile,
+    prefers_jinja,
+    render_turns,
+)
+from tokenmill.tokens.chat.prelude import add_prelude
 from tokenmill.tokens.gguf_vocabulary import vocabulary
 from tokenmill.tokens.tokenizer import Tokenizer
-from tokenmill.training.checkpointing.model_card import build_card, describe_size, read_tuning
+from tokenmill.training.checkpointing.model_card import build_card, describe_size
 
 __all__: list[str] = []
 
 _RESERVED_TITLES = re.compile("phi-?3|modern-bert", re.IGNORECASE)
 """llama.cpp tokenizes by other rules if a model's ``general.name`` has one of these."""
-_UNKNOWN_SETTINGS = {
-    "system_prompt": "The training's system prompt is not recorded, or differs among its rows. Ollama uses "
-    "the chat template's default; if the model needs another one, send it with each request.",
-    "chat_template_kwargs": "The training's options of the chat template, such as enable_thinking, are not "
-    "recorded, or differ among its rows. Ollama uses the template's defaults.",
+_KEPT_REASONING = {
+    "preserve_thinking": True,
+    "clear_thinking": False,
+    "truncate_history_thinking": False,
+    "drop_thinking": False,
 }
+"""Options that recent releases of llama.cpp set by themselves (``common/jinja/caps.cpp``)."""
+
+
+def _for_llama_cpp(template: str) -> str:
+    """Replace the empty tuple of the templates plain and chatml, at which llama-server refuses to start."""
+    return template.replace("message.tool_calls or () %}", "message.tool_calls or [] %}")
 
 
 class GgufExport:
     """The export of a checkpoint to the GGUF file ``url``; raises InputError without a tokenizer."""
 
-    def __init__(self, opened: Checkpoint, tokenizer: Tokenizer | None, url: str, seq_len: int) -> None:
+    def __init__(
+        self, opened: Checkpoint, tokenizer: Tokenizer | None, url: str, seq_len: int, tuning: Tuning
+    ) -> None:
         if tokenizer is None:
             raise InputError(
                 "a GGUF file needs the tokenizer", where="inputs.tokenizer", expected="tokenizer.json"
@@ -46,14 +62,21 @@ class GgufExport:
         self.folder, _, self.name = url.rpartition("/")
         self._url = url
         self._state = opened.state
-        self._tuning = read_tuning(opened.state.extra)
+        self._tuning = tuning
         self._tokenizer = tokenizer
         self._seq_len = seq_len
 
-    def write(self, read: Callable[[str], Tensor], dtype: str) -> None:
-        """Write the file, given a function that returns a weight by its name."""
+    def write(self, read: Callable[[str], Tensor], dtype: str, defaults: PromptDefaults | None) -> None:
+        """Write the file, given a function that returns a weight by its name, and its templates' defaults.
+
+        None in their place leaves the templates as runs before edition 6 wrote them.
+        """
         sizes = TransformerConfig(**self._state.model)
         metadata = vocabulary(self._tokenizer, sizes.vocab_size, where="inputs.tokenizer")
+        special = self._tokenizer.special
+        for suffix, template in (("", special.chat_template), (".tool_use", special.tool_template)):
+            if template and defaults is not None:
+                metadata[f"tokenizer.chat_template{suffix}"] = add_prelude(_for_llama_cpp(template), defaults)
         if not _RESERVED_TITLES.search(title := self._choose_title()):
             metadata["general.name"] = title
         kind: torch.dtype | str = torch.float32  # K-quants are made of the unrounded weights
@@ -75,19 +98,42 @@ class GgufExport:
             with storage.create(self._url) as target:
                 shutil.copyfileobj(file, target, 1 << 24)
 
-    def build_modelfile(self, *, is_tuned: bool) -> Modelfile:
+    def build_modelfile(self, defaults: PromptDefaults, *, are_in_template: bool) -> Modelfile:
         """Return the Modelfile, with the training's system prompt and options of the template.
 
         Raises:
             FormatError: Ollama cannot follow the chat template.
         """
-        system_prompt = self._tuning.get("system_prompt") or ""
-        options = self._tuning.get("chat_template_kwargs")
-        modelfile = build_modelfile(self._tokenizer, self.name, system_prompt, options)
-        if not is_tuned or not self._tokenizer.special.chat_template:
-            return modelfile
-        unknown = [text for name, text in _UNKNOWN_SETTINGS.items() if name not in self._tuning]
-        return replace(modelfile, differences=(*modelfile.differences, *unknown))
+        template = add_prelude(self._tokenizer.special.chat_template, defaults)
+        is_fallback = are_in_template and prefers_jinja(template)
+        return build_modelfile(
+            self._tokenizer, self.name, defaults.system_prompt, defaults.options, is_fallback=is_fallback
+        )
+
+    def compare_reasoning(self, defaults: PromptDefaults) -> tuple[str, ...]:
+        """Return a warning if llama.cpp makes the chat template keep reasoning that the training left out."""
+        if not any(name in self._tokenizer.special.chat_template for name in _KEPT_REASONING):
+            return ()
+        turns = ["Hello.", "<think>Hm.</think>Hi.", "Why?"]
+        ours, theirs = (
+            render_turns(self._tokenizer, {**defaults.options, **more}, turns, defaults.system_prompt)
+            for more in ({}, _KEPT_REASONING)
+        )
+        warning = (
+            "Recent releases of llama.cpp keep the reasoning of earlier answers in the prompt, unlike the "
+            "chat template. To turn that off: llama-server --no-reasoning-preserve"
+        )
+        return () if ours == theirs else (warning,)
+
+    def compare_begin(self, defaults: PromptDefaults) -> tuple[str, ...]:
+        """Return a warning if llama.cpp adds a begin token that the chat template does not write."""
+        begin = self._tokenizer.decode(self._tokenizer.special.begin)
+        if not begin or not self._tokenizer.special.chat_template:
+            return ()
+        prompt = render_turns(self._tokenizer, defaults.options, ["Hello."], defaults.system_prompt)
+        if not prompt or prompt.startswith(begin):
+            return ()
+        return (f"llama.cpp begins every prompt with {begin!r}, unlike the chat template.",)
 
     def build_card(self, dtype: str, *, is_ollama: bool) -> bytes:
         """Return the model card."""
@@ -101,7 +147,8 @@ class GgufExport:
     def _choose_title(self) -> str:
         """Return the file's own name if the user has chosen one, else a name after the base model."""
         stem = self.name.removesuffix(".gguf")
-        base = PurePath((self._tuning.get("base") or {}).get("name") or "").name
+        base = PurePath(self._tuning.base_name).name
         if stem != "model" or not base:
             return stem
-        return f"{base} {self._tuning.get('method') or ''}".strip()
+        stages = self._tuning.stages
+        return f"{base} {stages[-1].method}".strip() if stages else base

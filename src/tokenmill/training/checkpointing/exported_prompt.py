@@ -1,0 +1,99 @@
+"""The prompt defaults that an export hands to other programs, and the tokenizer's files with them."""
+
+import json
+import re
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from tokenmill.models.tuning import Tuning
+from tokenmill.tokens.chat.defaults import PromptDefaults
+from tokenmill.tokens.chat.modelfile import render_turns
+from tokenmill.tokens.chat.prelude import DATE, THINKING, add_prelude, split_prelude
+from tokenmill.tokens.special import CONFIG_NAME, MULTIMODAL_NAME, dump_config
+from tokenmill.tokens.tokenizer import Tokenizer
+from tokenmill.training.checkpointing.pretrained_config import files_of
+
+__all__: list[str] = []
+
+_UNKNOWN_SYSTEM = (
+    "The training's system prompt is not recorded, or differs among its rows. The export uses the chat "
+    "template's default; if the model needs another one, send it with each request."
+)
+_UNKNOWN_OPTIONS = (
+    "The training's options of the chat template, such as enable_thinking, are not recorded, or differ among "
+    "its rows. The export uses the template's defaults."
+)
+_SPELLS_SPECIAL = "The system prompt spells a special token, which only tokenmill reads as plain text."
+
+
+@dataclass(frozen=True, kw_only=True)
+class ExportedPrompt:
+    """Result of ``choose_prompt``."""
+
+    defaults: PromptDefaults = field(default_factory=PromptDefaults)
+    warnings: tuple[str, ...] = ()
+    """The reasons why other programs may still build another prompt than the training did."""
+
+
+def choose_prompt(tokenizer: Tokenizer | None, tuning: Tuning, *, is_tuned: bool) -> ExportedPrompt:
+    """Return the defaults with which other programs build the prompts of a model's last fine-tuning."""
+    if tokenizer is None or not tokenizer.special.chat_template or not is_tuned:
+        return ExportedPrompt()
+    defaults = PromptDefaults(
+        system_prompt=tuning.system_prompt or "", options=tuning.chat_template_kwargs or {}
+    )
+    warnings = [_UNKNOWN_SYSTEM] if tuning.system_prompt is None else []
+    if tuning.chat_template_kwargs is None:
+        warnings.append(_UNKNOWN_OPTIONS)
+    else:
+        defaults = replace(
+            defaults, options={**_find_implied_options(tokenizer, defaults), **defaults.options}
+        )
+    if any(
+        each.special and each.content in defaults.system_prompt for each in tokenizer.added_tokens().values()
+    ):
+        warnings.append(_SPELLS_SPECIAL)
+    return ExportedPrompt(defaults=defaults, warnings=tuple(warnings))
+
+
+def without_prompt(tuning: Tuning) -> Tuning:
+    """Return the record for an export that must not show the training's system prompt and options."""
+    return replace(tuning, system_prompt=None, chat_template_kwargs=None)
+
+
+def _find_implied_options(tokenizer: Tokenizer, defaults: PromptDefaults) -> dict[str, Any]:
+    """Return the template's own defaults for those options that llama.cpp and Ollama would set otherwise."""
+
+    def render(more: dict[str, Any]) -> str:
+        return render_turns(tokenizer, {**defaults.options, **more}, ["Hello."], defaults.system_prompt)
+
+    template = tokenizer.special.chat_template
+    implied: dict[str, Any] = {}
+    if THINKING in template and render({}) == render({THINKING: False}) != render({THINKING: True}):
+        implied[THINKING] = False
+    if DATE in template and "strftime_now" not in template:  # a fixed date, as in Llama 3.1
+        around = render({DATE: "MarkerDateText"}).split("MarkerDateText")
+        match = re.fullmatch("(.*)".join(map(re.escape, around)), render({}))
+        if match and match.groups():
+            implied[DATE] = match[1]
+    return implied
+
+
+def describe_defaults(tokenizer: Tokenizer | None, defaults: PromptDefaults) -> str:
+    """Return the lines that say which defaults an exported template has; empty if it has none."""
+    _, written = split_prelude(add_prelude(tokenizer.special.chat_template if tokenizer else "", defaults))
+    lines = [f"As in the training, the chat template defaults to {written.describe()}."] if written else []
+    if not written.options.get(THINKING, True):
+        lines.append(
+            "In llama.cpp and Ollama, a request that turns thinking on must name a reasoning effort too."
+        )
+    return "\n".join(lines)
+
+
+def build_tokenizer_files(tokenizer: Tokenizer | None, defaults: PromptDefaults) -> dict[str, bytes]:
+    """Return name -> content of an export's tokenizer, whose chat templates apply the defaults."""
+    files = files_of(tokenizer)
+    files.pop(MULTIMODAL_NAME, None)
+    if files:
+        files[CONFIG_NAME] = dump_config(json.loads(files[CONFIG_NAME]), defaults)
+    return files
