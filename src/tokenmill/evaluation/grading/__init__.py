@@ -2,6 +2,8 @@
 
 replies, programs   find the answer, or the code, in the reply of a chat or thinking model
 answers             compares an answer with the references
+tool_calls          compares tool calls with the expected ones
+checkers            chooses a judge from the expected answers
 program_tests       reads the tests of a program, in the layouts of published problems
 program_runs        runs a program against them, by ``program_driver`` within the sandbox
 math_values         compares mathematical expressions, in the process ``math_worker``

@@ -14,6 +14,7 @@ True
 '0.5'
 """
 
+import json
 import math
 import re
 import string
@@ -29,8 +30,11 @@ from tokenmill.evaluation.grading.program_runs import run_tests
 from tokenmill.evaluation.grading.program_tests import LAYOUTS, Pairs, Script, Tests, read_tests
 from tokenmill.evaluation.grading.programs import chat_program, chat_script, parse_code
 from tokenmill.evaluation.grading.sandbox import ProgramResult, Sandbox, SandboxConfig, refusal_error
+from tokenmill.evaluation.grading.tool_calls import dump_calls, dump_value, find_mismatch
 from tokenmill.evaluation.tasks.items import REPLY, Problem
-from tokenmill.tokens.chat.parsing import final_answer
+from tokenmill.tokens.chat.calls import Tools
+from tokenmill.tokens.chat.messages import ToolCall
+from tokenmill.tokens.chat.parsing import Reply, final_answer
 
 __all__ = [
     "ONLY_REASONING",
@@ -64,7 +68,7 @@ class GradedAnswer:
     scores: Mapping[str, float]
     """Name of a score -> value from 0 to 1."""
     remark: str = ""
-    """Failure reason of a program, ``TIMEOUT``, ``ONLY_REASONING`` or ``NO_CODE``."""
+    """Failure reason of a program or of tool calls, ``TIMEOUT``, ``ONLY_REASONING`` or ``NO_CODE``."""
 
     @property
     def is_parsed(self) -> bool:
@@ -181,6 +185,54 @@ def _reply(text: str, answers: Sequence[str]) -> GradedAnswer:
     return replace(exact, scores={**exact.scores, "word_f1": _text(text, answers).scores["f1"]})
 
 
+_FENCED = re.compile(r"```(?:json)?(.*)```", re.DOTALL | re.IGNORECASE)
+
+
+def _json(text: str, answers: Sequence[str]) -> GradedAnswer:
+    """Judge JSON by its value: white space, the order of keys and a code fence around it are ignored."""
+    return _exact_match(read_json(text), [read_json(answer) for answer in answers])
+
+
+def read_json(text: str) -> str | None:
+    """Return a JSON text in a form that depends only on its value; None if it is no JSON.
+
+    >>> read_json('{"b":2.0, "a":true}')
+    '{"a": true, "b": 2}'
+    """
+    fenced = _FENCED.fullmatch(text.strip())
+    try:
+        return dump_value(json.loads(fenced[1] if fenced else text, parse_float=_read_decimal))
+    except (ValueError, RecursionError):
+        return None
+
+
+def _read_decimal(text: str) -> float:
+    value = float(text)
+    return int(value) if value.is_integer() else value
+
+
+def grade_calls(reply: Reply, expected: Sequence[ToolCall], tools: Tools = ()) -> GradedAnswer:
+    """Judge the tool calls of a reply; if none is expected, any answer in words is right.
+
+    ``call_match`` follows the rules in ``tool_calls``, ``call_exact_match`` also needs the very same values,
+    and ``call_name_match`` only the names. Unlike in BFCL, an empty reply or a malformed call is never right,
+    or a broken model would get all rows that expect no call.
+    """
+    calls = reply.message.tool_calls
+    fault = next(iter(reply.problems), "" if calls or reply.message.content.strip() else "empty_reply")
+    remark = fault or find_mismatch(calls, expected, tools)
+    extracted = None if fault else dump_calls(calls)
+    has_names = sorted(call.name for call in calls) == sorted(call.name for call in expected)
+    scores = {
+        "call_match": float(not remark),
+        "call_exact_match": float(
+            not remark and read_json(extracted or "") == read_json(dump_calls(expected))
+        ),
+        "call_name_match": float(has_names and not fault),
+    }
+    return GradedAnswer(extracted=extracted, right=not remark, scores=scores, remark=remark)
+
+
 _CHOICE = r"""
     (?<![^\W_]) (?<!\w['’-])
     (?! I \s+ (?!is\b|because\b) [a-z] )    # the pronoun
@@ -230,6 +282,8 @@ def read_accepted(name: str, solution: str) -> str | None:
     """
     if name == "letter" and _chosen_letter(solution) is None:
         return None
+    if name == "json" and read_json(solution) is None:
+        return None
     if name not in ("number", "boxed") or last_boxed(solution) or "#### " in solution:
         return solution
     num_words = len(_WORD.findall(solution))
@@ -260,7 +314,15 @@ def last_boxed(text: str) -> str | None:
 
 
 JUDGES: Mapping[str, Judge] = MappingProxyType(
-    {"number": _number, "text": _text, "exact": _exact, "letter": _letter, "boxed": _boxed, REPLY: _reply}
+    {
+        "number": _number,
+        "text": _text,
+        "exact": _exact,
+        "letter": _letter,
+        "boxed": _boxed,
+        "json": _json,
+        REPLY: _reply,
+    }
 )
 """Name -> judge; ``PYTHON`` is handled separately."""
 

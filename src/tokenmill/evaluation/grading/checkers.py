@@ -1,0 +1,74 @@
+"""The choice of a checker from a task's expected answers, for callers that have no definition of the task.
+
+>>> checker = choose_checker(['{"size": 2, "color": "red"}'])
+>>> checker.kind, checker.grade('{"color":"red","size":2}', '{"size": 2, "color": "red"}').right
+('json', True)
+>>> choose_checker(["The sky is blue because air scatters short waves more."]) is None
+True
+"""
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+from tokenmill.evaluation.grading.answers import JUDGES, GradedAnswer, grade_calls, last_boxed, read_json
+from tokenmill.tokens.chat.dialect import PROBE_TOOLS
+from tokenmill.tokens.chat.parsing import Reply, final_answer, parse_text
+from tokenmill.tokens.tokenizer import Tokenizer
+
+__all__: list[str] = []
+
+Kind = Literal["labels", "numbers", "json", "tool_calls"]
+_JUDGE_NAMES = {"labels": "exact", "numbers": "number", "json": "json"}
+_PLAIN_NUMBER = re.compile(r"-?\$?([1-9][0-9]{0,2}(,[0-9]{3})+|[1-9][0-9]*|0)(\.[0-9]+)?")
+"""It has no leading zero, since 007 is a code that differs from 7."""
+_MAX_LABEL_WORDS = 4
+_MAX_LABEL_BYTES = 60  # for scripts without spaces
+_MIN_ROWS_PER_LABEL = 3
+_MIN_SHORT_SHARE = 0.9  # a few classes may have long names
+
+
+@dataclass(frozen=True)
+class Checker:
+    """A judge of ``evaluate`` for replies and expected answers, both as the model writes them."""
+
+    kind: Kind
+    tokenizer: Tokenizer | None = None
+    """It gives the markup of tool calls."""
+
+    def grade(self, reply: str, expected: str) -> GradedAnswer:
+        """Grade a reply. Both texts keep their special tokens but the stop token; reasoning is not graded."""
+        if self.kind != "tool_calls":
+            return JUDGES[_JUDGE_NAMES[self.kind]](final_answer(reply), [final_answer(expected)])
+        assert self.tokenizer is not None
+        return grade_calls(_parse(self.tokenizer, reply), _parse(self.tokenizer, expected).message.tool_calls)
+
+
+def choose_checker(expected: Sequence[str], tokenizer: Tokenizer | None = None) -> Checker | None:
+    """Return the checker that fits the expected answers; None if they are free text.
+
+    Tool calls are recognized only with the model's tokenizer. Beside them, an answer in words expects no call.
+    """
+    if tokenizer is not None and any(_parse(tokenizer, text).message.tool_calls for text in expected):
+        return Checker("tool_calls", tokenizer)
+    answers = [final_answer(text).strip() for text in expected]
+    answers = [answer for answer in answers if answer]
+    if not answers:
+        return None
+    if all(_PLAIN_NUMBER.fullmatch(last_boxed(each) or each.rpartition("#### ")[2]) for each in answers):
+        return Checker("numbers")
+    if all((read_json(answer) or "").startswith(("{", "[")) for answer in answers):
+        return Checker("json")
+    are_short = sum(map(_is_short, answers)) >= _MIN_SHORT_SHARE * len(answers)
+    are_repeated = len(set(answers)) * _MIN_ROWS_PER_LABEL <= len(answers)
+    return Checker("labels") if are_short or are_repeated else None
+
+
+def _is_short(answer: str) -> bool:
+    return len(answer.split()) <= _MAX_LABEL_WORDS and len(answer.encode()) <= _MAX_LABEL_BYTES
+
+
+def _parse(tokenizer: Tokenizer, text: str) -> Reply:
+    # Tokenized rows no longer have their tools, and the parser reads calls only if it is given some.
+    return parse_text(tokenizer, text, PROBE_TOOLS)
