@@ -214,7 +214,9 @@ def check_questions(questions: Sequence[Question], config: EvaluateConfig) -> No
         if (question.task, question.id) in seen:
             raise duplicate_item_error({"task": question.task, "id": question.id})
         seen.add((question.task, question.id))
-    _check_judges({question.judge for question in questions if isinstance(question, Problem)}, config)
+    _check_judges(
+        {one.judge for one in questions if isinstance(one, Problem) and not one.checks_calls}, config
+    )
 
 
 def _check_judges(judges: set[str], config: EvaluateConfig) -> None:
@@ -344,6 +346,8 @@ def make_header(config: EvaluateConfig, panel: ModelBackend, asker: TaskManager)
         del values["writing"]["max_refused_share"]
     if config.conversations is None:
         del values["conversations"]
+    elif not config.conversations.tool_calls:
+        del values["conversations"]["tool_calls"]
     values["writing"]["sampling"] = plain(config.writing.sampling)  # without added fields at their default
     if panel.engine is not None:
         values["engine"]["dtype"] = panel.engine.config.dtype

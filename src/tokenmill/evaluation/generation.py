@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from tokenmill.evaluation.evaluate_config import GenerativeConfig
-from tokenmill.evaluation.grading.answers import GradedAnswer, judge, sample_metrics
+from tokenmill.evaluation.grading.answers import GradedAnswer, grade_calls, judge, sample_metrics
 from tokenmill.evaluation.grading.diagnosis import answer_fields
 from tokenmill.evaluation.grading.replies import (
     ModelResponse,
@@ -21,6 +21,7 @@ from tokenmill.evaluation.grading.replies import (
 )
 from tokenmill.evaluation.grading.rewards import mean_reward
 from tokenmill.evaluation.grading.sandbox import Sandbox, record_isolations
+from tokenmill.evaluation.grading.tool_calls import check_markup, load_calls, parse_local
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.scoring import num_shared
 from tokenmill.evaluation.tasks.items import REWARD, Problem
@@ -29,7 +30,7 @@ from tokenmill.inference.generation.decoding import Generated, Prompt, StoppingC
 from tokenmill.inference.generation.detokenise import new_text, stop_condition
 from tokenmill.tokens.chat.formats import REASONING_MARKS
 from tokenmill.tokens.chat.messages import Chat, Message, template_options
-from tokenmill.tokens.chat.parsing import final_answer, prompt_end
+from tokenmill.tokens.chat.parsing import Reply, final_answer, prompt_end
 from tokenmill.tokens.chat.template import chat_encoder
 from tokenmill.tokens.prompts import prompt_ids
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -80,6 +81,10 @@ def _grade(
 ) -> tuple[list[GradedAnswer], dict[str, float]]:
     """Return the grade of each sample, and the scores of the problem."""
     texts = response.texts
+    if problem.chat is not None and problem.checks_calls:
+        expected = load_calls(problem.answers[0])
+        grades = [grade_calls(reply, expected, problem.chat.tools) for reply in response.replies]
+        return grades, sample_metrics(grades, config.pass_at)
     if problem.judge != REWARD:
         grades = judge([problem] * len(texts), texts, sandbox, is_chat=response.is_chat)
         return grades, sample_metrics(grades, config.pass_at)
@@ -117,6 +122,8 @@ def local_generator(
             prompt = _truncate(whole, max_len)
             end = _reply_end(tokenizer, problem, prompt, config)
             groups.setdefault(end, []).append((index, prompt, len(whole.ids) - len(prompt.ids)))
+        if any(problem.checks_calls for problem in problems):
+            check_markup(tokenizer)
         for end, members in groups.items():
             limits = StoppingCriteria(
                 max_new_tokens=min(end.limits.reasoning_tokens, engine.seq_len - 1),
@@ -129,9 +136,16 @@ def local_generator(
             ):
                 index, prompt, num_dropped = members[position]
                 response = end.response(samples, engine.seq_len - len(prompt.ids))
-                yield index, replace(response, dropped_tokens=num_dropped)
+                replies = _parse_calls(tokenizer, problems[index], response.texts)
+                yield index, replace(response, dropped_tokens=num_dropped, replies=replies)
 
     return generate
+
+
+def _parse_calls(tokenizer: Tokenizer, problem: Problem, texts: Sequence[str]) -> tuple[Reply, ...]:
+    if problem.chat is None or not problem.checks_calls:
+        return ()
+    return tuple(parse_local(tokenizer, text, problem.chat.tools) for text in texts)
 
 
 @dataclass(frozen=True, kw_only=True)

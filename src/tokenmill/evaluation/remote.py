@@ -17,6 +17,7 @@ from tokenmill.evaluation.grading.replies import (
     opened_reasoning,
     reply_limits,
 )
+from tokenmill.evaluation.grading.tool_calls import dump_value, parse_served
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.scoring import choice_record
 from tokenmill.evaluation.tasks.items import Item, Problem
@@ -141,7 +142,21 @@ def _responses(
     ]
     if again:
         replies |= _within_context(functools.partial(ask, again), limits)
-    return [_response(replies[prompt], limits.stops, is_chat=is_chat) for prompt in prompts]
+    return [
+        _with_calls(_response(replies[prompt], limits.stops, is_chat=is_chat), problem, replies[prompt])
+        for problem, prompt in zip(problems, prompts, strict=True)
+    ]
+
+
+def _with_calls(response: ModelResponse, problem: Problem, samples: Sequence[GeneratedText]) -> ModelResponse:
+    """Return the response with its calls, if they are judged; its texts show them too, for the details."""
+    if problem.chat is None or not problem.checks_calls:
+        return response
+    return replace(
+        response,
+        texts=tuple(one.text + (dump_value(one.tool_calls) if one.tool_calls else "") for one in samples),
+        replies=tuple(parse_served(one.text, one.tool_calls, problem.chat.tools) for one in samples),
+    )
 
 
 def _with_reasoning(generated: GeneratedText, opening: str) -> GeneratedText:
@@ -149,7 +164,7 @@ def _with_reasoning(generated: GeneratedText, opening: str) -> GeneratedText:
     if not generated.reasoning:
         return replace(generated, text=opening + generated.text)
     marks = REASONING_MARKS[""]
-    answer = marks.closing + generated.text if generated.text else ""
+    answer = marks.closing + generated.text if generated.text or generated.tool_calls else ""
     return replace(generated, text=marks.opening + generated.reasoning + answer)
 
 

@@ -153,6 +153,8 @@ class GeneratedText:
     """Reasoning that the server reports apart from the text."""
     refusal: str = ""
     """Status and message of the server, if the finish reason is ``REFUSED``."""
+    tool_calls: tuple[Any, ...] = field(default=(), hash=False)
+    """The calls of a chat API's message as the server has sent them, so they may be malformed."""
 
 
 class Endpoint:
@@ -361,13 +363,18 @@ class Endpoint:
 
     def _parse_choice(self, name: str, choice: Mapping[str, Any]) -> GeneratedText:
         message = choice.get("message") if self.config.api == "chat" else choice
-        text = message.get("text", message.get("content", 0)) if isinstance(message, dict) else 0
+        calls = (message.get("tool_calls") if isinstance(message, dict) else None) or []
+        absent = None if calls else 0  # some servers leave out the content beside calls
+        text = message.get("text", message.get("content", absent)) if isinstance(message, dict) else 0
         if not isinstance(text, str | None):
             raise self._unexpected(name, "a text", "none", choice)
         assert isinstance(message, dict)
         reasoning = str(message.get("reasoning") or message.get("reasoning_content") or "")
         return GeneratedText(
-            text=text or "", finish_reason=str(choice.get("finish_reason") or ""), reasoning=reasoning
+            text=text or "",
+            finish_reason=str(choice.get("finish_reason") or ""),
+            reasoning=reasoning,
+            tool_calls=tuple(calls) if isinstance(calls, list) else (calls,),
         )
 
     def _map(self, work: Callable[[InputT], ResultT], items: Sequence[InputT]) -> list[ResultT]:

@@ -48,6 +48,7 @@ from tokenmill.recipes.preflight import ModelFacts, facts_of, request_tokens, to
 from tokenmill.run_folder.graph import source_of
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.ledger import input_files
+from tokenmill.run_folder.record.fields import EDITION
 from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__ = ["add_benchmark_jobs"]
@@ -59,6 +60,7 @@ _TEXTS = "benchmark-texts"
 _REQUESTS = "benchmark-requests"
 _PROGRAMMING = ("humaneval", "mbpp")
 """Beginnings of the names of benchmarks that run generated programs."""
+_TOOL_CALLS_EDITION = 6
 MAX_SHARDS = 8
 _SHARD_ITEMS = 256
 """Fewer items are not worth loading a model for."""
@@ -70,7 +72,7 @@ _MEMORY_BYTES = 4_000_000_000
 
 def add_benchmark_jobs(draft: RecipeDraft, options: BenchmarksConfig) -> RecipeDraft:
     """Add the jobs of a section that names a suite or tasks; raises the errors of ``Benchmarking``."""
-    section = Benchmarking(options, draft.place)
+    section = Benchmarking(options, draft.place, draft.edition or EDITION)
     jobs, inputs = section.added_to(draft.jobs, draft.inputs, need_inputs=draft.need_inputs)
     # The lengths of the prompts are known only once a later pass has fetched the benchmarks.
     return replace(draft, jobs=jobs, inputs=inputs, late_checks=(*draft.late_checks, section.check_prompts))
@@ -82,12 +84,14 @@ class Benchmarking:
     Args:
         options: the section.
         place: the recipe's file, for errors.
+        edition: the recipe's edition.
 
     Raises:
         ConfigError: a suite or a task is unknown, or nothing is left to evaluate.
     """
 
-    def __init__(self, options: BenchmarksConfig, place: Place) -> None:
+    def __init__(self, options: BenchmarksConfig, place: Place, edition: int = EDITION) -> None:
+        self._finds_calls = edition >= _TOOL_CALLS_EDITION and not options.judge
         self._options = options
         self._place = place
         if options.suite and options.suite not in SUITES:
@@ -191,7 +195,7 @@ class Benchmarking:
         self._check_permission()
         if need_inputs:
             values = config.build(EvaluateConfig, self._own_config(), self._where("tasks"))
-            self._kinds = check_task_files(self._files, values, self._option)
+            self._kinds = check_task_files(self._files, values, self._option, finds_calls=self._finds_calls)
         for name, model in self._options.models.items():
             if model.endpoint is not None:
                 self._facts[name] = ModelFacts()
@@ -256,6 +260,8 @@ class Benchmarking:
             writing["reward"] = {"function": options.judge}
         if options.max_refused_share != MAX_REFUSED_SHARE:
             writing["max_refused_share"] = options.max_refused_share
+        if self._kinds.has_calls:
+            conversations["tool_calls"] = True
         if options.columns:
             conversations["columns"] = options.columns
         reader = self._reader()

@@ -7,6 +7,7 @@ An edition differs from the one before it in up to four ways:
   default, because a stored job that lacks the option must still mean what it meant.
 - A budget estimates differently: from edition 3 on, pages that are not from Common Crawl give more text.
 - Added jobs have other options: from edition 6 on, evaluations and exports read external models in place.
+  Evaluations then also score tool calls.
 """
 
 from collections.abc import Mapping

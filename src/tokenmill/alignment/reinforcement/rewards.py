@@ -183,7 +183,7 @@ class CheckerReward:
     weight: float = 1.0
     """Factor in the sum of rewards."""
     checker: str = "number"
-    """number, boxed, exact, text, letter; or python, which runs the answer's code with the tests."""
+    """number, boxed, exact, text, letter, json; or python, which runs the answer's code with the tests."""
     column: str = "answer"
     """Column with the right answer, a list of right ones, or the tests of a program. Dots lead into a
     nested column: ``reward_model.ground_truth``."""

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from typing import Literal
 
 from tokenmill.evaluation.grading.answers import JUDGES, GradedAnswer, grade_calls, last_boxed, read_json
-from tokenmill.tokens.chat.dialect import PROBE_TOOLS
-from tokenmill.tokens.chat.parsing import Reply, final_answer, parse_text
+from tokenmill.evaluation.grading.tool_calls import parse_local
+from tokenmill.tokens.chat.parsing import final_answer
 from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__: list[str] = []
@@ -42,15 +42,17 @@ class Checker:
         if self.kind != "tool_calls":
             return JUDGES[_JUDGE_NAMES[self.kind]](final_answer(reply), [final_answer(expected)])
         assert self.tokenizer is not None
-        return grade_calls(_parse(self.tokenizer, reply), _parse(self.tokenizer, expected).message.tool_calls)
+        return grade_calls(
+            parse_local(self.tokenizer, reply), parse_local(self.tokenizer, expected).message.tool_calls
+        )
 
 
 def choose_checker(expected: Sequence[str], tokenizer: Tokenizer | None = None) -> Checker | None:
     """Return the checker that fits the expected answers; None if they are free text.
 
-    Tool calls are recognized only with the model's tokenizer. Beside them, an answer in words expects no call.
+    Tool calls are found only with the model's tokenizer. Beside them, an answer in words expects no call.
     """
-    if tokenizer is not None and any(_parse(tokenizer, text).message.tool_calls for text in expected):
+    if tokenizer is not None and any(parse_local(tokenizer, text).message.tool_calls for text in expected):
         return Checker("tool_calls", tokenizer)
     answers = [final_answer(text).strip() for text in expected]
     answers = [answer for answer in answers if answer]
@@ -67,8 +69,3 @@ def choose_checker(expected: Sequence[str], tokenizer: Tokenizer | None = None) 
 
 def _is_short(answer: str) -> bool:
     return len(answer.split()) <= _MAX_LABEL_WORDS and len(answer.encode()) <= _MAX_LABEL_BYTES
-
-
-def _parse(tokenizer: Tokenizer, text: str) -> Reply:
-    # Tokenized rows no longer have their tools, and the parser reads calls only if it is given some.
-    return parse_text(tokenizer, text, PROBE_TOOLS)

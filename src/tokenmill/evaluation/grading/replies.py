@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from tokenmill.evaluation.grading.answers import PYTHON
 from tokenmill.evaluation.tasks.items import Problem
 from tokenmill.tokens.chat.formats import REASONING_MARKS
-from tokenmill.tokens.chat.parsing import final_answer
+from tokenmill.tokens.chat.parsing import Reply, final_answer
 
 __all__ = [
     "MAX_REASONING_TOKENS",
@@ -56,6 +56,8 @@ class ModelResponse:
     """Tokens of every sample; a served model gives none."""
     refusal: str = ""
     """The server's reason, if it has refused the prompt; the finish reason is then ``refused``."""
+    replies: tuple[Reply, ...] = ()
+    """Every sample as a message, if the problem checks tool calls."""
 
 
 @dataclass(frozen=True, kw_only=True)

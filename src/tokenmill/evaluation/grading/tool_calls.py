@@ -15,12 +15,52 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tokenmill.tokens.chat.calls import Tools
-from tokenmill.tokens.chat.messages import ToolCall
+from tokenmill.tokens.chat.dialect import PROBE_TOOLS
+from tokenmill.tokens.chat.formats import CALL_REGIONS, ReplyFormat
+from tokenmill.tokens.chat.messages import ChatError, Message, ToolCall
+from tokenmill.tokens.chat.openai_form import check_calls_are_read
+from tokenmill.tokens.chat.parsing import Reply, ReplyParser, final_answer, reply_format
+from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__: list[str] = []
 
 _IGNORED_IN_STRINGS = str.maketrans("'", '"', " ,./-_*^")
 """As in BFCL, for which "April 1, 2024" is "april 1 2024"."""
+_ANY_MARKUP = ReplyFormat(tuple(each for regions in CALL_REGIONS.values() for each in regions), lambda _: "")
+
+
+def check_markup(tokenizer: Tokenizer) -> None:
+    """Raise ChatError if the model's calls cannot be parsed, since all of them would count as wrong."""
+    check_calls_are_read(tokenizer, "score only the answers in words: --judge reply")
+
+
+def parse_local(tokenizer: Tokenizer, text: str, tools: Tools = ()) -> Reply:
+    """Return a local model's reply as the server would parse it."""
+    return _parse(reply_format(tokenizer, has_tools=True), text, tools)
+
+
+def parse_served(text: str, calls: Sequence[Any], tools: Tools) -> Reply:
+    """Return the reply of an endpoint, from the text and the ``tool_calls`` of its message.
+
+    Markup that is left in the text is a call that no client would get. It counts only for a row without
+    tools, for which servers parse nothing.
+    """
+    try:
+        message = Message("assistant", final_answer(text), tool_calls=tuple(map(ToolCall.read, calls)))
+    except ChatError:
+        return Reply(Message("assistant", text), ("malformed_call",))
+    in_text = _parse(_ANY_MARKUP, message.content, tools)
+    if not tools and not calls:
+        return in_text
+    return Reply(message, ("call_in_text",) if in_text.message.tool_calls else in_text.problems)
+
+
+def _parse(form: ReplyFormat, text: str, tools: Tools) -> Reply:
+    # The parser reads calls only if it has tools, which a row may describe in its system prompt instead.
+    parser = ReplyParser(form, tools=tools or PROBE_TOOLS)
+    parser.add(text)
+    parser.finish()
+    return parser.reply
 
 
 def dump_calls(calls: Sequence[ToolCall]) -> str:

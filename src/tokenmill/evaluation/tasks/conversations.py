@@ -2,7 +2,8 @@
 
     messages │ prompt, completion │ prompt, chosen │ prompt alone, for a reward function ──▶ Problem
 
-The reader and the rules for columns are those of fine-tuning. A file is a task, named after it.
+The reader and the rules for columns are those of fine-tuning. A file is a task, named after it. Its tool
+calls are a second task, so that a few calls do not change what the score of the answers in words means.
 """
 
 import dataclasses
@@ -18,11 +19,13 @@ from tokenmill.data.formats.reading import Account, ReaderConfig
 from tokenmill.data.formats.xlsx import SHEET_FIX
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.evaluation.grading.answers import PYTHON, read_accepted
-from tokenmill.evaluation.tasks.items import REPLY, REWARD, Problem, check_item
+from tokenmill.evaluation.grading.tool_calls import dump_calls
+from tokenmill.evaluation.tasks.items import REPLY, REWARD, TOOL_CALLS, Problem, check_item
 from tokenmill.run_folder.jobs.job import Piece, Tolerance
-from tokenmill.tokens.chat.messages import Chat
+from tokenmill.tokens.chat.messages import Chat, ToolCall
 from tokenmill.tokens.chat.parsing import final_answer
 from tokenmill.tokens.chat.row_formats import Content, PublishedRow, Row, RowError, renaming, row_errors
+from tokenmill.values import added
 
 __all__: list[str] = []
 
@@ -30,7 +33,8 @@ _Messages = list[dict[str, Any]]
 _UNSCORED = ("empty_answer", "undesirable", "tool_call")
 """Reasons for which a well-formed row has no answer to compare with."""
 _METRICS = {REPLY: "exact_match", REWARD: REWARD}
-_VALUE_JUDGES = ("number", "boxed", "letter")
+_CALLS_SUFFIX = "_calls"
+_VALUE_JUDGES = ("number", "boxed", "letter", "json")
 _KNOWN_UNUSED = ("column answer", "column rejected", "column label", "column id")
 _SUFFIXES = re.compile(r"(\.\w+)?\.(gz|zstd?|bz2|xz|lz4)$|\.\w+$")
 _NAME_COLUMNS = "name the columns: --prompt-column NAME --completion-column NAME"
@@ -51,6 +55,11 @@ class ConversationsConfig:
     """Usual name of a column -> its name in rows that lack the usual one, as in ``{prompt: task.text}``."""
     reader: ReaderConfig = field(default_factory=ReaderConfig)
     """Format and encoding of the files."""
+    tool_calls: bool = added(False)
+    """Score tool calls, as the task ``NAME_calls``; ``tokenmill evaluate`` sets it if a row ends in a call.
+    A row that offers tools and ends in words expects no call. ``call_match`` follows BFCL: calls may have any
+    order, default values may be left out, and strings ignore case, spaces and ``,./-_*^``.
+    ``call_exact_match`` needs the very same arguments, and ``call_name_match`` only the names."""
 
     def __post_init__(self) -> None:
         if self.judge == PYTHON:  # it would run each row's own solution as the tests, which then pass
@@ -59,6 +68,12 @@ class ConversationsConfig:
                 where="judge",
                 got=PYTHON,
                 fix="define a task in YAML with judge: python, whose answers are the tests",
+            )
+        if self.tool_calls and (self.judge == REWARD or not self.as_chat):
+            raise ConfigError(
+                "tool calls are scored only with the chat template, and without a reward function",
+                where="tool_calls",
+                fix="set conversations.tool_calls=false",
             )
 
     @property
@@ -71,6 +86,12 @@ def task_name(piece: Piece) -> str:
     """Return the name of the task of a file of conversations, such as test_de for test.de.jsonl.gz."""
     stem = _SUFFIXES.sub("", piece.name.rpartition("/")[2])
     return re.sub("[.:]", "_", stem) or "conversations"
+
+
+def list_metrics(piece: Piece, config: ConversationsConfig) -> dict[str, str]:
+    """Return the primary metric of each task that a file of conversations may give."""
+    name = task_name(piece)
+    return {name: config.metric} | ({name + _CALLS_SUFFIX: "call_match"} if config.tool_calls else {})
 
 
 def holds_conversations(piece: Piece, config: ConversationsConfig) -> bool:
@@ -136,14 +157,15 @@ def read_conversations(piece: Piece, config: ConversationsConfig, warnings: list
     for place, row in _read_rows(piece, config, account):
         try:
             with row_errors(), renaming(row, config.columns) as usual:
-                problem, names = _build_problem(usual, config, task_name(piece), place)
+                problems, names = _build_problems(usual, config, task_name(piece), place)
         except RowError as error:
             leave_out(place, *error.args)
             continue
-        check_item(problem, place)
         counts["kept"] += 1
         unused.update(names)
-        yield problem
+        for problem in problems:
+            check_item(problem, place)
+            yield problem
     _check_counts(counts, firsts, is_whole=piece.start == 0 and piece.end == piece.num_bytes)
     for reason, first in firsts.items():
         warnings.append(
@@ -180,6 +202,10 @@ def _check_counts(counts: Counter[str], firsts: Mapping[str, str], *, is_whole: 
         fix = "fix these rows"
         if reason == "no_value":
             fix = "put the bare values into a column answer, or choose another --judge"
+        if reason == "tool_call":
+            fix = (
+                "to score the calls, leave out --judge and --no-chat; in a job: conversations.tool_calls=true"
+            )
         if reason == "no_column":
             fix = (
                 f"{_NAME_COLUMNS}; or score rows without answers by a reward function: "
@@ -194,8 +220,10 @@ def _check_counts(counts: Counter[str], firsts: Mapping[str, str], *, is_whole: 
         )
 
 
-def _build_problem(row: Row, config: ConversationsConfig, task: str, place: str) -> tuple[Problem, list[str]]:
-    """Return the problem of a row, and the names of the parts of the row that it does not use."""
+def _build_problems(
+    row: Row, config: ConversationsConfig, task: str, place: str
+) -> tuple[list[Problem], list[str]]:
+    """Return the problems of a row, and the names of the parts of the row that they do not use."""
     columns = PublishedRow(row).reward_columns()
     source = PublishedRow(columns, as_chat=config.as_chat)
     is_class = config.columns.get("completion", "").lower() == "label"
@@ -204,11 +232,13 @@ def _build_problem(row: Row, config: ConversationsConfig, task: str, place: str)
     is_rewarded = config.judge == REWARD
     prompt, answer = _split_answer(source, needs_answer=not is_rewarded)
     expected = final_answer(answer.get("content", "")).strip()
-    if not is_rewarded and answer.get("tool_calls"):
+    calls = [] if is_rewarded else [ToolCall.read(call) for call in answer.get("tool_calls", ())]
+    if calls and not config.tool_calls:
         raise RowError("tool_call", "its last answer is a tool call")
-    if not is_rewarded and not expected:
+    if not (is_rewarded or expected or calls):
         raise RowError("empty_answer", "an answer without text")
-    accepted = _find_value(columns, expected, config) if config.judge in _VALUE_JUDGES else expected
+    has_value = config.judge in _VALUE_JUDGES and not calls
+    accepted = _find_value(columns, expected, config) if has_value else expected
     chat = None
     if config.as_chat:
         chat = _read_chat(source, _as_turn(prompt, "user"))
@@ -228,8 +258,27 @@ def _build_problem(row: Row, config: ConversationsConfig, task: str, place: str)
         row={**columns, "prompt": prompt} if is_rewarded else None,
     )
     if is_rewarded:  # the function gets all columns
-        return problem, []
-    return problem, [name for name in source.unused() if name.lower() not in _KNOWN_UNUSED]
+        return [problem], []
+    problems = _separate_calls(problem, expected, calls) if config.tool_calls else [problem]
+    return problems, [name for name in source.unused() if name.lower() not in _KNOWN_UNUSED]
+
+
+def _separate_calls(problem: Problem, text: str, calls: list[ToolCall]) -> list[Problem]:
+    """Return the problem of a row's words, that of its calls, or both if it declines the offered tools."""
+    assert problem.chat is not None
+    # A call that is spelled out in tags is trained and scored as text; it does not decline the tools.
+    if not calls and (not problem.chat.tools or "<tool_call>" in text):
+        return [problem]
+    answer = dump_calls(calls)
+    of_calls = dataclasses.replace(
+        problem,
+        task=problem.task + _CALLS_SUFFIX,
+        prompt_version=f"conversations, judge {TOOL_CALLS}",
+        answers=(answer,),
+        judge=TOOL_CALLS,
+        max_new_tokens=_choose_limit(text + answer),
+    )
+    return [of_calls] if calls else [of_calls, problem]
 
 
 def _find_value(columns: Row, solution: str, config: ConversationsConfig) -> str:

@@ -35,6 +35,8 @@ REPLY = "reply"
 """Judge of conversations: exact match, and the overlap of words."""
 REWARD = "reward"
 """Judge that calls the reward function of the job's config, and its metric. No data file names code."""
+TOOL_CALLS = "tool_calls"
+"""Judge of a conversation's tool calls; the answer is a JSON list of them, which may be empty."""
 PREPARED_VERSION = "prepared"
 """Prompt version of prepared items: their prompts were made elsewhere, their digest identifies them."""
 
@@ -103,6 +105,11 @@ class Problem:
     def digest(self) -> str:
         """SHA-256 of everything that determines the problem's scores."""
         return _digest(self)
+
+    @property
+    def checks_calls(self) -> bool:
+        """Whether the tool calls of a reply are judged, and not its text."""
+        return self.judge == TOOL_CALLS and self.chat is not None
 
 
 _MAY_BE_EMPTY = ("prefix", "query", "bare_query", "common_end")

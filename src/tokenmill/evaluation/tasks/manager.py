@@ -21,14 +21,15 @@ from typing import Any
 
 from tokenmill import paths
 from tokenmill.errors import ConfigError, InputError
+from tokenmill.evaluation.grading.tool_calls import load_calls
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
 from tokenmill.evaluation.tasks.cache import source_of
 from tokenmill.evaluation.tasks.conversations import (
     ConversationsConfig,
     holds_conversations,
+    list_metrics,
     read_conversations,
     refuse_unknown_columns,
-    task_name,
 )
 from tokenmill.evaluation.tasks.core import CORE_TASKS, core_tasks_of
 from tokenmill.evaluation.tasks.core_items import check_core_options, read_core
@@ -208,13 +209,13 @@ class TaskManager:
         elif piece.start == 0:
             items = self._read(dataclasses.replace(piece, end=piece.num_bytes), name)
             has_subtasks = source and name != PREPARED and self.benchmarks[name].subtask_key
-            yield from _spread(list(items), max_items) if has_subtasks else itertools.islice(items, max_items)
+            yield from _spread(list(items), max_items) if has_subtasks else _take_first(items, max_items)
 
     def _read(self, piece: Piece, name: str) -> Iterator[Item | Problem]:
         if name == PREPARED and paths.is_description(piece.url):  # such as the README of a dataset folder
             return
         if self.holds_conversations(piece):
-            self.conversation_metrics[task_name(piece)] = self._conversations.metric
+            self.conversation_metrics |= list_metrics(piece, self._conversations)
             yield from read_conversations(piece, self._conversations, self.warnings)
             return
         if name == PREPARED:
@@ -238,6 +239,15 @@ class TaskManager:
             return parse_prepared(row) if is_prepared else builder.item(row, default_id)
 
         yield from read_rows(piece, make, name, self.benchmarks[name].min_choices)
+
+
+def _take_first(items: Iterator[Item | Problem], num: int) -> Iterator[Item | Problem]:
+    """Yield so many items; a row that declines tools gives two problems, of which the second counts."""
+    for item in items:
+        yield item
+        num -= not (isinstance(item, Problem) and item.checks_calls and not load_calls(item.answers[0]))
+        if not num:
+            return
 
 
 def _spread(items: Sequence[Item | Problem], num: int) -> list[Item | Problem]:

@@ -10,7 +10,7 @@ import glob
 import logging
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tokenmill import storage
@@ -19,6 +19,7 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.grading.answers import check_judge
 from tokenmill.evaluation.grading.sandbox import Sandbox
+from tokenmill.evaluation.grading.tool_calls import load_calls
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
 from tokenmill.evaluation.tasks.conversations import ConversationsConfig, task_name
 from tokenmill.evaluation.tasks.definitions import read_definition
@@ -92,15 +93,20 @@ class TaskKinds:
     """The kinds of the tasks, which decide a model's template and API."""
 
     has_conversations: bool = False
+    has_calls: bool = False
+    """Whether a conversation ends in a tool call."""
     has_texts: bool = False
     with_choices: list[str] = field(default_factory=list)
     """The tasks that are scored by log-probabilities."""
 
 
-def check_task_files(files: TaskFiles, config: EvaluateConfig, option: Callable[..., str]) -> TaskKinds:
+def check_task_files(
+    files: TaskFiles, config: EvaluateConfig, option: Callable[..., str], *, finds_calls: bool = False
+) -> TaskKinds:
     """Read the user's conversations and defined tasks before any job starts; warn of rows that are left out.
 
-    ``option`` spells an option of the section, with its values, for messages.
+    ``option`` spells an option of the section, with its values, for messages. With ``finds_calls``, rows
+    that end in a tool call are read too.
 
     Raises:
         ConfigError: a judge is unknown, missing or has nothing to judge, or few-shot examples are missing.
@@ -108,7 +114,9 @@ def check_task_files(files: TaskFiles, config: EvaluateConfig, option: Callable[
     """
     definitions = list_pieces(files.definitions)
     shots = list_pieces(files.shots)
-    manager = TaskManager(config.suite, config.formats, config.asks, definitions, shots, config.conversations)
+    options = config.conversations or ConversationsConfig()
+    options = replace(options, tool_calls=finds_calls and options.as_chat)
+    manager = TaskManager(config.suite, config.formats, config.asks, definitions, shots, options)
     for name in filter(manager.lacks_shots, dict.fromkeys(files.formats.values())):
         fix = f"put {name}.train.jsonl beside its definition, or ask without examples: {option('shots', 0)}"
         raise ConfigError("a task has no rows for its few-shot examples", where=name, fix=fix)
@@ -127,7 +135,9 @@ def check_task_files(files: TaskFiles, config: EvaluateConfig, option: Callable[
             continue
         is_prepared = name == PREPARED and not is_chat  # such files may be large
         items = list(manager.read(piece, 1 if is_prepared else config.max_items))
-        judges |= {item.judge for item in items if isinstance(item, Problem) and not is_prepared}
+        problems = [item for item in items if isinstance(item, Problem) and not is_prepared]
+        judges |= {one.judge for one in problems if not one.checks_calls}
+        kinds.has_calls |= any(load_calls(one.answers[0]) for one in problems if one.checks_calls)
         kinds.with_choices += dict.fromkeys(item.task for item in items if isinstance(item, Item))
     kinds.with_choices += [name for name in names if manager.options_of(name).formulation != "generative"]
     _warn_of_texts(files.texts, config)

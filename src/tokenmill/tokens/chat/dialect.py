@@ -72,7 +72,18 @@ class Dialect:
                 raise _unsupported("tools")
             messages, tools = _with_tools_as_text(messages, tools), []
         dicts = [self._dict(self._fitted(message), form) for message in messages]
-        return {**chat.options, "messages": dicts, "tools": tools or None}
+        return {**chat.options, "messages": dicts, "tools": self._fit_tools(chat, tools) or None}
+
+    def _fit_tools(self, chat: Chat, completed: list[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+        """Return the tools as given, which transformers renders; the completed ones if the template fails."""
+        given = [_drop_nulls(tool) for tool in chat.tools]
+        if not completed or given == completed:
+            return completed
+        try:
+            self._render({"messages": [_USER.as_dict()], "tools": given, "add_generation_prompt": False})
+        except FormatError:
+            return completed
+        return given
 
     def _probe(
         self, *messages: Message, form: _CallForm | None = None, has_tools: bool = False
@@ -209,6 +220,12 @@ class Dialect:
 
 def _json(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False, default=str)
+
+
+def _drop_nulls(tool: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a tool without a description or parameters that are null, as absent ones are in a table."""
+    absent = [key for key in ("description", "parameters") if tool["function"].get(key) is None]
+    return {**tool, "function": {key: each for key, each in tool["function"].items() if key not in absent}}
 
 
 def _complete(tool: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -48,7 +48,7 @@ def finish_reason(reason: str, *, has_calls: bool = False) -> str | None:
     return "tool_calls" if has_calls and _REASONS.get(reason) == "stop" else _REASONS.get(reason)
 
 
-def check_calls_are_read(tokenizer: Tokenizer) -> None:
+def check_calls_are_read(tokenizer: Tokenizer, other_fix: str = 'send "tool_choice": "none"') -> None:
     """Raise ChatError if the model's calls would be returned as plain text."""
     if not reads_calls(tokenizer):
         raise ChatError(
@@ -56,8 +56,7 @@ def check_calls_are_read(tokenizer: Tokenizer) -> None:
             reason="unknown_calls",
             where="tools",
             expected="that of Qwen, Hermes, GLM, Llama 3, Mistral, DeepSeek, gpt-oss, Olmo 3 or LFM2",
-            fix="describe it as response_template in the model's tokenizer_config.json, "
-            'or send "tool_choice": "none"',
+            fix=f"describe it as response_template in the model's tokenizer_config.json, or {other_fix}",
         )
 
 

@@ -212,14 +212,6 @@ def parse_reply(
     return parser.reply
 
 
-def parse_text(tokenizer: Tokenizer, text: str, tools: Tools) -> Reply:
-    """Return the message of a whole reply that is already decoded, without its stop token."""
-    parser = reply_parser(tokenizer, (), tools)
-    parser.add(text)
-    parser.finish()
-    return parser.reply
-
-
 def final_answer(text: str) -> str:
     """Text after the reasoning, in any family's marks; empty if the reasoning never ends.
 
