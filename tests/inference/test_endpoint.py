@@ -295,7 +295,7 @@ def test_texts_end_before_any_stop(server: Server) -> None:
     [
         ({"choices": []}, "0 choices"),
         ({"choices": [{"text": "a"}, {"text": "b"}]}, "2 choices"),
-        ({"error": {"message": "no model"}}, "0 choices: .*no model"),
+        ({"message": "no model"}, "0 choices: .*no model"),
         (["a"], "0 choices"),
         ({"choices": [{"index": 0}]}, "none: .*index"),
     ],

@@ -32,6 +32,7 @@ _WARNINGS = {
     "masked_answers": "answers were cut off, and carried no loss",
     "unfinished_reasoning": "answers ended within their reasoning",
     "checker_timeout": "an answer kept the checker busy, and has no reward",
+    "judge_refused": "the judge's server refused an answer, which has no reward",
     "malformed_call": "a tool call could not be parsed",
     "unknown_tool": "a tool was called that does not exist",
     "tool_error": "a tool raised an error, which the policy got as its result",

@@ -48,6 +48,7 @@ class EvaluateKeywords(DriverKeywords, total=False):
     sheet: str
     endpoint: str
     api_key_file: PathLike
+    extra_body: Mapping[str, Any]
     max_refused_share: float
     skip: str | Sequence[str]
     limit: int
@@ -99,7 +100,7 @@ def evaluate(
     given: dict[str, Any] = {**options, "suite": suite}
     parsed = build_overrides(overrides)
     # The flags take these as text.
-    for key in ("chat_template_kwargs", "columns"):
+    for key in ("chat_template_kwargs", "columns", "extra_body"):
         if isinstance(given.get(key), Mapping):
             given[key] = json.dumps(dict(given[key]))
     if isinstance(given.get("lengths"), list | tuple):

@@ -31,7 +31,7 @@ from tokenmill.evaluation.limits import MAX_REFUSED_SHARE
 from tokenmill.evaluation.tasks.suites import DEFAULT, SUITES
 from tokenmill.executors.machine_gpus import visible_gpus
 from tokenmill.inference.configs import EndpointConfig
-from tokenmill.inference.endpoint import check_endpoint
+from tokenmill.inference.endpoint.sender import check_endpoint
 from tokenmill.inference.unfinished_runs import is_untrained, may_be_running, refuse_unfinished_training
 from tokenmill.inputs.model_names import hub_name, path_or_hub
 from tokenmill.inputs.other_runs import results_of
@@ -209,6 +209,15 @@ class EvaluationRunOptions:
     api_key_file: Annotated[
         str, _option("--api-key-file", "Read the endpoint's API key from this file.", "FILE")
     ] = ""
+    extra_body: Annotated[
+        str,
+        _option(
+            "--extra-body",
+            "Set these fields in every request to the endpoint; null drops one, as in "
+            "'{reasoning_effort: low, seed: null}'.",
+            "YAML",
+        ),
+    ] = ""
     tokenizer: Annotated[str, _option("--tokenizer", "Use this tokenizer for the checkpoints.", "PATH")] = ""
     device: Annotated[
         str,
@@ -368,6 +377,8 @@ def _check_endpoint_options(places: Mapping[str, str], options: EvaluationRunOpt
         raise ConfigError("the address of an API is given as a model", fix=fix)
     if options.api_key_file and not options.endpoint:
         raise ConfigError("a key without an endpoint", where="--api-key-file", fix=fix)
+    if options.extra_body and not options.endpoint:
+        raise ConfigError("fields of requests without an endpoint", where="--extra-body", fix=fix)
     if not options.endpoint:
         return
     check_endpoint(EndpointConfig(base_url=options.endpoint, model=""))  # before a record keeps a password
@@ -380,7 +391,9 @@ def _served_recipe(
     names: Mapping[str, str], section: Mapping[str, Any], options: EvaluationRunOptions
 ) -> Values:
     """Build the recipe, given each model's name in the table and its name on the server."""
-    endpoint = {"base_url": options.endpoint}
+    endpoint: dict[str, Any] = {"base_url": options.endpoint}
+    if options.extra_body:
+        endpoint["extra_body"] = parse_yaml(options.extra_body, "--extra-body").mapping
     mapping: dict[str, Any] = {"name": "evaluate", "inputs": {}, "jobs": {}}
     if options.api_key_file:
         endpoint["key_variable"] = _KEY_VARIABLE

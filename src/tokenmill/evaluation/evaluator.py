@@ -27,6 +27,7 @@ from tokenmill.evaluation.tasks.items import REWARD, Item, Problem
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.evaluation.tasks.texts import read_texts
 from tokenmill.inference.configs import EngineConfig
+from tokenmill.inference.endpoint.fields import identify_endpoint
 from tokenmill.inference.engine import task_engine
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.tokens.files import load_tokenizer
@@ -354,7 +355,7 @@ def make_header(config: EvaluateConfig, panel: ModelBackend, asker: TaskManager)
     elif config.engine.dtype == "auto":  # unused with an endpoint, and as in older headers
         values["engine"]["dtype"] = "float32"
     if config.endpoint is not None:
-        values["endpoint"] = {key: values["endpoint"][key] for key in ("base_url", "model", "api")}
+        values["endpoint"] = identify_endpoint(config.endpoint)
     return {
         "kind": "header",
         "version": DETAILS_VERSION,

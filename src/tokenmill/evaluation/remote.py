@@ -1,7 +1,5 @@
 """Evaluation of a served model: like ``scoring`` and ``generation``, on texts instead of tokens."""
 
-import functools
-import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import TypeVar
@@ -21,7 +19,8 @@ from tokenmill.evaluation.grading.tool_calls import dump_value, parse_served
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.scoring import choice_record
 from tokenmill.evaluation.tasks.items import Item, Problem
-from tokenmill.inference.endpoint import REFUSED, Endpoint, GeneratedText, TextPrompt, TextScoreRequest
+from tokenmill.inference.endpoint import Endpoint, GeneratedText, TextPrompt, TextScoreRequest
+from tokenmill.inference.endpoint.texts import REFUSED
 from tokenmill.inference.engine import Score
 from tokenmill.tokens.chat.formats import REASONING_MARKS
 
@@ -101,7 +100,9 @@ def remote_generator(endpoint: Endpoint, config: GenerativeConfig) -> GenerateFn
         for indices in group_by_limits(limited).values():
             for batch in _batches(endpoint, indices):
                 responses = _responses(endpoint, [problems[one] for one in batch], limits[batch[0]], config)
-                yield from zip(batch, responses, strict=True)
+                adapted = tuple(sorted(endpoint.adapted_fields.items()))
+                for index, response in zip(batch, responses, strict=True):
+                    yield index, replace(response, adapted_fields=adapted)
 
     return generate
 
@@ -123,7 +124,7 @@ def _responses(
             num_samples=config.num_samples,
             stops=stops,
             chat_template_kwargs=config.chat_template_kwargs,
-            may_refuse=num_tokens == limits.answer_tokens,  # a larger limit is halved if it is refused
+            may_refuse=True,
         )
         return {
             prompt: [
@@ -141,7 +142,7 @@ def _responses(
         if any(_reasons(one) and (stops or (can_grow and one.finish_reason == "length")) for one in samples)
     ]
     if again:
-        replies |= _within_context(functools.partial(ask, again), limits)
+        replies |= _within_context(ask, again, limits)
     return [
         _with_calls(_response(replies[prompt], limits.stops, is_chat=is_chat), problem, replies[prompt])
         for problem, prompt in zip(problems, prompts, strict=True)
@@ -173,17 +174,17 @@ def _reasons(generated: GeneratedText) -> bool:
     return has_reasoning(generated.text) or (not generated.text and generated.finish_reason == "length")
 
 
-def _within_context(ask: Callable[[int], _Replies], limits: ReplyLimits) -> _Replies:
+def _within_context(
+    ask: Callable[[Sequence[TextPrompt], int], _Replies], prompts: Sequence[TextPrompt], limits: ReplyLimits
+) -> _Replies:
     """Replies at the limit for reasoning, which is halved while the server rejects it for its context."""
     num_tokens = limits.reasoning_tokens
-    while num_tokens > limits.answer_tokens:
-        try:
-            return ask(num_tokens)
-        except InputError as error:
-            if not re.search("token|length|context", error.got, re.IGNORECASE):
-                raise
-            num_tokens //= 2
-    return ask(limits.answer_tokens)
+    replies = ask(prompts, max(num_tokens, limits.answer_tokens))
+    while prompts and num_tokens > limits.answer_tokens:
+        prompts = [prompt for prompt in prompts if any(one.is_too_long for one in replies[prompt])]
+        num_tokens //= 2
+        replies |= ask(prompts, max(num_tokens, limits.answer_tokens))
+    return replies
 
 
 def _response(samples: Sequence[GeneratedText], stops: Sequence[str], *, is_chat: bool) -> ModelResponse:

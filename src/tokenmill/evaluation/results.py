@@ -10,7 +10,8 @@ Version 1 of details, JSON lines: a header, then a record per item, text or prob
     sources             benchmark -> URL and commit of its items; only for those that were fetched
     tasks               name -> kind, number and digest of items, prompt version, primary metric, metrics;
                         for generated answers also the counts and warnings of ``diagnosis``;
-                        for programs also ``isolation``: those of the sandbox that they ran in
+                        for programs also ``isolation``: those of the sandbox that they ran in;
+                        ``adapted_fields`` if an endpoint rejected fields: name -> name sent, or null
     groups              name -> members, metrics averaged over them, score: mean of their primary metrics;
                         and those of ``core_metric``
 

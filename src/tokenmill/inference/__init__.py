@@ -9,7 +9,7 @@
     gpu/           attention, sampling and CUDA graphs on a GPU; uploads: copies to the device
     ranks/         tensor parallelism
     api/           requests and responses of OpenAI's API, for the server and for batch files
-    endpoint       scoring and generation through an OpenAI-compatible API, over connections
+    endpoint/      scoring and generation through an OpenAI-compatible API, over connections
 
 Jobs, each with an entry ``run``: batch.job, writing (implemented in continuations), quantization.gptq,
 speculative.medusa_training.

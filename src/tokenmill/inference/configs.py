@@ -1,8 +1,11 @@
 """Configs of the engine, of endpoints, and of the generation job. Imports no torch."""
 
+import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Any
 
+from tokenmill.errors import ConfigError
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.values import added, changed
 
@@ -80,7 +83,8 @@ class EndpointConfig:
     api: str = "completions"
     """completions, or chat: prompts are then user messages, and there are no log-probabilities."""
     key_variable: str = ""
-    """Environment variable with the API key, see ``secrets`` of a recipe; empty: no key is sent."""
+    """Environment variable with the API key, such as API_KEY with the recipe's ``secrets: {API_KEY: FILE}``;
+    empty: no key is sent."""
     num_connections: int = 16
     """Maximum concurrent requests."""
     timeout_seconds: float = 300.0
@@ -89,3 +93,19 @@ class EndpointConfig:
     """Maximum retries of a request."""
     total_seconds: float = 1200.0
     """Time after which a request is no longer retried."""
+    extra_body: Mapping[str, Any] | None = added(None)
+    """Fields to set in every request, such as ``{reasoning_effort: low}``. They replace tokenmill's own
+    fields, and null drops a field. If the server rejects one of them, the job fails."""
+
+    def __post_init__(self) -> None:
+        extra = dict(self.extra_body or {})
+        for name in extra.keys() & {"model", "messages", "prompt", "stream"}:
+            raise ConfigError(
+                "this field of a request cannot be changed", where=f"extra_body.{name}", fix="leave it out"
+            )
+        try:
+            json.dumps(extra, allow_nan=False)
+        except (TypeError, ValueError) as error:
+            raise ConfigError(
+                "a field of a request is not JSON", where="extra_body", got=str(error), fix="quote the value"
+            ) from error

@@ -80,7 +80,9 @@ def read_retry_after(headers: "Message | Mapping[str, str]") -> float:
     values = {name.lower(): str(value).strip() for name, value in headers.items()}
     retry_after = values.get("retry-after", "")
     waits = [float(seconds) for seconds in _LIMIT_RESET.findall(values.get("ratelimit", ""))]
-    if _DELAY.fullmatch(retry_after):
+    if _DELAY.fullmatch(values.get("retry-after-ms", "")):  # the more precise header of OpenAI and Azure
+        waits.append(float(values["retry-after-ms"]) / 1000)
+    elif _DELAY.fullmatch(retry_after):
         waits.append(float(retry_after))
     elif until := parse_http_date(retry_after):
         now = parse_http_date(values.get("date", "")) or time.time()

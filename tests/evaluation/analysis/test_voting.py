@@ -11,7 +11,7 @@ from served import Handler, Server, serving
 from trained import pieces_of
 
 from tokenmill import storage
-from tokenmill.errors import IdentityError, InputError
+from tokenmill.errors import ConfigError, IdentityError, InputError
 from tokenmill.evaluation.analysis import ratings, voting
 from tokenmill.evaluation.analysis.voting import VotingConfig
 from tokenmill.evaluation.results import DETAILS_VERSION
@@ -96,6 +96,23 @@ def test_the_judge_does_not_see_reasoning(tmp_path: Path, server: Server) -> Non
     assert "secret" not in json.dumps(server.received)
 
 
+def test_refused_pairs_are_unclear_up_to_a_share(tmp_path: Path, server: Server) -> None:
+    pieces = pieces_of(details(tmp_path, "one", *"abcde"), details(tmp_path, "other", *"fghij"))
+
+    def vote(attempt: str, **values: Any) -> Task:
+        judging(server, longer, 10)
+        server.faults[0] = lambda handler: handler.answer(400, {"error": "filtered"})
+        task = task_of(tmp_path, attempt, details=pieces)
+        voting.run(config(server, **values), task)
+        return task
+
+    with pytest.raises(InputError, match=r"(?s)too often.*400 filtered"):
+        vote("0", max_refused_share=0.1)
+    task = vote("1")
+    assert [record["refusal"] for record in read(task, "unclear")] == ["400 filtered"]
+    assert len(read(task, "votes")) == 4
+
+
 def test_votes_rate_models(tmp_path: Path, server: Server) -> None:
     files = (
         details(tmp_path, "brief", "a", "b", "same"),
@@ -171,9 +188,9 @@ def test_what_was_read_is_not_read_again(tmp_path: Path, server: Server) -> None
     texts = [f"{place} " * 3 for place in range(20)]
     files = pieces_of(details(tmp_path, "m", *texts), details(tmp_path, "n", *(text + "!" for text in texts)))
     judging(server, longer, 16)
-    server.faults.append(lambda handler: handler.answer(400, {"error": {"message": "no more"}}))
+    server.faults.append(lambda handler: handler.answer(402, {"error": {"message": "no more"}}))
     first = task_of(tmp_path, details=files)
-    with pytest.raises(InputError, match="no more"):
+    with pytest.raises(ConfigError, match="no more"):
         voting.run(config(server), first)
     judging(server, longer, 24)
     again = task_of(tmp_path, "1", details=files)

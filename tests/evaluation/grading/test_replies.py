@@ -11,7 +11,7 @@ import pytest
 import tokenizers
 from served import Handler, Server, serving
 
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.errors import ConfigError
 from tokenmill.evaluation.evaluate_config import EvaluateConfig, GenerativeConfig
 from tokenmill.evaluation.evaluator import check_questions
 from tokenmill.evaluation.generation import GenerateFn, local_generator, score_problems
@@ -314,11 +314,18 @@ def test_a_served_model_gets_the_options(server: Server) -> None:
     assert "within their reasoning" in found["warning"]
 
 
-def test_other_refusals_of_a_server_are_errors(server: Server) -> None:
+def test_a_lack_of_credit_is_an_error(server: Server) -> None:
     model = served(server, "chat", f"<think>{THOUGHT}</think>72")
-    server.faults[1] = lambda handler: handler.answer(400, {"error": {"message": "no credit"}})
-    with pytest.raises(InputError, match="no credit"):
+    server.faults[1] = lambda handler: handler.answer(402, {"error": {"message": "no credit"}})
+    with pytest.raises(ConfigError, match="no credit"):
         evaluate(model, GSM8K)
+
+
+def test_a_filter_in_the_second_round_is_a_refusal(server: Server) -> None:
+    model = served(server, "chat", f"<think>{THOUGHT}</think>72")
+    server.faults[1] = lambda handler: handler.answer(400, {"error": {"message": "filtered"}})
+    assert evaluate(model, GSM8K)["counts"] == "1 refused of 1"
+    assert len(server.received) == 2
 
 
 @on_linux

@@ -188,6 +188,15 @@ def test_a_served_model_answers(task_of: MakeTask) -> None:
     assert ports_of(batch.run, config_of(endpoint=endpoint)).needs == ("documents",)  # type: ignore[union-attr] # it says
 
 
+def test_the_report_names_a_field_that_the_server_rejects(task_of: MakeTask) -> None:
+    task = task_of(ROWS[:2], own=False)
+    with serving() as server:
+        server.faults = [lambda handler: handler.answer(400, {"error": "Unknown parameter: 'seed'."})]
+        batch.run(config_of(endpoint=EndpointConfig(base_url=server.url, model="m")), task)
+    assert len(written(task)) == 2
+    assert "seed is left out" in str(task.report.figures)
+
+
 def test_a_job_starts_its_server(task_of: MakeTask) -> None:
     endpoint = EndpointConfig(
         base_url="http://127.0.0.1:{port}/v1", model="m", api="chat", num_connections=2, num_retries=0

@@ -302,7 +302,9 @@ class OnPolicy:
     ) -> bool:
         """True if all rewards are equal; raises TrainingError if there are none, or none have differed."""
         if rewards_pk.numel() < 2:
-            causes = [name for name in counts if "timeout" in name or name == "episode_error"]
+            causes = [
+                name for name in counts if "timeout" in name or name in ("episode_error", "judge_refused")
+            ]
             raise TrainingError(
                 "the answers of a step have no rewards",
                 where=f"step {step}",

@@ -23,7 +23,9 @@ from tokenmill.alignment.preferences.reward_model import scored_at_end
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig
 from tokenmill.alignment.reinforcement.episodes import list_episodes
 from tokenmill.alignment.reinforcement.judge import (
+    JUDGE_REFUSED,
     RUBRIC,
+    JudgeHistory,
     compile_template,
     rate_cases,
     reads_turns,
@@ -55,6 +57,8 @@ from tokenmill.evaluation.grading.rewards import (
 from tokenmill.evaluation.grading.sandbox import Sandbox, SandboxConfig
 from tokenmill.evaluation.tasks.items import Problem
 from tokenmill.inference.configs import EndpointConfig
+from tokenmill.inference.endpoint.faults import MAX_JUDGE_REFUSED_SHARE
+from tokenmill.inference.endpoint.fields import AdaptedFields, report_adaptations
 from tokenmill.parallel.collectives import gather_objects
 from tokenmill.parallel.parts import divide
 from tokenmill.tokens.files import load_tokenizer
@@ -274,7 +278,7 @@ class JudgeReward:
     weight: float = 1.0
     """Factor in the sum of rewards."""
     endpoint: EndpointConfig
-    """Its server, which has OpenAI's chat API with JSON schemas."""
+    """Its server, which has OpenAI's chat API."""
     rubric: str = RUBRIC
     """The instruction, which asks for a score from 1 to 9."""
     template: str = added("")
@@ -284,8 +288,12 @@ class JudgeReward:
     """Limit of the judge's reply, with its reasoning."""
     chat_template_kwargs: Mapping[str, Any] | None = added(None)
     """Options for the judge's chat template, such as ``{enable_thinking: false}``."""
+    max_refused_share: float = added(MAX_JUDGE_REFUSED_SHARE)
+    """Share of the answers so far that the server may refuse, as a content filter does, before the job fails.
+    A refused answer has no reward."""
 
     def __post_init__(self) -> None:
+        check_range(self, "max_refused_share", at_least=0, at_most=1)
         check_range(self, "max_tokens", above=0, finite=True)
         self.needed_columns()  # refuses a template that does not parse
 
@@ -318,7 +326,12 @@ class JudgeReward:
         turns = sample.episode.messages if sample.episode else ()
         return write_case(self.template, sample.columns, sample.question, sample.final, turns)
 
-    def scores(self, samples: Sequence[RewardSample], counts: Counter[str] | None = None) -> Scores:
+    def scores(
+        self,
+        samples: Sequence[RewardSample],
+        counts: Counter[str] | None = None,
+        adapted_fields: AdaptedFields | None = None,
+    ) -> Scores:
         """Rewards of some answers; raises EndpointError if the judge is down. ``counts`` gets problems."""
         counts = Counter() if counts is None else counts
         options: dict[str, Any] = {"max_tokens": self.max_tokens}
@@ -326,7 +339,7 @@ class JudgeReward:
             options["chat_template_kwargs"] = dict(self.chat_template_kwargs)
         cases = _read_rows(self._write_case, samples, counts)
         known = [case for case in cases if case is not None]
-        rated = iter(rate_cases(self.endpoint, self.rubric, known, options, counts))
+        rated = iter(rate_cases(self.endpoint, self.rubric, known, options, counts, adapted_fields))
         return [math.nan if case is None else next(rated) for case in cases]
 
 
@@ -398,6 +411,7 @@ class Rewards:
         self._logged_metrics: dict[str, list[float]] = {}
         self._logged_extras: dict[tuple[str, tuple[int, ...]], dict[str, Any]] = {}
         self.counts = Counter[str]()
+        self._judges = {id(each): JudgeHistory() for each in rewards if isinstance(each, JudgeReward)}
         self.terms: dict[str, Scores] = {}
         pieces = session.task.inputs(TOKENIZER_INPUT)
         self._reader = load_tokenizer(pieces, where=TOKENIZER_INPUT) if pieces else None
@@ -502,11 +516,32 @@ class Rewards:
             scores = reward.scores(mine, context)
         elif isinstance(reward, LengthReward):
             scores = reward.scores(mine)
+        elif isinstance(reward, JudgeReward):
+            scores = self._ask_judge(reward, mine, counts)
         else:
             scores = reward.scores(mine, counts)
+        num_refused = 0
         found: list[float | None] = []
         for own, own_counts, own_context in gather_objects((scores, counts, context), everyone):
             self.counts += own_counts
+            num_refused += own_counts[JUDGE_REFUSED]
             self._keep_logs(samples[len(found) : len(found) + len(own)], own_context)
             found += own
+        if isinstance(reward, JudgeReward):  # after the gather, so that all ranks decide alike
+            self._judges[id(reward)].add(
+                len(samples),
+                num_refused,
+                num_samples=len(examples[0].answers),
+                max_share=reward.max_refused_share,
+            )
         return found
+
+    def _ask_judge(
+        self, reward: JudgeReward, samples: Sequence[RewardSample], counts: Counter[str]
+    ) -> Scores:
+        adapted = self._judges[id(reward)].adapted_fields
+        num_known = len(adapted)
+        scores = reward.scores(samples, counts, adapted)
+        if len(adapted) > num_known:
+            report_adaptations(adapted, self._session.task)
+        return scores

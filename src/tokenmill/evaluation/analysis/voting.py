@@ -20,12 +20,14 @@ from tokenmill.evaluation.journal import Journal
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import read_details
 from tokenmill.inference.configs import EndpointConfig
-from tokenmill.inference.endpoint import Endpoint, TextPrompt
+from tokenmill.inference.endpoint import Endpoint, GeneratedText, TextPrompt
+from tokenmill.inference.endpoint.faults import MAX_JUDGE_REFUSED_SHARE, check_refused_share
+from tokenmill.inference.endpoint.fields import identify_endpoint, report_adaptations
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.chat.parsing import final_answer
-from tokenmill.values import plain
+from tokenmill.values import added, check_range, plain
 
 __all__ = ["VotingConfig", "run"]
 
@@ -55,9 +57,12 @@ class VotingConfig:
     """Maximum tokens of a judgement."""
     sampling: SamplingConfig = field(default_factory=SamplingConfig)
     """Sampling options of the judge."""
+    max_refused_share: float = added(MAX_JUDGE_REFUSED_SHARE)
+    """Share of the pairs that the judge's server may refuse, as a content filter does; they are unclear."""
 
     def __post_init__(self) -> None:
         self.sampling.check()
+        check_range(self, "max_refused_share", at_least=0, at_most=1)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -95,16 +100,40 @@ def run(config: VotingConfig, task: Task) -> None:
     """
     matches = list(_answer_pairs(_answers(config, task), config.num_problems))
     settings = asdict(config) | {"sampling": plain(config.sampling)}  # added fields leave the key as it was
-    settings["endpoint"] = {key: settings["endpoint"][key] for key in ("base_url", "model", "api")}
+    settings["endpoint"] = identify_endpoint(config.endpoint)
+    del settings["max_refused_share"]
     key = hashlib.sha256(storage.dump_json(settings)).hexdigest()
     with Journal(task, key) as journal, Endpoint(config.endpoint) as judge:
         known = {record["key"]: record for record in journal.read()}
         task.counters.add("kept_judgements", len(known))
+        refused: list[Record] = []
         for record in _judge_pairs([match for match in matches if match.key not in known], judge, config):
             known[record["key"]] = record
-            journal.add(record)
+            if "refusal" in record:  # not journaled, since the server may be repaired
+                refused.append(record)
+                _check_refusals(refused, len(matches), config)
+            else:
+                journal.add(record)
+    report_adaptations(judge.adapted_fields, task)
+    if refused:
+        warning = (
+            f"the judge refused {len(refused)} of {len(matches)} pairs; the first: {refused[0]['refusal']}"
+        )
+        task.log.warning("%s", warning)
+        task.report.note(f"Warnings of {task.job.name}", warning, kind="warning")
     records = [known[match.key] for match in matches]
     _write(records, task)
+
+
+def _check_refusals(refused: Sequence[Record], num_pairs: int, config: VotingConfig) -> None:
+    check_refused_share(
+        len(refused),
+        num_pairs,
+        config.max_refused_share,
+        where=f"{refused[0]['task']}/{refused[0]['id']}",
+        got=refused[0]["refusal"],
+        way_out="count refused pairs as unclear: --set jobs.JOB.config.max_refused_share=1",
+    )
 
 
 def _answers(config: VotingConfig, task: Task) -> dict[str, list[Record]]:
@@ -155,8 +184,9 @@ def _judge_pairs(matches: Sequence[_AnswerPair], judge: Endpoint, config: Voting
             max_new_tokens=config.max_new_tokens,
             sampling=config.sampling,
             stops=() if is_chat else ("\n",),
+            may_refuse=True,
         )
-        replies = [sample.text for (sample,) in outputs]
+        replies = [sample for (sample,) in outputs]
         texts = {match.key: replies[2 * index : 2 * index + 2] for index, match in enumerate(differing)}
         yield from (_record(match, texts.get(match.key, []), is_chat=is_chat) for match in batch)
 
@@ -169,12 +199,14 @@ def _prompts(match: _AnswerPair, instructions: str, *, is_chat: bool) -> Iterato
         yield TextPrompt(name=f"{match.name}, order {order}", text=text if is_chat else f"{text}\n\nVerdict:")
 
 
-def _record(match: _AnswerPair, replies: Sequence[str], *, is_chat: bool) -> Record:
+def _record(match: _AnswerPair, outputs: Sequence[GeneratedText], *, is_chat: bool) -> Record:
+    replies = [output.text for output in outputs]
+    refusal = next(({"refusal": output.refusal} for output in outputs if output.refusal), {})
     verdicts = tuple(verdict_of(final_answer(text) if is_chat else f"Verdict: {text}") for text in replies)
     winner = None if None in verdicts else _WINNERS.get(verdicts, "tie")
     names = {"first": match.first, "second": match.second, "winner": winner}
     problem = {"task": match.problem["task"], "id": match.problem["id"]}
-    return {**names, **problem, "said": list(replies), "key": match.key}
+    return {**names, **problem, "said": replies, **refusal, "key": match.key}
 
 
 def verdict_of(text: str) -> str | None:
@@ -195,7 +227,7 @@ def _write(records: Sequence[Record], task: Task) -> None:
             "the judge gives no verdicts",
             where="endpoint",
             expected='judgements that end with "Verdict: 1", "Verdict: 2" or "Verdict: tie"',
-            got=repr(unclear[0]["said"][0][-200:]),
+            got=unclear[0].get("refusal") or repr(unclear[0]["said"][0][-200:]),
             fix="use a model that follows instructions, with api: chat if it can; or raise max_new_tokens",
         )
     for port, group in (("votes", clear), ("unclear", unclear)):

@@ -10,13 +10,14 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from tokenmill.errors import InputError
 from tokenmill.evaluation.grading.answers import PYTHON
 from tokenmill.evaluation.grading.replies import ModelResponse, has_reasoning
 from tokenmill.evaluation.grading.sandbox import describe_gaps
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.tasks.items import Problem
-from tokenmill.inference.endpoint import REFUSED, REFUSES_REQUEST
+from tokenmill.inference.endpoint.faults import check_refused_share
+from tokenmill.inference.endpoint.fields import describe_adaptations
+from tokenmill.inference.endpoint.texts import REFUSED
 from tokenmill.tokens.chat.parsing import final_answer
 
 __all__ = ["MIN_WARNING_SHARE", "answer_fields", "counts_of", "diagnose", "warnings_of"]
@@ -62,6 +63,7 @@ def answer_fields(problem: Problem, response: ModelResponse, unparsed: Sequence[
     reasons = list(response.finish_reasons or ["stop"] * len(response.texts))
     return {
         **({"refusal": response.refusal} if response.refusal else {}),
+        **({"adapted_fields": dict(response.adapted_fields)} if response.adapted_fields else {}),
         "as_chat": response.is_chat,
         "finish_reasons": reasons,
         "unparsed": [one and reason != REFUSED for one, reason in zip(unparsed, reasons, strict=True)],
@@ -110,6 +112,9 @@ def diagnose(records: Sequence[Record], entry: Mapping[str, Any]) -> dict[str, A
             f"the endpoint refused {len(refused)} of {len(records)} prompts, which count as empty answers; "
             f"the first is {refused[0]['id']}: {refused[0]['refusal']}"
         )
+    adapted = {name: new for record in records for name, new in record.get("adapted_fields", {}).items()}
+    if adapted:
+        warnings.append(describe_adaptations(adapted))
     if is_strict and not is_replaced:
         warnings += _format_warnings(entry["metrics"])
     return {
@@ -118,6 +123,7 @@ def diagnose(records: Sequence[Record], entry: Mapping[str, Any]) -> dict[str, A
         "num_truncated_answers": sum(reason not in ("stop", REFUSED) for reason in reasons),
         **({"num_refused_answers": reasons.count(REFUSED)} if refused else {}),
         "num_unparsed_answers": sum(sum(record["unparsed"]) for record in records),
+        **({"adapted_fields": adapted} if adapted else {}),
         **of_sandbox,
         "warnings": gaps + warnings,
     }
@@ -125,14 +131,15 @@ def diagnose(records: Sequence[Record], entry: Mapping[str, Any]) -> dict[str, A
 
 def check_refusals(refused: Sequence[Record], num_problems: int, max_share: float) -> None:
     """Raise InputError if these records of refused prompts are too large a share of all problems."""
-    if len(refused) > max_share * num_problems:
+    if refused:
         first = refused[0]
-        raise InputError(
-            f"{REFUSES_REQUEST} too often",
+        check_refused_share(
+            len(refused),
+            num_problems,
+            max_share,
             where=f"{first['task']}/{first['id']}, the first of {len(refused):,} so far",
-            expected=f"at most {max_share:.3g} of {num_problems:,} prompts",
             got=first["refusal"],
-            fix="change what the server complains about; or count refused prompts as empty answers: "
+            way_out="count refused prompts as empty answers: "
             "--max-refused-share 1, or in a job's config writing.max_refused_share=1",
         )
 

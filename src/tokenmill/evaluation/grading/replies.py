@@ -56,6 +56,8 @@ class ModelResponse:
     """Tokens of every sample; a served model gives none."""
     refusal: str = ""
     """The server's reason, if it has refused the prompt; the finish reason is then ``refused``."""
+    adapted_fields: tuple[tuple[str, str | None], ...] = ()
+    """Fields that the server has rejected, each with the name that it was sent under, or None."""
     replies: tuple[Reply, ...] = ()
     """Every sample as a message, if the problem checks tool calls."""
 

@@ -25,6 +25,8 @@ from tokenmill.inference.batch.rows import Answer, BatchRequest, failure
 from tokenmill.inference.batch.server import Server, is_open, serving
 from tokenmill.inference.configs import EndpointConfig, EngineConfig
 from tokenmill.inference.endpoint import Endpoint
+from tokenmill.inference.endpoint.faults import REFUSES_REQUEST, EndpointFault
+from tokenmill.inference.endpoint.fields import AdaptedFields, report_adaptations
 from tokenmill.inference.engine import Engine, task_engine, threads
 from tokenmill.inference.generation.batching import Batcher, SequenceState
 from tokenmill.inference.loading import LoadedModel, checkpoint_engine
@@ -82,10 +84,13 @@ def open_backend(config: BatchConfig, task: Task) -> Iterator[BatchBackend]:
                 url,
             )
         check = functools.partial(_check_running, task, server)
-        served = EndpointBackend(replace(config.endpoint, base_url=url), check, key=key)
+        served = EndpointBackend(
+            replace(config.endpoint, base_url=url), check, key=key, adapts=config.format == "documents"
+        )
         with contextlib.closing(served):
             yield served
         task.counters.merge(served.counters)
+        report_adaptations(served.adapted_fields, task)
 
 
 class _KeptModel:
@@ -244,11 +249,19 @@ class EngineBackend:
 
 
 class EndpointBackend:
-    """Model behind an OpenAI-compatible API, with concurrent requests; ``check`` as in ``EngineBackend``."""
+    """Model behind an OpenAI-compatible API, with concurrent requests; ``check`` as in ``EngineBackend``.
 
-    def __init__(self, config: EndpointConfig, check: Callable[[], None], *, key: str = "") -> None:
+    With ``adapts``, fields that the server rejects are adapted. That is not for requests that users wrote.
+    """
+
+    def __init__(
+        self, config: EndpointConfig, check: Callable[[], None], *, key: str = "", adapts: bool = False
+    ) -> None:
+        self.adapted_fields: AdaptedFields = {}
+        self._adapts = adapts
         self._endpoints = {
-            api: Endpoint(replace(config, api=api), key=key) for api in ("completions", "chat")
+            api: Endpoint(replace(config, api=api), key=key, adapted_fields=self.adapted_fields)
+            for api in ("completions", "chat")
         }
         self._pool, self._check = ThreadPoolExecutor(config.num_connections), check
         self._num_connections = config.num_connections
@@ -282,10 +295,15 @@ class EndpointBackend:
                 yield running.pop(future), future.result()
 
     def _request(self, request: BatchRequest) -> Answer:
+        endpoint = self._endpoints[request.api]
+        send = endpoint.ask if self._adapts else endpoint.answer
         try:
-            return {"response": self._endpoints[request.api].answer(request.name, request.body)}
-        except InputError as error:  # the server rejects only this row
+            result = send(request.name, request.body)
+        except InputError as error:  # concerns only this row
             return _refused(error)
+        if isinstance(result, EndpointFault):
+            return _refused(InputError(REFUSES_REQUEST, got=result.message))
+        return {"response": result}
 
 
 def _refused(error: TokenmillError) -> Answer:

@@ -1,0 +1,338 @@
+"""``Endpoint``: scores, generated texts and whole responses of a served model."""
+
+import itertools
+import json
+import logging
+import threading
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from typing import Any, Self, TypeVar
+
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.inference.configs import EndpointConfig
+from tokenmill.inference.endpoint.echo import (
+    EchoedPrompt,
+    find_boundary,
+    find_boundary_after,
+    read_echo,
+    unscorable,
+)
+from tokenmill.inference.endpoint.faults import (
+    REFUSES_REQUEST,
+    EndpointFault,
+    list_choices,
+)
+from tokenmill.inference.endpoint.fields import (
+    MAX_STOPS,
+    AdaptedFields,
+    adapt_body,
+    add_extra_body,
+    apply_dropped_stops,
+    cut_at_stop,
+    describe_adaptations,
+    find_adaptations,
+    sampling_fields,
+)
+from tokenmill.inference.endpoint.sender import SYSTEM_CLOCK, Clock, RequestSender
+from tokenmill.inference.endpoint.texts import REFUSED, GeneratedText, TextPrompt, TextScore, TextScoreRequest
+from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.tokens.chat.openai_form import openai_request
+from tokenmill.values import check_range
+
+__all__: list[str] = []
+
+InputT = TypeVar("InputT")
+ResultT = TypeVar("ResultT")
+
+_log = logging.getLogger("tokenmill.endpoint")
+
+
+class Endpoint:
+    """A served model; to be closed after use, by ``close`` or ``with``.
+
+    It sends ``key`` as the API key unless the config has a ``key_variable``.
+
+    Attributes:
+        counters: under ``endpoint/``: ``requests`` sent, ``retries`` among them, ``waited_seconds`` before
+            those, ``prompt_tokens`` and ``completion_tokens`` as billed, ``straddling`` continuations.
+        adapted_fields: the fields that the server has rejected so far. A caller that opens one endpoint after
+            another passes the same dictionary to each.
+
+    Raises:
+        ConfigError: a value of the config is invalid, or there is no key.
+    """
+
+    def __init__(
+        self,
+        config: EndpointConfig,
+        clock: Clock = SYSTEM_CLOCK,
+        *,
+        key: str = "",
+        adapted_fields: AdaptedFields | None = None,
+    ) -> None:
+        self._sender = RequestSender(config, clock, key)
+        self._extra_body = config.extra_body or {}
+        self._lock = threading.Lock()
+        self.config = config
+        self.counters = self._sender.counters
+        self.adapted_fields = {} if adapted_fields is None else adapted_fields
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the connections. A later request opens new ones."""
+        self._sender.close()
+
+    def loglikelihood(self, requests: Sequence[TextScoreRequest]) -> list[tuple[TextScore, ...]]:
+        """Return the scores of each request's continuations, in the order given.
+
+        The continuations of one context are sent in turn, to benefit from the server's prefix cache.
+
+        Raises:
+            ConfigError: the API is chat, or the server refuses the key or the model.
+            InputError: the server rejects a text, or returns no log-probabilities.
+            EndpointError: the server does not answer.
+        """
+        if self.config.api != "completions":
+            raise ConfigError(
+                "a chat API gives no log-probabilities of a prompt",
+                where="api",
+                expected="completions",
+                got=self.config.api,
+                fix="use this endpoint for generative tasks only",
+            )
+        named = [(request.name or f"request {index}", request) for index, request in enumerate(requests)]
+        for name, request in named:
+            if not all(request.continuations):
+                raise InputError("a continuation without text", where=name)
+        scores = self._map(self._scores, named)
+        self._sender.count("straddling", sum(score.is_straddling for group in scores for score in group))
+        return scores
+
+    def _scores(self, named: tuple[str, TextScoreRequest]) -> tuple[TextScore, ...]:
+        name, request = named
+        context = request.context
+        scores = []
+        context_tokens: list[str] | None = None
+        for index, continuation in enumerate(request.continuations):
+            echo = self._echo(f"{name}, continuation {index}", context + continuation)
+            boundary = find_boundary(echo.tokens, context + continuation, len(context))
+            if boundary is None:
+                if context_tokens is None:
+                    context_tokens = self._echo(f"{name}, context", context).tokens if context else []
+                boundary = find_boundary_after(echo.tokens, context_tokens)
+            scores.append(echo.score(*boundary))
+        return tuple(scores)
+
+    def _echo(self, name: str, text: str) -> EchoedPrompt:
+        """Ask the server for the tokens and log-probabilities of a text."""
+        body = {"prompt": text, "max_tokens": 1, "temperature": 0, "echo": True, "logprobs": 1}
+        where = f"{self._sender.url}, {name}"
+        result = self._send(name, body)
+        if isinstance(result, EndpointFault) and result.rejects_echo:
+            raise unscorable(where, result.message)
+        response = self._require_response(name, result)
+        num_new = (response.get("usage") or {}).get("completion_tokens")
+        return read_echo(where, text, self._only_choice(name, response), 1 if num_new is None else num_new)
+
+    def generate(
+        self,
+        prompts: Sequence[TextPrompt],
+        *,
+        max_new_tokens: int,
+        sampling: SamplingConfig,
+        num_samples: int = 1,
+        stops: Sequence[str] = (),
+        chat_template_kwargs: Mapping[str, Any] | None = None,
+        may_refuse: bool = False,
+    ) -> list[tuple[GeneratedText, ...]]:
+        """Generate continuations of each prompt, in the order given.
+
+        A server may have penalties and limits of its own: vLLM takes them from the model's
+        ``generation_config.json`` unless it was started with ``--generation-config vllm``, and so does
+        ``tokenmill serve`` without ``--no-generation-config``.
+
+        Args:
+            prompts: texts to continue.
+            max_new_tokens: maximum tokens of a continuation.
+            sampling: sampling options; not every server honours the seed.
+            num_samples: continuations per prompt, a request each, because not every server gives several at
+                once. At temperature 0 they are equal, and one is asked for.
+            stops: stop strings.
+            chat_template_kwargs: variables of the server's chat template.
+            may_refuse: a prompt that the server refuses or filters gets an empty text, with the reason.
+
+        Raises:
+            ConfigError: a value is out of range, or the server refuses the key or the model.
+            InputError: the server refuses a prompt, or its answer holds no text.
+            EndpointError: the server does not answer.
+        """
+        sampling.check()
+        check_range({"max_new_tokens": max_new_tokens, "num_samples": num_samples}, above=0)
+        num_drawn = num_samples if sampling.temperature else 1
+        body: dict[str, Any] = {"max_tokens": max_new_tokens, "temperature": sampling.temperature}
+        if stops:
+            body["stop"] = list(stops[:MAX_STOPS])
+        if chat_template_kwargs:
+            body["chat_template_kwargs"] = dict(chat_template_kwargs)
+
+        def generate_one(item: tuple[TextPrompt, int]) -> GeneratedText:
+            prompt, sample = item
+            name = f"{prompt.name}/{sample}"
+            result = self.ask(name, self._with_prompt(body, prompt) | sampling_fields(sampling, name))
+            if may_refuse and isinstance(result, EndpointFault):
+                return GeneratedText(
+                    text="", finish_reason=REFUSED, refusal=result.message, is_too_long=result.is_too_long
+                )
+            choice = self._only_choice(name, self._require_response(name, result))
+            return _apply_stops(self._parse_choice(name, choice), stops)
+
+        texts = self._map(generate_one, list(itertools.product(prompts, range(num_drawn))))
+        starts = range(0, len(texts), num_drawn)
+        return [tuple(texts[start : start + num_drawn]) * (num_samples // num_drawn) for start in starts]
+
+    def find_applied_defaults(self, sampling: SamplingConfig) -> dict[str, Any]:
+        """Return the server's sampling defaults that change the texts of ``generate`` with these options.
+
+        ``tokenmill serve`` lists its defaults in ``/models``. For a server that does not, or that does not
+        answer, the result is empty; the requests for texts then report what is wrong.
+        """
+        defaults = self._sender.fetch_sampling_defaults()
+        # Requests state temperature and top_p themselves, and top_k does not change greedy decoding.
+        neutral: dict[str, tuple[int, ...]] = {"repetition_penalty": (1,)}
+        if sampling.temperature and not sampling.top_k:
+            neutral["top_k"] = (0, -1)
+        defaults = {key: value for key, value in defaults.items() if self._extra_body.get(key) is None}
+        return {
+            key: defaults[key] for key in neutral if key in defaults and defaults[key] not in neutral[key]
+        }
+
+    def answer(self, name: str, body: Mapping[str, Any]) -> dict[str, Any]:
+        """Send an arbitrary request and return the whole response; thread-safe.
+
+        Args:
+            name: for messages.
+            body: the request; without ``model`` it goes to that of the config. No field is adapted.
+
+        Raises what ``generate`` raises.
+        """
+        return self._require_response(name, self._send(name, body))
+
+    def ask(self, name: str, body: Mapping[str, Any]) -> dict[str, Any] | EndpointFault:
+        """Like ``answer``, but adapt the fields that the server rejects, and return a prompt's refusal."""
+        with self._lock:
+            adapted = dict(self.adapted_fields)
+        while True:  # each round removes a field
+            sent = adapt_body(body, adapted)
+            result = self._send(name, sent)
+            if not isinstance(result, EndpointFault):
+                break
+            if result.is_truncation:
+                result = {"choices": [{"text": "", "message": {"content": ""}, "finish_reason": "length"}]}
+                break
+            further = find_adaptations(result, sent)
+            if not further:
+                self._check_fields(result, filter(None, adapted.values()))
+                return result
+            adapted |= further
+        # Only changes that have led to an answer are kept, since an error may merely quote the prompt.
+        with self._lock:
+            if adapted.keys() - self.adapted_fields.keys():
+                self.adapted_fields.update(adapted)
+                _log.warning("%s", describe_adaptations(self.adapted_fields))
+        if "stop" in adapted or "stop" in self._extra_body:
+            apply_dropped_stops(result, body.get("stop", ()))
+        return result
+
+    def _send(self, name: str, body: Mapping[str, Any]) -> dict[str, Any] | EndpointFault:
+        sent = add_extra_body({"model": self.config.model, **body}, self._extra_body)
+        result = self._sender.post(name, sent)
+        if not isinstance(result, dict | EndpointFault):
+            raise self._unexpected(name, "one choice", "0 choices", result)
+        if isinstance(result, EndpointFault):
+            self._check_fields(result, (key for key in self._extra_body if key in sent))
+        return result
+
+    def _check_fields(self, fault: EndpointFault, names: Iterable[str]) -> None:
+        """Raise ConfigError if the server rejects one of these fields, which all requests have."""
+        for name in filter(fault.rejects_field, names):
+            raise ConfigError(
+                f"the endpoint rejects the field {name}",
+                where=self._sender.url,
+                got=fault.message,
+                fix=f"change or drop it: --extra-body '{{{name}: null}}' for tokenmill evaluate, or "
+                f"extra_body: {{{name}: null}} in a job's endpoint",
+            )
+
+    def _require_response(self, name: str, result: dict[str, Any] | EndpointFault) -> dict[str, Any]:
+        """Return the response, even a filtered one, whose finish reason says so; raises InputError."""
+        if not isinstance(result, EndpointFault):
+            return result
+        if result.response is None:
+            raise InputError(
+                REFUSES_REQUEST, where=f"{self._sender.url}, {name}", got=result.message, fix=result.fix
+            )
+        return result.response
+
+    def give_up(self) -> None:
+        """Stop the retries of requests that run in other threads."""
+        self._sender.is_cancelled = True
+
+    def _with_prompt(self, body: dict[str, Any], prompt: TextPrompt) -> dict[str, Any]:
+        if self.config.api != "chat":
+            return body | {"prompt": prompt.text}
+        if prompt.chat is None:
+            return body | {"messages": [{"role": "user", "content": prompt.text}]}
+        return body | openai_request(prompt.chat, body.get("chat_template_kwargs", {}))
+
+    def _parse_choice(self, name: str, choice: Mapping[str, Any]) -> GeneratedText:
+        message = choice.get("message") if self.config.api == "chat" else choice
+        calls = (message.get("tool_calls") if isinstance(message, dict) else None) or []
+        absent = None if calls else 0  # some servers leave out the content beside calls
+        text = message.get("text", message.get("content", absent)) if isinstance(message, dict) else 0
+        if not isinstance(text, str | None):
+            raise self._unexpected(name, "a text", "none", choice)
+        assert isinstance(message, dict)
+        reasoning = str(message.get("reasoning") or message.get("reasoning_content") or "")
+        return GeneratedText(
+            text=text or "",
+            finish_reason=str(choice.get("finish_reason") or ""),
+            reasoning=reasoning,
+            tool_calls=tuple(calls) if isinstance(calls, list) else (calls,),
+        )
+
+    def _map(self, work: Callable[[InputT], ResultT], items: Sequence[InputT]) -> list[ResultT]:
+        """Map concurrently, keeping the order."""
+        self._sender.is_cancelled = False
+        with ThreadPoolExecutor(self.config.num_connections) as pool:
+            try:
+                return list(pool.map(work, items))
+            except BaseException:
+                self._sender.is_cancelled = (
+                    True  # else an interrupt would wait for the retries of all the others
+                )
+                raise
+
+    def _only_choice(self, name: str, response: Mapping[str, Any]) -> dict[str, Any]:
+        choices = list_choices(response)
+        if len(choices) != 1:
+            raise self._unexpected(name, "one choice", f"{len(choices)} choices", response)
+        return choices[0]
+
+    def _unexpected(self, name: str, expected: str, got: str, answer: Any) -> InputError:
+        return InputError(
+            "unexpected response from the endpoint",
+            where=f"{self._sender.url}, {name}",
+            expected=expected,
+            got=f"{got}: {self._sender.quote(json.dumps(answer))}",
+        )
+
+
+def _apply_stops(generated: GeneratedText, stops: Sequence[str]) -> GeneratedText:
+    text = cut_at_stop(generated.text, stops)
+    return generated if text == generated.text else replace(generated, text=text, finish_reason="stop")

@@ -1,0 +1,111 @@
+"""Scores of a continuation, from the tokens of a prompt that the server echoes.
+
+The server owns the tokenizer, so context and continuation are sent as one string and the echoed tokens are
+aligned with it. One more token is generated and dropped: to some servers, 0 new tokens mean no limit.
+
+``text_offset`` is not used: vLLM counts the BOS token in it, SGLang returns -1. Token strings are
+concatenated instead. If they do not reproduce the prompt, because decoding lost spaces or partial characters,
+the context is also sent alone, and the common prefix of both responses counts as context.
+"""
+
+import bisect
+import itertools
+import math
+import operator
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from tokenmill.errors import InputError
+from tokenmill.inference.endpoint.texts import TextScore
+
+__all__: list[str] = []
+
+
+@dataclass(frozen=True)
+class EchoedPrompt:
+    """Echoed prompt, as the server tokenised it."""
+
+    where: str
+    tokens: list[str]
+    logprobs: list[float | None]
+    tops: list[dict[str, float] | None]
+    """Top log-probabilities at each position."""
+
+    def score(self, first: int, is_straddling: bool) -> TextScore:
+        """Return the score of the tokens from index ``first`` on."""
+        logprobs = [math.nan if value is None else value for value in self.logprobs[first:]]
+        for index, logprob in enumerate(logprobs, start=first):
+            # the first token of all has none, unless the server puts another before it
+            fix = (
+                "check the served model" if index else "begin the context with the token that ends documents"
+            )
+            if not math.isfinite(logprob):
+                raise InputError(
+                    "the endpoint gives no log-probability of a token",
+                    where=self.where,
+                    got=f"{self.logprobs[index]} for token {index}, {self.tokens[index]!r}",
+                    fix=fix,
+                )
+        tops = [max(top.values()) for top in self.tops[first:] if top]
+        is_known = len(tops) == len(logprobs)
+        return TextScore(
+            logprob=math.fsum(logprobs),
+            is_greedy=all(map(operator.ge, logprobs, tops)) if is_known else None,
+            num_tokens=len(logprobs),
+            is_straddling=is_straddling,
+        )
+
+
+def read_echo(where: str, text: str, choice: Mapping[str, Any], num_new: int) -> EchoedPrompt:
+    """Return the prompt ``text`` in a choice with ``num_new`` generated tokens; raises InputError."""
+    echoed = choice.get("logprobs") or {}
+    tokens = echoed.get("tokens") or []
+    logprobs = echoed.get("token_logprobs") or []
+    num = len(tokens) - num_new
+    if num < 1 or len(logprobs) != len(tokens) or not str(choice.get("text")).startswith(text):
+        raise unscorable(where, "an answer without the prompt")
+    tops = echoed.get("top_logprobs") or [None] * num
+    return EchoedPrompt(where, tokens[:num], logprobs[:num], tops[:num])
+
+
+def unscorable(where: str, got: str) -> InputError:
+    """Return the error for a server that cannot score a prompt."""
+    return InputError(
+        "the endpoint gives no log-probabilities of a prompt",
+        where=where,
+        expected="echo and logprobs at once, as vLLM and SGLang give them",
+        got=got,
+        fix="use this endpoint for generative tasks only",
+    )
+
+
+def find_boundary(tokens: Sequence[str], text: str, border: int) -> tuple[int, bool] | None:
+    """Find the first token that extends past a character offset, and whether it straddles it.
+
+    Returns:
+        None if the tokens, without a possible BOS token, do not reproduce the text.
+
+    >>> find_boundary(["<s>", "a", " b", "c"], "a bc", border=1)
+    (2, False)
+    >>> find_boundary(["a b", "c"], "a bc", border=1)
+    (0, True)
+    """
+    for skipped in (0, 1):
+        if "".join(tokens[skipped:]) == text:
+            bounds = [0, *itertools.accumulate(map(len, tokens[skipped:]))]
+            index = bisect.bisect_left(bounds, border)
+            is_straddling = bounds[index] > border
+            return skipped + index - is_straddling, is_straddling
+    return None
+
+
+def find_boundary_after(tokens: Sequence[str], before: Sequence[str]) -> tuple[int, bool]:
+    """Find the first token that differs from the context's own, and whether it replaces one of them.
+
+    >>> find_boundary_after(["Is", "it", "true"], before=["Is", "i"])
+    (1, True)
+    """
+    shared = itertools.takewhile(lambda pair: pair[0] == pair[1], zip(tokens, before, strict=False))
+    first = min(sum(1 for _ in shared), len(tokens) - 1)
+    return first, first < len(before)

@@ -1,0 +1,199 @@
+"""The classification of a server's faults, which evaluation, judges and batches share.
+
+    transient   overload, rate limit, broken response   the request is sent again
+    prompt      content filter, context length          the caller counts a refusal, up to a share
+    account     key, credit, address, unknown status    the job ends, since every request would fail
+
+The transient statuses and ``x-should-retry`` are those of the Python clients of OpenAI and Anthropic.
+Providers share no error codes, so some cases can be recognized only by their words.
+"""
+
+import json
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from email.message import Message
+from typing import Any, Literal
+
+from tokenmill.errors import InputError
+from tokenmill.object_store.retries import read_retry_after
+
+__all__: list[str] = []
+
+REFUSES_REQUEST = "the endpoint refuses a request"
+MAX_JUDGE_REFUSED_SHARE = 0.2
+"""Above the share of an evaluation, because what a judge refuses is left out, and not scored as wrong."""
+_TRANSIENT_STATUSES = (408, 409, 425, 429)
+"""Beside all from 500 on. No 429 is final: Alibaba and Google word a rate limit like a lack of credit."""
+_PROMPT_STATUSES = (400, 413, 422, 451)
+_FIXES = {
+    401: "name the file of the key in the recipe (secrets: {NAME: FILE}) and set key_variable: NAME; "
+    "for tokenmill evaluate, --api-key-file FILE",
+    402: "add credit to the account or raise its spending limit, then start again",
+    403: "use a key that may ask this model",
+    404: "check model, api, and base_url: it ends before /completions, as http://localhost:8000/v1 does",
+    407: "give the proxy's login, percent-encoded: export https_proxy=http://USER:PASSWORD@HOST:PORT, and "
+    "http_proxy alike",
+    429: "check the account's quota and credit, or lower endpoint.num_connections, then start again",
+}
+_SERVER_FIX = "check that the server runs and that base_url is right, then start again"
+_PROMPT_FIX = "change what the server complains about"
+_MEANT_STATUSES = (
+    (400, "pass a valid API key|Incorrect API key", 401),  # Google, xAI
+    (400, "credit balance is too low|reached your specified .{0,20}usage limits", 402),  # Anthropic
+    (403, "input was flagged", 400),  # OpenRouter
+)
+"""The status that a provider sends, its words, and the status that other providers have for that case."""
+_FAILED_FINISHES = ("error", "abort", "insufficient_system_resource")  # OpenRouter, vLLM, DeepSeek
+_FILTERED = "content_filter"
+_TUNNEL_NEEDS_LOGIN = "Tunnel connection failed: 407"
+"""``http.client`` gives the status of a refused CONNECT only in the text of an OSError."""
+_FIELD_REJECTIONS = (
+    r"\b(unsupported|unknown|unrecognized) (parameter|value|name|field)s?\W+FIELD",  # OpenAI, Google
+    r"\bunrecognized request arguments? supplied: (\w+, )*FIELD",  # OpenAI, Azure
+    r"\bnot support(ed on this model:| parameters?| the)?\W+FIELD",  # xAI
+    r"FIELD\W*( type| of type \S+)? is (not supported|unsupported|unavailable|deprecated)",  # Groq, DeepSeek
+    r"FIELD\W* cannot both be",  # Anthropic, which names top_p second
+    r"FIELD(: Extra inputs are not permitted|\.[\w.]+: Field required)",  # Mistral, Anthropic
+    r"\binvalid FIELD: only",  # Moonshot
+)
+"""A field's name alone proves nothing: the error for a long prompt names ``max_tokens`` too."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class EndpointFault:
+    """The reason why a request has no answer."""
+
+    kind: Literal["transient", "prompt", "account"]
+    message: str
+    """The status and the server's words."""
+    fix: str = _SERVER_FIX
+    pause_seconds: float = 0.0
+    """Wait that the server asks for."""
+    may_retry: bool = True
+    """False if the server forbids another try."""
+    response: dict[str, Any] | None = None
+    """The response, if only its finish reason shows the fault."""
+
+    def rejects_field(self, name: str) -> bool:
+        """Return whether the server does not support a field of the request, whatever the prompt."""
+        spelling = "[_ ]?".join(map(re.escape, name.split("_")))  # also topP and "response format"
+        pattern = "|".join(_FIELD_REJECTIONS).replace("FIELD", rf"\b{spelling}\b")
+        return bool(re.search(pattern, self.message, re.IGNORECASE))
+
+    @property
+    def rejects_echo(self) -> bool:
+        """Whether the server gives no log-probabilities of a prompt."""
+        return bool(re.search("echo|logprob", self.message, re.IGNORECASE))
+
+    @property
+    def is_too_long(self) -> bool:
+        """Whether a request for fewer new tokens may be accepted."""
+        return bool(re.search("token|length|context", self.message, re.IGNORECASE))
+
+    @property
+    def is_truncation(self) -> bool:
+        """Whether hidden reasoning has used up the token limit, which OpenAI can report with status 400."""
+        return "Could not finish the message because max_tokens" in self.message
+
+
+def read_response(status: int, headers: Message, data: bytes) -> Any:
+    """Return the JSON of a sound response, or else an ``EndpointFault``.
+
+    >>> read_response(200, Message(), b'{"error": {"code": 502, "message": "Bad gateway"}}').kind
+    'transient'
+    """
+    try:
+        content = json.loads(data)
+    except ValueError:
+        if status == 200:
+            return EndpointFault(kind="transient", message="an answer that is not JSON")
+        content = data.decode(errors="replace")
+    fault = _find_inner_fault(content) if status == 200 else _classify(status, _read_words(content))
+    if fault is None:
+        return content
+    advice = headers.get("x-should-retry")
+    kind = "transient" if advice == "true" else fault.kind
+    return replace(fault, kind=kind, may_retry=advice != "false", pause_seconds=read_retry_after(headers))
+
+
+def classify_connection_error(error: Exception) -> EndpointFault:
+    """Return the fault of a request that got no response."""
+    message = f"{type(error).__name__}: {error}"
+    if str(error).startswith(_TUNNEL_NEEDS_LOGIN):
+        return EndpointFault(kind="account", message=message, fix=_FIXES[407])
+    return EndpointFault(kind="transient", message=message)
+
+
+def _classify(status: int, words: str) -> EndpointFault:
+    message = f"{status} {words}".strip()
+    for sent, pattern, meant in _MEANT_STATUSES:
+        if status == sent and re.search(pattern, words):
+            status = meant
+    if status >= 500 or status in _TRANSIENT_STATUSES:
+        return EndpointFault(kind="transient", message=message, fix=_FIXES.get(status, _SERVER_FIX))
+    if status in _PROMPT_STATUSES:
+        return EndpointFault(kind="prompt", message=message, fix=_PROMPT_FIX)
+    return EndpointFault(kind="account", message=message, fix=_FIXES.get(status, _FIXES[404]))
+
+
+def _find_inner_fault(content: Any) -> EndpointFault | None:
+    """Find a fault behind status 200, which a gateway sends before the model has begun."""
+    if not isinstance(content, dict):
+        return None
+    choices = list_choices(content)
+    for error in filter(None, (part.get("error") for part in (content, *choices))):
+        code = str(error.get("code")) if isinstance(error, dict) else ""
+        if re.fullmatch("[45][0-9][0-9]", code):
+            return _classify(int(code), _read_words(error))
+        if not choices:
+            message = f"200 {_read_words(error)}"
+            return EndpointFault(kind="prompt" if code == _FILTERED else "transient", message=message)
+    for choice in choices:
+        reason = str(choice.get("finish_reason"))
+        message = f"the reply has the finish reason {reason}"
+        if reason in _FAILED_FINISHES:
+            return EndpointFault(kind="transient", message=message, response=content)
+        if reason.startswith(_FILTERED):  # a category may follow
+            return EndpointFault(kind="prompt", message=message, response=content)
+    return None
+
+
+def list_choices(response: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return the choices of a response, without malformed ones."""
+    choices = response.get("choices")
+    return [each for each in choices if each and isinstance(each, dict)] if isinstance(choices, list) else []
+
+
+def _read_words(content: Any) -> str:
+    """Extract the error message of a response, wherever its JSON holds it.
+
+    >>> _read_words([{"error": {"message": "too long", "code": 400}}])
+    'too long'
+    """
+    match content:
+        case [_, *_]:
+            return "; ".join(map(_read_words, content))
+        case {"loc": [*path], "msg": words}:  # pydantic; its "input" may repeat the whole request
+            return f"{'.'.join(map(str, path))}: {words}"
+        case {"message": words, "metadata": {"raw": raw}}:  # OpenRouter, with its provider's response
+            return f"{words}: {_read_words(raw)}"
+        case {"error": str(title), "message": str(words)}:
+            return f"{title}: {words}"
+        case {"error": inner} | {"detail": inner} | {"message": inner} if inner:
+            return _read_words(inner)
+    return content if isinstance(content, str) else json.dumps(content)
+
+
+def check_refused_share(
+    num_refused: int, num_prompts: int, max_share: float, *, where: str, got: str, way_out: str
+) -> None:
+    """Raise InputError if too many prompts are refused; ``way_out`` says how the user can accept that."""
+    if num_refused > max_share * num_prompts:
+        raise InputError(
+            f"{REFUSES_REQUEST} too often",
+            where=where,
+            expected=f"at most {max_share:.3g} of {num_prompts:,} prompts",
+            got=got,
+            fix=f"{_PROMPT_FIX} (endpoint.extra_body sets or drops a field); or {way_out}",
+        )

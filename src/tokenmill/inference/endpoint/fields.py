@@ -1,0 +1,90 @@
+"""The optional fields of a request: those of tokenmill, their adaptation to a server, and the user's.
+
+There is no table of model names, because a server's error names the field that it rejects.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from tokenmill.inference.configs import EndpointConfig
+from tokenmill.inference.endpoint.faults import EndpointFault, list_choices
+from tokenmill.inference.generation.sampling import SamplingConfig, uniform
+from tokenmill.run_folder.jobs.job import Task
+
+__all__: list[str] = []
+
+MAX_STOPS = 4
+"""Some servers reject more stop strings; ``generate`` applies all of them to the response."""
+AdaptedFields = dict[str, str | None]
+"""A field that the server rejects -> the name that it is sent under, or None if it is left out."""
+_ADAPTATIONS: AdaptedFields = {
+    "max_tokens": "max_completion_tokens",  # never left out, since it limits the bill
+    **dict.fromkeys(("temperature", "top_p", "top_k", "min_p", "seed", "stop")),
+    **dict.fromkeys(("response_format", "chat_template_kwargs")),
+}
+
+
+def sampling_fields(sampling: SamplingConfig, name: str) -> dict[str, Any]:
+    """Return the sampling fields of a request; top_k and min_p only if set, as some servers reject them."""
+    if not sampling.temperature:
+        return {}
+    seed = int(uniform(sampling.seed, name, 0) * (1 << 31))
+    top_k = {"top_k": sampling.top_k} if sampling.top_k else {}
+    min_p = {"min_p": sampling.min_p} if sampling.min_p else {}
+    return {"top_p": sampling.top_p, "seed": seed, **top_k, **min_p}
+
+
+def find_adaptations(fault: EndpointFault, body: Mapping[str, Any]) -> AdaptedFields:
+    """Return the changes to a request that a refusal asks for."""
+    return {name: new for name, new in _ADAPTATIONS.items() if name in body and fault.rejects_field(name)}
+
+
+def adapt_body(body: Mapping[str, Any], adapted: AdaptedFields) -> dict[str, Any]:
+    """Return a request with its rejected fields renamed or left out."""
+    return {new: value for name, value in body.items() if (new := adapted.get(name, name))}
+
+
+def add_extra_body(body: Mapping[str, Any], extra: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a request with the user's fields.
+
+    >>> add_extra_body({"seed": 1, "top_p": 1}, {"seed": None, "reasoning_effort": "low"})
+    {'top_p': 1, 'reasoning_effort': 'low'}
+    """
+    kept = {name: value for name, value in body.items() if name not in extra}
+    return kept | {name: value for name, value in extra.items() if value is not None}
+
+
+def cut_at_stop(text: str, stops: Sequence[str]) -> str:
+    """Return a text up to its first stop string."""
+    return text[: min((text.find(stop) for stop in stops if stop in text), default=len(text))]
+
+
+def apply_dropped_stops(response: Mapping[str, Any], stops: Sequence[str]) -> None:
+    """Cut the texts of a response at stop strings that the server has not got."""
+    for choice in list_choices(response):
+        is_chat = isinstance(choice.get("message"), dict)
+        holder, key = (choice["message"], "content") if is_chat else (choice, "text")
+        text = holder.get(key)
+        if isinstance(text, str) and any(stop in text for stop in stops):
+            holder[key] = cut_at_stop(text, stops)
+            choice["finish_reason"] = "stop"
+
+
+def describe_adaptations(adapted: AdaptedFields) -> str:
+    """Return the warning about adapted fields."""
+    changes = [f"{name} is sent as {new}" if new else f"{name} is left out" for name, new in adapted.items()]
+    effect = "; the server samples at its own temperature" if "temperature" in adapted else ""
+    return f"the endpoint rejects fields of the requests, so {' and '.join(sorted(changes))}{effect}"
+
+
+def report_adaptations(adapted: AdaptedFields, task: Task) -> None:
+    """Record adapted fields, if there are any, in the job's report."""
+    if adapted:
+        title = f"Warnings of the endpoint of {task.job.name}"
+        task.report.note(title, describe_adaptations(adapted), kind="warning")
+
+
+def identify_endpoint(config: EndpointConfig) -> dict[str, Any]:
+    """Return the options that answers depend on, for results and for the keys of journals."""
+    extra = {"extra_body": dict(config.extra_body)} if config.extra_body else {}
+    return {"base_url": config.base_url, "model": config.model, "api": config.api, **extra}

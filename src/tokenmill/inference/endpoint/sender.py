@@ -1,0 +1,181 @@
+"""Delivery of requests to an endpoint: its address and key, retries, and counters."""
+
+import itertools
+import json
+import logging
+import re
+import ssl
+import threading
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from http.client import HTTPException
+from typing import Any
+
+from tokenmill.environment import variable
+from tokenmill.errors import ConfigError, EndpointError
+from tokenmill.inference.configs import EndpointConfig
+from tokenmill.inference.connections import ConnectionPool
+from tokenmill.inference.endpoint.faults import (
+    REFUSES_REQUEST,
+    EndpointFault,
+    classify_connection_error,
+    read_response,
+)
+from tokenmill.inference.generation.sampling import uniform
+from tokenmill.object_store.retries import Backoff
+from tokenmill.run_folder.secrets import Redactor
+from tokenmill.telemetry import Counters, Number
+from tokenmill.values import check_range
+
+__all__: list[str] = []
+
+_PATHS = {"completions": "/completions", "chat": "/chat/completions"}
+_ADDRESS = re.compile(r"https?://([^][\s/@?#:]+|\[[0-9a-fA-F:]+\])(:(?P<port>\d{1,5}))?(/[^\s?#]*)?")
+"""A valid base_url; it has no query, and no password, which would appear in messages."""
+_MAX_PORT = 65535
+_BACKOFF = Backoff(first_seconds=0.5, max_seconds=60.0)
+_MAX_QUOTED_CHARS = 400
+"""Limit on server output quoted in a message."""
+_MODELS_TIMEOUT_SECONDS = 10.0  # the list of models only serves a warning
+
+_log = logging.getLogger("tokenmill.endpoint")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Clock:
+    """Time source for retries, in seconds."""
+
+    now: Callable[[], float] = time.monotonic
+    sleep: Callable[[float], None] = time.sleep
+
+
+SYSTEM_CLOCK = Clock()
+
+
+class RequestSender:
+    """Posts requests from any thread, and retries those with transient faults.
+
+    Attributes:
+        is_cancelled: set it to end the retries of all threads.
+    """
+
+    def __init__(self, config: EndpointConfig, clock: Clock, key: str) -> None:
+        check_endpoint(config)
+        self.url = config.base_url.rstrip("/") + _PATHS[config.api]
+        self.counters = Counters()
+        self.is_cancelled = False
+        self._config = config
+        self._key = _key(config.key_variable) or key
+        self._connections = ConnectionPool(self.url, self._key, config.timeout_seconds)
+        self._redactor = Redactor([self._key, *self._connections.secrets])
+        self._clock = clock
+        self._lock = threading.Lock()
+
+    def close(self) -> None:
+        """Close the connections."""
+        self._connections.close()
+
+    def post(self, name: str, body: Mapping[str, Any]) -> Any:
+        """Return the JSON of the response, or an ``EndpointFault`` that concerns only this request.
+
+        Raises:
+            ConfigError: the fault is the account's.
+            EndpointError: a transient fault outlasts the retries.
+        """
+        config = self._config
+        data = json.dumps(body).encode()
+        where = f"{self.url}, {name}"
+        began = self._clock.now()
+        for tries in itertools.count(1):
+            result = self._post_once(data)
+            if not isinstance(result, EndpointFault):
+                return result
+            fault = replace(result, message=self.quote(result.message))
+            if fault.kind == "prompt":
+                return fault
+            if fault.kind == "account":
+                raise ConfigError(REFUSES_REQUEST, where=where, got=fault.message, fix=fault.fix)
+            asked = f", not before {fault.pause_seconds:.0f} s" if fault.pause_seconds else ""
+            # The name seeds the jitter: requests differ in their pauses, and a repeated run does not.
+            pause = _BACKOFF.pause_seconds(tries, fault.pause_seconds, uniform=uniform(0, name, tries))
+            seconds = self._clock.now() - began
+            is_last = tries > config.num_retries or seconds + pause > config.total_seconds
+            if is_last and fault.response:  # the server is up, and fails on this prompt every time
+                return replace(fault, kind="prompt")
+            if is_last or self.is_cancelled or not fault.may_retry:
+                got = f"{tries} tries in {seconds:.0f} s; the last: {fault.message}{asked}"
+                raise EndpointError("the endpoint does not answer", where=where, got=got, fix=fault.fix)
+            _log.warning("%s: %s%s; again in %.1f s", name, fault.message, asked, pause)
+            self._clock.sleep(pause)
+            self.count("retries")
+            self.count("waited_seconds", pause)
+        raise AssertionError("unreachable")
+
+    def _post_once(self, body: bytes) -> Any:
+        self.count("requests")
+        try:
+            result = read_response(*self._connections.post(body))
+        except ssl.SSLCertVerificationError as error:
+            raise ConfigError(
+                "the endpoint's certificate is not trusted",
+                where=self.url,
+                got=error.verify_message,
+                fix="name the file of the authority's certificate in the variable SSL_CERT_FILE",
+            ) from error
+        except (OSError, HTTPException) as error:
+            return classify_connection_error(error)
+        billed = result.response if isinstance(result, EndpointFault) else result
+        if isinstance(billed, dict):
+            for kind in ("prompt_tokens", "completion_tokens"):
+                self.count(kind, (billed.get("usage") or {}).get(kind) or 0)
+        return result
+
+    def fetch_sampling_defaults(self) -> dict[str, Any]:
+        """Return the defaults that ``tokenmill serve`` lists in ``/models``; empty for other servers."""
+        url = f"{self._config.base_url.rstrip('/')}/models"
+        connections = ConnectionPool(url, self._key, _MODELS_TIMEOUT_SECONDS)
+        try:
+            [card] = json.loads(connections.get()[2])["data"]
+            return dict(card["sampling_defaults"])
+        except (OSError, HTTPException, ValueError, LookupError, TypeError):
+            return {}
+        finally:
+            connections.close()
+
+    def quote(self, text: str) -> str:
+        """Return a server's text for a message: short, and without the key or a proxy's password."""
+        return self._redactor.text(text)[:_MAX_QUOTED_CHARS]
+
+    def count(self, name: str, value: Number = 1) -> None:
+        """Add to a counter of the endpoint."""
+        with self._lock:
+            self.counters.add(f"endpoint/{name}", value)
+
+
+def check_endpoint(config: EndpointConfig) -> None:
+    """Raise ConfigError for an invalid address, API or limit."""
+    address = _ADDRESS.fullmatch(config.base_url)
+    if not config.base_url.isascii() or not address or int(address["port"] or 0) > _MAX_PORT:
+        raise ConfigError(
+            "invalid address of an endpoint",
+            where="base_url",
+            expected="http://HOST:PORT/v1 or https://..., without password and query",
+        )
+    if config.api not in _PATHS:
+        raise ConfigError("unknown API", where="api", expected=" or ".join(_PATHS), got=config.api)
+    check_range(config, "num_connections", "timeout_seconds", above=0)
+
+
+def _key(name: str) -> str:
+    """Return the value of the variable that holds the key; no message ever shows it."""
+    key = variable(name).strip() if name else ""
+    if name and not (key and key.isascii() and key.isprintable()):
+        raise ConfigError(
+            "there is no key for the endpoint",
+            where=f"key_variable: {name}",
+            expected="a variable with one line of letters, digits and signs",
+            got="something else" if key else "a variable that is not set",
+            fix=f"write the key into a file and name it in the recipe: secrets: {{{name}: FILE}}",
+        )
+    return key

@@ -1,0 +1,67 @@
+"""Arguments and results of an ``Endpoint``."""
+
+from dataclasses import dataclass, field
+from typing import Any
+
+from tokenmill.tokens.chat.messages import Chat
+
+__all__: list[str] = []
+
+REFUSED = "refused"
+"""Finish reason of a prompt that the server has refused."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class TextScoreRequest:
+    """Context and continuations to score."""
+
+    context: str
+    """May be empty if the server prepends a BOS token."""
+    continuations: tuple[str, ...]
+    """Texts to score, none of them empty."""
+    name: str = ""
+    """Name for messages, for example that of an item."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class TextScore:
+    """Score of a continuation."""
+
+    logprob: float
+    """Log-probability in nats."""
+    is_greedy: bool | None
+    """Whether greedy decoding would produce it; None if the server does not report that."""
+    num_tokens: int
+    """Tokens that were scored."""
+    is_straddling: bool
+    """True if the first of them begins in the context."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class TextPrompt:
+    """Prompt to continue."""
+
+    name: str
+    """Name that seeds the sampling; unique."""
+    text: str
+    """The text; a user's turn if the API is chat."""
+    chat: Chat | None = field(default=None, hash=False)
+    """A conversation that a chat API gets in place of the text."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class GeneratedText:
+    """A generated continuation."""
+
+    text: str
+    """Generated text without the stop string; may be empty."""
+    finish_reason: str
+    """As reported by the server: stop, length, content_filter, ..."""
+    reasoning: str = ""
+    """Reasoning that the server reports apart from the text."""
+    refusal: str = ""
+    """Status and message of the server, if the finish reason is ``REFUSED``."""
+    tool_calls: tuple[Any, ...] = field(default=(), hash=False)
+    """The calls of a chat API's message as the server has sent them, so they may be malformed."""
+    is_too_long: bool = False
+    """Whether a refused prompt may be accepted with fewer new tokens."""
