@@ -208,8 +208,9 @@ def test_an_extra_body_that_cannot_work_is_refused(server, extra):
 
 def test_a_judge_may_refuse_its_first_prompts_but_not_a_large_share():
     history = JudgeHistory()
-    history.add(16, 8, num_samples=8, max_share=0.2)
-    history.add(800, 100, num_samples=8, max_share=0.2)
+    history.add(32, 16, num_samples=8, max_share=0.2)
+    history.add(4, 0, num_samples=1, max_share=0.2)
+    history.add(780, 92, num_samples=8, max_share=0.2)
     with pytest.raises(InputError, match=r"(?s)208 refusals in 916 answers.*max_refused_share=1"):
         history.add(100, 100, num_samples=8, max_share=0.2)
 
@@ -227,7 +228,9 @@ def test_a_hosted_reasoning_model_is_evaluated_and_the_results_say_how(server, t
     assert "temperature is left out" in " ".join(done.warnings)
     assert [body["max_completion_tokens"] for body in server.received[2:]] == [256, 32768, 16384]
     assert all(body["reasoning_effort"] == "low" and "seed" not in body for body in server.received)
-    [results] = [json.loads(path.read_text()) for path in tmp_path.glob("run/latest/*/results/*.json")]
+    [results] = [
+        json.loads(path.read_text()) for path in tmp_path.glob("run/latest/results-m/results/*.json")
+    ]
     assert results["config"]["endpoint"]["extra_body"] == extra
     adapted = results["tasks"]["quiz"]["adapted_fields"]
     assert adapted == {"max_tokens": "max_completion_tokens", "temperature": None}

@@ -107,14 +107,17 @@ class JudgeHistory:
     adapted_fields: AdaptedFields = field(default_factory=dict)
     num_answers: int = 0
     num_refused: int = 0
+    max_samples: int = 1
+    """Most answers to a prompt so far; held-out prompts may have fewer than those of a step."""
 
     def add(self, num_answers: int, num_refused: int, *, num_samples: int, max_share: float) -> None:
         """Count answers, ``num_samples`` to a prompt; raises InputError if the judge refuses too many."""
         self.num_answers += num_answers
         self.num_refused += num_refused
+        self.max_samples = max(self.max_samples, num_samples)
         check_refused_share(
             self.num_refused,
-            max(self.num_answers, _MIN_COUNTED_PROMPTS * num_samples),
+            max(self.num_answers, _MIN_COUNTED_PROMPTS * self.max_samples),
             max_share,
             where="rewards.judge",
             got=f"{self.num_refused:,} refusals in {self.num_answers:,} answers; the log has the reasons",
