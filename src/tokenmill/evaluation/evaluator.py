@@ -27,6 +27,7 @@ from tokenmill.evaluation.tasks.items import REWARD, Item, Problem
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.evaluation.tasks.texts import read_texts
 from tokenmill.inference.configs import EngineConfig
+from tokenmill.inference.endpoint.fields import identify_endpoint
 from tokenmill.inference.engine import task_engine
 from tokenmill.inference.trained_prompt import warn_of_unused
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
@@ -223,7 +224,9 @@ def check_questions(questions: Sequence[Question], config: EvaluateConfig) -> No
         if (question.task, question.id) in seen:
             raise duplicate_item_error({"task": question.task, "id": question.id})
         seen.add((question.task, question.id))
-    _check_judges({question.judge for question in questions if isinstance(question, Problem)}, config)
+    _check_judges(
+        {one.judge for one in questions if isinstance(one, Problem) and not one.checks_calls}, config
+    )
 
 
 def _check_judges(judges: set[str], config: EvaluateConfig) -> None:
@@ -353,13 +356,15 @@ def make_header(config: EvaluateConfig, panel: ModelBackend, asker: TaskManager)
         del values["writing"]["max_refused_share"]
     if config.conversations is None:
         del values["conversations"]
+    elif not config.conversations.tool_calls:
+        del values["conversations"]["tool_calls"]
     values["writing"]["sampling"] = plain(config.writing.sampling)  # without added fields at their default
     if panel.engine is not None:
         values["engine"]["dtype"] = panel.engine.config.dtype
     elif config.engine.dtype == "auto":  # unused with an endpoint, and as in older headers
         values["engine"]["dtype"] = "float32"
     if config.endpoint is not None:
-        values["endpoint"] = {key: values["endpoint"][key] for key in ("base_url", "model", "api")}
+        values["endpoint"] = identify_endpoint(config.endpoint)
     return {
         "kind": "header",
         "version": DETAILS_VERSION,

@@ -1,0 +1,138 @@
+"""Comparison of a reply's tool calls with the expected ones.
+
+The rules are those of the Berkeley Function Calling Leaderboard (BFCL; Patil et al., ICML 2025): the same
+number of calls in any order, each with the expected name and arguments. BFCL lists the accepted values of an
+argument by hand. A conversation has one value, so here an argument is optional if it has its default value.
+
+>>> find_mismatch([ToolCall("weather", {"city": "new york"})], [ToolCall("weather", {"city": "New York"})])
+''
+>>> find_mismatch([ToolCall("weather", {})], [])
+'unexpected_call: weather'
+"""
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from tokenmill.tokens.chat.calls import Tools
+from tokenmill.tokens.chat.dialect import PROBE_TOOLS
+from tokenmill.tokens.chat.formats import CALL_REGIONS, ReplyFormat
+from tokenmill.tokens.chat.messages import ChatError, Message, ToolCall
+from tokenmill.tokens.chat.openai_form import check_calls_are_read
+from tokenmill.tokens.chat.parsing import Reply, ReplyParser, final_answer, reply_format
+from tokenmill.tokens.tokenizer import Tokenizer
+
+__all__: list[str] = []
+
+_IGNORED_IN_STRINGS = str.maketrans("'", '"', " ,./-_*^")
+"""As in BFCL, for which "April 1, 2024" is "april 1 2024"."""
+_ANY_MARKUP = ReplyFormat(tuple(each for regions in CALL_REGIONS.values() for each in regions), lambda _: "")
+
+
+def check_markup(tokenizer: Tokenizer) -> None:
+    """Raise ChatError if the model's calls cannot be parsed, since all of them would count as wrong."""
+    check_calls_are_read(tokenizer, "score only the answers in words: --judge reply")
+
+
+def parse_local(tokenizer: Tokenizer, text: str, tools: Tools = ()) -> Reply:
+    """Return a local model's reply as the server would parse it."""
+    return _parse(reply_format(tokenizer, has_tools=True), text, tools)
+
+
+def parse_served(text: str, calls: Sequence[Any], tools: Tools) -> Reply:
+    """Return the reply of an endpoint, from the text and the ``tool_calls`` of its message.
+
+    Markup that is left in the text is a call that no client would get. It counts only for a row without
+    tools, for which servers parse nothing.
+    """
+    try:
+        message = Message("assistant", final_answer(text), tool_calls=tuple(map(ToolCall.read, calls)))
+    except ChatError:
+        return Reply(Message("assistant", text), ("malformed_call",))
+    in_text = _parse(_ANY_MARKUP, message.content, tools)
+    if not tools and not calls:
+        return in_text
+    return Reply(message, ("call_in_text",) if in_text.message.tool_calls else in_text.problems)
+
+
+def _parse(form: ReplyFormat, text: str, tools: Tools) -> Reply:
+    # The parser reads calls only if it has tools, which a row may describe in its system prompt instead.
+    parser = ReplyParser(form, tools=tools or PROBE_TOOLS)
+    parser.add(text)
+    parser.finish()
+    return parser.reply
+
+
+def dump_calls(calls: Sequence[ToolCall]) -> str:
+    """Return calls as a JSON list that does not depend on their order, their ids or the order of keys."""
+    texts = (
+        f'{{"name": {dump_value(call.name)}, "arguments": {dump_value(dict(call.arguments))}}}'
+        for call in calls
+    )
+    return f"[{', '.join(sorted(texts))}]"
+
+
+def load_calls(text: str) -> list[ToolCall]:
+    """Return the calls of ``dump_calls``."""
+    return [ToolCall.read(each) for each in json.loads(text)]
+
+
+def dump_value(value: Any) -> str:
+    """Return JSON with sorted keys; a lone surrogate, which a model can spell as an escape, stays one."""
+    text = json.dumps(value, ensure_ascii=False, sort_keys=True, default=str)
+    return text.encode(errors="backslashreplace").decode()
+
+
+def find_mismatch(calls: Sequence[ToolCall], expected: Sequence[ToolCall], tools: Tools = ()) -> str:
+    """Return the kind and place of the first difference; it is empty if the calls are right."""
+    if calls and not expected:
+        return f"unexpected_call: {calls[0].name}"
+    if len(calls) != len(expected):
+        return f"wrong_count: {len(calls)} for {len(expected)}" if calls else "no_call"
+    schemas = {tool["function"]["name"]: tool["function"].get("parameters") for tool in tools}
+    left = list(calls)
+    for wanted in expected:
+        differences = {
+            place: _compare_objects(call.arguments, wanted.arguments, schemas.get(wanted.name))
+            for place, call in enumerate(left)
+            if call.name == wanted.name
+        }
+        match = next((place for place, difference in differences.items() if not difference), None)
+        if match is None:
+            return next(iter(differences.values()), f"wrong_name: no call of {wanted.name}")
+        del left[match]
+    return ""
+
+
+def _compare_objects(given: Mapping[str, Any], wanted: Mapping[str, Any], schema: Any) -> str:
+    required = _read_keyword(schema, "required")
+    for key in {**wanted, **given}:
+        own = _read_keyword(_read_keyword(schema, "properties"), key)
+        if key in given and key in wanted:
+            if not _is_same(given[key], wanted[key], own):
+                return f"wrong_value: {key}"
+            continue
+        is_required = isinstance(required, list) and key in required
+        is_optional = isinstance(own, Mapping) and "default" in own and not is_required
+        if not (is_optional and _is_same(given.get(key, wanted.get(key)), own["default"], own)):
+            return f"unexpected_argument: {key}" if key in given else f"missing_argument: {key}"
+    return ""
+
+
+def _is_same(given: Any, wanted: Any, schema: Any) -> bool:
+    if isinstance(given, str) and isinstance(wanted, str):
+        return given.translate(_IGNORED_IN_STRINGS).lower() == wanted.translate(_IGNORED_IN_STRINGS).lower()
+    if isinstance(given, Mapping) and isinstance(wanted, Mapping):
+        return not _compare_objects(given, wanted, schema)
+    if isinstance(given, list) and isinstance(wanted, list):
+        items = _read_keyword(schema, "items")
+        pairs = zip(given, wanted, strict=False)
+        return len(given) == len(wanted) and all(_is_same(one, other, items) for one, other in pairs)
+    if type(given) is float and type(wanted) is int and _read_keyword(schema, "type") == "integer":
+        return False
+    return bool(given == wanted) and isinstance(given, bool) == isinstance(wanted, bool)
+
+
+def _read_keyword(schema: Any, name: str) -> Any:
+    """Return a part of a JSON schema; None if it lacks the part, or is no object, as ``true`` is."""
+    return schema.get(name) if isinstance(schema, Mapping) else None
