@@ -22,11 +22,10 @@ from tokenmill.alignment import sft
 from tokenmill.alignment.examples import Examples
 from tokenmill.alignment.prepare import PLAIN_TEMPLATE
 from tokenmill.alignment.verdict import probes
+from tokenmill.alignment.verdict.evidence import Probes, TuningEvidence
 from tokenmill.alignment.verdict.questions import find_question
 from tokenmill.alignment.verdict.scores import Scores, compare
 from tokenmill.alignment.verdict.wording import (
-    Probes,
-    TuningEvidence,
     describe_details,
     describe_outcome,
     describe_result,

@@ -141,11 +141,16 @@ class TuningConfig(ModelOptions):
     heldout_points: int = added(10)
     """Measure a short training about so many times. Setting ``heldout_every_steps`` makes the default 0."""
     keep_best: bool = added(False)
-    """The result has the weights of the best held-out measurement, not those of the last step."""
+    """The result has the weights of the best held-out measurement, which may be that of step 0."""
     early_stopping_patience: int = added(0)
     """Stop after so many measurements in a row that are no better than the best one; 0: never."""
     num_shown_answers: int = added(3)
-    """Held-out questions that the verdict shows with the expected, the old and the new answer."""
+    """Held-out questions that the verdict shows with the expected, the old and the new answer. These are
+    greedy and at most 64 tokens long; reinforcement learning shows its sampled answers."""
+    num_scored_answers: int = added(128)
+    """Most held-out rows whose greedy answers the verdict of SFT or DPO scores, if they are labels, numbers,
+    JSON or tool calls of at most 256 tokens. It scores the first turns, or else the last ones. An answer is
+    cut, and is then wrong, at twice the longest expected one, but not before 24 tokens. 0: none."""
     check_general_ability: bool = added(True)
     """Measure the loss on a few built-in texts before and after the training."""
     checkpoint_every_steps: int = 50
@@ -167,7 +172,7 @@ class TuningConfig(ModelOptions):
         super().__post_init__()
         check_range(self, "batch_size", "num_epochs", "learning_rate", above=0, finite=True)
         check_range(self, "heldout_every_steps", "checkpoint_every_steps", above=0, finite=True)
-        check_range(self, "num_steps", "heldout_examples", at_least=0, finite=True)
+        check_range(self, "num_steps", "heldout_examples", "num_scored_answers", at_least=0, finite=True)
         check_range(self, "heldout_points", "early_stopping_patience", "num_shown_answers", at_least=0)
         check_range(self, "checkpoint_every_seconds", "straggler_seconds", at_least=0, finite=True)
         check_range(self, "slow_step_factor", "slow_step_seconds", at_least=0)

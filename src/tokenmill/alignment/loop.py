@@ -12,23 +12,32 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, Protocol
 
+from torch import Tensor
+
 from tokenmill import checkpoint, storage
 from tokenmill.alignment import adapters
 from tokenmill.alignment.configs import MIN_STEPS, OfflineConfig, TuningConfig
 from tokenmill.alignment.examples import Example, Kind
-from tokenmill.alignment.model import ExampleModel, Loss, MeanLikelihood
+from tokenmill.alignment.model import ExampleModel, Loss, MeanLikelihood, Terms
 from tokenmill.alignment.monitor import Monitor
 from tokenmill.alignment.result import TunedWeights, local_parameters
 from tokenmill.alignment.session import Session
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.verdict import probes
+from tokenmill.alignment.verdict.answers import probe_answers
 from tokenmill.alignment.verdict.assessor import Assessed, Assessor, Subject
-from tokenmill.alignment.verdict.scores import Scores, finite_values, number_questions
+from tokenmill.alignment.verdict.evidence import Probes
+from tokenmill.alignment.verdict.scores import (
+    CHOSEN_LOSS,
+    PREFERENCE,
+    Scores,
+    finite_values,
+    number_questions,
+)
 from tokenmill.alignment.verdict.summary import describe_start, describe_tuning, report_verdict
-from tokenmill.alignment.verdict.wording import Probes
 from tokenmill.alignment.weights import Role, adopt_checkpoint, merged_weights, owned, write_weights
 from tokenmill.checkpoint_index import TUNING_KEY
-from tokenmill.errors import ConfigError, DivergenceError, TokenmillError
+from tokenmill.errors import ConfigError, DivergenceError
 from tokenmill.executors.gangs.ending import record_error
 from tokenmill.models.huggingface.convert import MULTIMODAL_KEY
 from tokenmill.models.layers.named import layer_code
@@ -140,7 +149,12 @@ class Offline:
             return {}
         with evaluation_mode(self._model.chunks):
             read, loss = self._objective(self._model, batch)
-        metrics, shares = probes.run_by_row(self._model, read, loss)
+
+        def measure(number: int, outputs: Sequence[Tensor]) -> Terms:
+            return {**loss(number, outputs), **self._measure_row(batch, number, outputs)}
+
+        sums, shares = probes.run_by_row(self._model, read, measure)
+        metrics = {name: value for name, value in sums.items() if name not in (PREFERENCE, CHOSEN_LOSS)}
         if len(read) != len(batch):  # a user's objective whose terms are not those of the rows
             if self._config.keep_best or self._config.early_stopping_patience:
                 raise ConfigError(
@@ -162,33 +176,24 @@ class Offline:
         self.scores = Scores(values=values, metric=metric, weights=weights, questions=number_questions(batch))
         return metrics | {"examples": len(batch)}
 
+    def _measure_row(self, _batch: Sequence[Example], _number: int, _outputs: Sequence[Tensor], /) -> Terms:
+        """Return a held-out row's share of the means that only the verdict reads."""
+        return {}
+
     def probe(self, model: ExampleModel | None = None) -> Probes:
         """As ``Assessed.probe``."""
         model = model or self._model
         if model.role.head != "tokens":
             return Probes()
-        batch = self._heldout.spread(self._config.heldout_examples)
-        found = Probes()
-        if self._heldout.kind == "conversations" and (swapped := probes.swap_questions(batch)):
-            scores = probes.score_likelihood(model, swapped)
-            found = Probes(swapped=replace(scores, questions=number_questions(batch)))
-        questions = probes.choose_questions(batch, self._config.num_shown_answers)
-        if not questions:
+        own = probe_answers(self._session, model, self._heldout, self._config)
+        found = self._session.on_first(lambda: own)  # one replica alone may have failed to sample
+        if found.right or self._heldout.kind != "conversations":
             return found
-        if obstacle := probes.find_sampling_obstacle(self._session, model, len(questions)):
-            return replace(found, remark=f"No answers are shown, since {obstacle}.")
-        try:
-            system_prompt = self._heldout.origin.get("system_prompt", "")
-            answers = probes.answer_questions(model, questions, self._session.tokenizer, system_prompt)
-        except Exception as error:  # a model may learn, and yet not generate; that must not cost the result
-            layout = model.layout
-            is_divided = layout.model.size > 1 or self._session.options.parallel.sharding == "parameters"
-            if is_divided and layout.everyone.size > 1 and not isinstance(error, ConfigError):
-                raise  # other ranks may wait for this one
-            self._task.log.warning("the verdict shows no answers", exc_info=True)
-            cause = error.what if isinstance(error, TokenmillError) else type(error).__name__
-            return replace(found, remark=f"No answers are shown, since the model cannot sample: {cause}.")
-        return replace(found, answers=answers)
+        batch = self._heldout.spread(self._config.heldout_examples)
+        if not (swapped := probes.swap_questions(batch)):
+            return found
+        scores = probes.score_likelihood(model, swapped)
+        return replace(found, swapped=replace(scores, questions=number_questions(batch)))
 
 
 def measure_work(batch: Sequence[Example]) -> int:

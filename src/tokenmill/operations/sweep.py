@@ -175,6 +175,8 @@ def _read_copy(name: str, job: SweptJob, state: str, folder: JobFolder) -> _Copy
         numbers |= _read_scores(urls[results[-1]])
     records = read_logged_steps(folder)
     result_step = numbers.get("result_step")  # of a training that keeps its best step
+    if result_step == 0 and records:
+        numbers |= {key: value for key, value in records[0].get("before", {}).items() if _is_finite(value)}
     for record in records:
         if result_step is None or record["step"] <= result_step:
             numbers |= {key: value for key, value in record.items() if _is_finite(value)}

@@ -6,6 +6,7 @@ The examples come from ``reference`` with the reference's log-probabilities, so 
 """
 
 import functools
+import math
 import statistics
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
@@ -31,6 +32,7 @@ from tokenmill.alignment.preferences.losses import (
     probe_loss,
 )
 from tokenmill.alignment.session import open_session
+from tokenmill.alignment.verdict.scores import CHOSEN_LOSS, PREFERENCE
 from tokenmill.alignment.weights import Role
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.estimate import checker, estimator
@@ -163,6 +165,23 @@ def _side(logprobs: Tensor, answer: Answer) -> Side:
     return Side(logprobs, answer.reference)
 
 
+class _Preferences(Offline):
+    """A training whose verdict also has the model's own choice and the loss of the chosen answers."""
+
+    def _measure_row(self, batch: Sequence[Example], number: int, logprobs: Sequence[Tensor], /) -> Terms:
+        assert isinstance(self._config, DpoConfig)
+        row = batch[number]
+        chosen = logprobs[0][-row.answers[0].num_scored :]  # ORPO scores the prompt too
+        loss = -chosen.mean() / len(batch)
+        if self._config.loss == "kto":
+            return {CHOSEN_LOSS: loss if row.columns["label"] else loss * math.nan}
+        if self._config.loss in ("orpo", "simpo"):
+            lead = chosen.mean() - logprobs[1].mean()
+        else:
+            lead = chosen.sum() - logprobs[1].sum()
+        return {CHOSEN_LOSS: loss, PREFERENCE: agreement(lead) / len(batch)}
+
+
 @role("dpo", model_from="checkpoint")
 @checker(check_alignment)
 @estimator(estimate_alignment, before_queue=True)
@@ -176,4 +195,4 @@ def run(config: DpoConfig, task: Task) -> None:
     with open_session(config, task) as session:
         own = functools.partial(objective, config)
         name = _METHOD_NAMES.get(str(config.loss), "DPO")
-        train(config, session, Offline(config, session, kind, Role(), own, name))
+        train(config, session, _Preferences(config, session, kind, Role(), own, name))

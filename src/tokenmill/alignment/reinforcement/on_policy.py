@@ -13,7 +13,7 @@ import statistics
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -43,13 +43,15 @@ from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
 from tokenmill.alignment.reinforcement.rewards import Rewards, RewardSample, samples_of
 from tokenmill.alignment.reinforcement.rollouts import RolloutQueue
 from tokenmill.alignment.reinforcement.sampling import SampleRequest, can_sample, sample, with_answers
+from tokenmill.alignment.reinforcement.task_terms import find_task_terms
 from tokenmill.alignment.reinforcement.teacher import score_by_teacher
 from tokenmill.alignment.session import Session, open_session
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.verdict.assessor import Subject
+from tokenmill.alignment.verdict.chance import Chance
+from tokenmill.alignment.verdict.evidence import Probes
 from tokenmill.alignment.verdict.probes import shorten_question
-from tokenmill.alignment.verdict.scores import Scores, finite_values, number_questions
-from tokenmill.alignment.verdict.wording import Probes
+from tokenmill.alignment.verdict.scores import MIN_QUESTIONS, Scores, finite_values, number_questions
 from tokenmill.alignment.weights import Role
 from tokenmill.errors import DivergenceError, TrainingError
 from tokenmill.executors.planning.estimate import checker, estimator
@@ -122,6 +124,7 @@ class OnPolicy:
         self.state: dict[str, Any] = {"mean_return": None, "rewards_differed": False}
         self._distills = config.method == "distill"
         self.scores: Scores | None = None
+        self._answered: list[Example] = []
         self.subject = Subject(
             method="on-policy distillation" if self._distills else config.method.upper(),
             config=config,
@@ -171,8 +174,7 @@ class OnPolicy:
         prompts = self._heldout.spread(self._config.heldout_examples)
         if not prompts or not can_sample(self._config.parallel):
             return {}
-        request = replace(self._request("heldout", prompts), num_samples=1)
-        examples = self._answer(prompts, request, "held-out sampling")
+        examples = self._answered = self._answer_heldout(prompts)
         rewards, means = self._reward(examples)
         found = {"reward": float(rewards.nanmean()), "examples": int(rewards.isfinite().sum())}
         values = {"reward": finite_values(rewards.flatten().tolist())}
@@ -191,11 +193,29 @@ class OnPolicy:
             metric="kl" if self._distills else "reward",
             weights=[1.0] * len(examples),
             questions=number_questions(prompts, by_row=True)
-            if request.environment
+            if self._config.environment
             else number_questions(examples),
             answers=self._list_answers(examples[: self._config.num_shown_answers]),
         )
         return found
+
+    def _answer_heldout(self, prompts: Sequence[Example]) -> list[Example]:
+        request = replace(self._request("heldout", prompts), num_samples=1)
+        return self._answer(prompts, request, "held-out sampling")
+
+    def check_terms(self, scores: Scores, *, is_latest: bool) -> dict[str, Chance | None]:
+        """As ``Rewarded.check_terms``."""
+        if self._distills or len(set(scores.questions)) < MIN_QUESTIONS:
+            return {}
+
+        @cache
+        def read_samples() -> list[RewardSample]:
+            prompts = self._heldout.spread(self._config.heldout_examples)
+            # The seed is the same at every step, so an earlier step's weights repeat its answers.
+            examples = self._answered if is_latest else self._answer_heldout(prompts)
+            return samples_of(examples, self._session.tokenizer)
+
+        return find_task_terms(self._config, self._session, self._rewards, scores, read_samples)
 
     def _list_answers(self, examples: Sequence[Example]) -> list[dict[str, str]]:
         return [

@@ -431,6 +431,14 @@ class Rewards:
         ]
         return torch.tensor(totals, dtype=torch.float64).view(len(examples), -1), means
 
+    def score_unlogged(
+        self, reward: CheckerReward | FunctionReward, samples: Sequence[RewardSample]
+    ) -> Scores:
+        """Return one term's scores, computed by this rank alone, without counts or logged metrics."""
+        if isinstance(reward, FunctionReward):
+            return reward.scores(samples, RewardContext(self._state))
+        return reward.scores(samples)
+
     def set_progress(self, step: int, num_steps: int, steps_per_epoch: float) -> None:
         """Set the ``trainer_state`` of reward functions to that after a step, and forget what they logged."""
         self._state = replace(

@@ -13,9 +13,11 @@ from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.session import Session
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.verdict import best
+from tokenmill.alignment.verdict.chance import Chance
+from tokenmill.alignment.verdict.evidence import Probes, TuningEvidence
+from tokenmill.alignment.verdict.outcome import is_start_best, rank_step
 from tokenmill.alignment.verdict.probes import list_general_examples, score_likelihood
 from tokenmill.alignment.verdict.scores import LOWER_IS_BETTER, Scores
-from tokenmill.alignment.verdict.wording import Probes, TuningEvidence
 from tokenmill.errors import ConfigError
 from tokenmill.kernels.cpu.memory import release_freed_memory
 
@@ -57,6 +59,17 @@ class Assessed(Protocol):
         """
 
 
+@runtime_checkable
+class Rewarded(Protocol):
+    """A ``Method`` that learns from rewards."""
+
+    def check_terms(self, scores: Scores, *, is_latest: bool) -> dict[str, Chance | None]:
+        """Return ``TuningEvidence.task_terms`` of the present weights, which got ``scores``.
+
+        With ``is_latest``, these are the scores of the last ``evaluate``.
+        """
+
+
 class Assessor:
     """Keeps the first, the best and the latest measurement. All ranks call it alike, and decide alike.
 
@@ -83,6 +96,13 @@ class Assessor:
         self._num_since_best = 0
         self._saved_best_steps: list[int] = []
         self._check_options()
+        # No checkpoint is loaded yet, so this also serves a training that an earlier release began.
+        if self._config.keep_best and not session.on_first(lambda: best.is_saved(session.task, 0)):
+            self._save_best(0)
+
+    def _save_best(self, step: int) -> None:
+        with self._session.task.doing("best", f"the save of the best weights, of step {step}"):
+            best.save_best(self._session.task, self._updater, step, self._saved_best_steps)
 
     def _check_options(self) -> None:
         config, subject = self._config, self._method.subject
@@ -111,16 +131,22 @@ class Assessor:
             self._first = None if self._is_first_postponed else self._probe(self._updater.model, scores)
         if scores is None:
             return
-        if step and (not self._best_step or scores.rank() < self._measurements[self._best_step].rank()):
+        if step and self._is_best(scores):
             self._best_step = step
             self._num_since_best = 0
             if self._config.keep_best and step < self._num_steps:
-                with self._session.task.doing("best", f"the save of the best weights, of step {step}"):
-                    best.save_best(self._session.task, self._updater, step, self._saved_best_steps)
+                self._save_best(step)
         elif step:
             self._num_since_best += 1
         kept = {each: self._measurements[each] for each in self._measurements.keys() & {0, self._best_step}}
         self._measurements = kept | {step: scores}
+
+    def _is_best(self, scores: Scores) -> bool:
+        """Step 0 competes only at the end, so that a slow start does not use up the patience."""
+        if not self._best_step:
+            return True
+        start = self._measurements.get(0)
+        return rank_step(scores, start) < rank_step(self._measurements[self._best_step], start)
 
     def conclude(self, last_step: int, records: Sequence[Mapping[str, Any]]) -> TuningEvidence:
         """Give the model the weights of the result, and return the evidence; only rank 0 has ``records``."""
@@ -130,6 +156,20 @@ class Assessor:
         if self._is_first_postponed:
             with self._open_base_model() as base:
                 self._first = self._probe(base, self._measurements.get(0))
+        evidence = self._collect(result_step, last_step, records)
+        if self._config.keep_best and self._session.on_first(lambda: is_start_best(evidence)):
+            best.load_best(self._session.task, self._updater, 0)
+            return replace(evidence, result_step=0, final=self._first or Probes(), discarded=evidence)
+        return evidence
+
+    def _collect(
+        self, result_step: int, last_step: int, records: Sequence[Mapping[str, Any]]
+    ) -> TuningEvidence:
+        model, subject = self._updater.model, self._method.subject
+        scores = self._measurements.get(result_step)
+        terms = {}
+        if scores and isinstance(self._method, Rewarded):
+            terms = self._method.check_terms(scores, is_latest=result_step == last_step)
         return TuningEvidence(
             job=self._session.task.job.name,
             measurements=self._measurements,
@@ -139,11 +179,21 @@ class Assessor:
             num_steps=self._num_steps,
             has_training_improved=self._has_training_improved(records),
             first=self._first,
-            final=self._probe(self._updater.model, self._measurements.get(result_step)),
-            num_train_rows=len(self._method.subject.train),
-            num_heldout_rows=len(self._method.subject.heldout),
-            has_eval_data=self._method.subject.heldout.origin.get("has_eval_data", False),
+            final=self._probe(model, scores),
+            num_train_rows=len(subject.train),
+            num_heldout_rows=len(subject.heldout),
+            has_eval_data=subject.heldout.origin.get("has_eval_data", False),
+            num_candidates=self._count_candidates(),
+            task_terms=terms,
+            is_reward_model=model.role.head == "reward",
+            vocab_size=model.config.vocab_size,
         )
+
+    def _count_candidates(self) -> int:
+        """Count the planned measurements, since the same rows have also decided when to stop."""
+        if not self._config.keep_best and not self._config.early_stopping_patience:
+            return 1
+        return math.ceil(self._num_steps / self._config.find_heldout_interval(self._num_steps))
 
     def _can_postpone_probes(self) -> bool:
         """Return whether the base model is probed after the training, so that the first step comes sooner.
@@ -227,8 +277,7 @@ class Assessor:
         """Resume from what ``begin_save`` returned."""
         self._measurements = {int(step): Scores(**each) for step, each in state["measurements"].items()}
         if first := state["first"]:
-            scores = {name: first[name] and Scores(**first[name]) for name in ("general", "swapped")}
-            self._first = Probes(**first | scores)
+            self._first = Probes.from_state(first)
         self._is_first_postponed = state.get("is_first_postponed", False)
         self._best_step = state["best_step"]
         self._num_since_best = state["num_since_best"]

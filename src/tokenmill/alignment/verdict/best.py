@@ -1,4 +1,4 @@
-"""The weights of the best measurement so far, in ``progress/best-STEP``."""
+"""The weights of step 0 and of the best measurement so far, in ``progress/best-STEP``."""
 
 from collections.abc import Collection
 from dataclasses import replace
@@ -17,16 +17,21 @@ _PREFIX = "best-"
 
 
 def save_best(task: Task, updater: Updater, step: int, kept_steps: Collection[int]) -> None:
-    """Write the weights that learn, and remove earlier ones other than ``kept_steps``. A collective."""
+    """Write the weights that learn, and remove earlier ones but step 0 and ``kept_steps``. A collective."""
     model = updater.model
     boxes = boxes_of(tensors_to_write(_list_weights(updater)), copy=False)
     folder = storage.join(task.progress_url, _name(step))
     write_weights(boxes.items(), folder, replace(model.state, step=step), model.layout.everyone)
-    if task.rank == 0:
-        kept = {_name(each) for each in (step, *kept_steps)}
+    if task.rank == 0 and step:  # step 0 is saved before a resume knows which steps it needs
+        kept = {_name(each) for each in (0, step, *kept_steps)}
         for name in storage.list_names(task.progress_url):
             if name.startswith(_PREFIX) and name not in kept:
                 checkpoint.remove(storage.join(task.progress_url, name))
+
+
+def is_saved(task: Task, step: int) -> bool:
+    """Return whether ``save_best`` has written all weights of a step."""
+    return storage.exists(storage.join(task.progress_url, _name(step), checkpoint.INDEX_NAME))
 
 
 def load_best(task: Task, updater: Updater, step: int) -> None:

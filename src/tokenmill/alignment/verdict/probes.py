@@ -2,9 +2,9 @@
 
 import logging
 import zlib
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -21,7 +21,6 @@ from tokenmill.alignment.reinforcement.sampling import (
 )
 from tokenmill.alignment.session import Session
 from tokenmill.alignment.verdict.general_texts import GENERAL_TEXTS
-from tokenmill.alignment.verdict.questions import find_question
 from tokenmill.alignment.verdict.scores import Scores, finite_values, has_question, number_questions
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, turned_off
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -31,9 +30,9 @@ __all__: list[str] = []
 
 _log = logging.getLogger("tokenmill.alignment")
 
-MAX_ANSWER_TOKENS = 64
-_MIN_ANSWER_TOKENS = 24
-"""Room for a sentence of the old model, even if the expected answer is one word."""
+_MAX_BATCH_ROWS = 64
+_MAX_UNPLANNED_TOKENS = 4096
+"""Of a batch's KV cache on CPUs."""
 _MAX_COPY_SHARE = 0.25
 """Of a job's memory on CPUs, where no plan says how much of it is free."""
 _MIN_DECODER_PARAMETERS = 50_000_000
@@ -121,7 +120,7 @@ def choose_questions(examples: Sequence[Example], count: int) -> list[Example]:
     return [questions[place * len(questions) // count] for place in range(count)]
 
 
-def find_sampling_obstacle(session: Session, model: ExampleModel, count: int) -> str:
+def find_sampling_obstacle(session: Session, model: ExampleModel, count: int, max_new_tokens: int) -> str:
     """Return why a training on stored answers cannot sample so many; empty if it can."""
     if not can_sample(session.options.parallel):
         return "expert parallel ranks and interleaved pipelines cannot sample"
@@ -133,44 +132,53 @@ def find_sampling_obstacle(session: Session, model: ExampleModel, count: int) ->
         return ""
     setup = session.fit.setup
     work = replace(setup.work, sampled=(Sampled(1, count),))
-    setup = replace(setup, work=work, max_tokens=setup.max_tokens + MAX_ANSWER_TOKENS)
+    setup = replace(setup, work=work, max_tokens=setup.max_tokens + max_new_tokens)
     setup = replace(setup, cache_tokens=needed_cache_tokens(setup))
     if peaks_of(setup)["sampling"].total > session.fit.peak.total:
         return "sampling would take more GPU memory than the training"
     return ""
 
 
-def answer_questions(
-    model: ExampleModel, questions: Sequence[Example], tokenizer: Tokenizer, system_prompt: str
-) -> list[dict[str, Any]]:
-    """Return ``prompt``, ``prompt_ids``, ``expected`` and the greedy ``answer`` of each question."""
-    expected = [_first_turn(each.answers[0]) for each in questions]
-    limit = min(MAX_ANSWER_TOKENS, max(_MIN_ANSWER_TOKENS, 2 * max(map(len, expected))))
-    if positions := model.config.learned_positions:
-        limit = min(limit, positions - max(len(each.prompt) for each in questions))
-    request = SampleRequest(
-        name="verdict",
-        seed=0,
-        prompts=[each.prompt for each in questions],
-        num_samples=1,
-        max_new_tokens=limit,
-        temperature=0.0,
-        stop_ids=tokenizer.special.stop_ids,
-    )
+def answer_greedily(
+    session: Session, model: ExampleModel, limits: Mapping[tuple[int, ...], int]
+) -> dict[tuple[int, ...], Sequence[int]]:
+    """Return the answer to each prompt, of at most its limit of tokens, from batches that fit the memory."""
+    size = _find_batch_size(session, model, max(map(len, limits)), max(limits.values()))
+    positions = model.config.learned_positions
+    by_limit = defaultdict(list)
+    for prompt, limit in limits.items():
+        by_limit[min(limit, positions - len(prompt)) if positions else limit].append(prompt)
+    requests = [
+        SampleRequest(
+            name="verdict",
+            seed=0,
+            prompts=prompts[first : first + size],
+            num_samples=1,
+            max_new_tokens=limit,
+            temperature=0.0,
+            stop_ids=session.tokenizer.special.stop_ids,
+        )
+        for limit, prompts in by_limit.items()
+        for first in range(0, len(prompts), size)
+    ]
     view = build_policy_engine(model).model
+    found: dict[tuple[int, ...], Sequence[int]] = {}
     # So few tokens are not worth compiling and checking a GPU's fast paths, nor dividing among replicas.
     kept = {"cpu_kernels"} if _takes_cpu_decoder(model) else set()
     with turned_off([path for path in FAST_PATHS if path not in kept]):
-        sampled = sample_part(view, request, 0, 1)
-    return [
-        {
-            "prompt": shorten_question(find_question(question.prompt, tokenizer, system_prompt)),
-            "prompt_ids": list(question.prompt),
-            "expected": _decode_answer(ids[:MAX_ANSWER_TOKENS], tokenizer),
-            "answer": _decode_answer(own.answers[0].ids, tokenizer),
-        }
-        for question, ids, own in zip(questions, expected, sampled, strict=True)
-    ]
+        for request in requests:
+            found |= {tuple(each.prompt): each.answers[0].ids for each in sample_part(view, request, 0, 1)}
+            session.task.signs += 1  # for the hang watchdog
+    return found
+
+
+def _find_batch_size(session: Session, model: ExampleModel, prompt_tokens: int, new_tokens: int) -> int:
+    size = _MAX_BATCH_ROWS
+    if session.fit is None:
+        return max(1, min(size, _MAX_UNPLANNED_TOKENS // (prompt_tokens + new_tokens)))
+    while size > 1 and find_sampling_obstacle(session, model, size, new_tokens):
+        size //= 2
+    return size
 
 
 def _takes_cpu_decoder(model: ExampleModel) -> bool:
@@ -179,15 +187,6 @@ def _takes_cpu_decoder(model: ExampleModel) -> bool:
     return is_large and model.device.type == "cpu" and model.dtype == torch.float32
 
 
-def _first_turn(answer: Answer) -> Sequence[int]:
-    return answer.ids[: list(answer.mask).index(0, 1)] if 0 in answer.mask[1:] else answer.ids
-
-
 def shorten_question(text: str) -> str:
     """Return the end of a long question."""
     return text if len(text) <= _MAX_QUESTION_CHARACTERS else f"… {text[-_MAX_QUESTION_CHARACTERS:]}"
-
-
-def _decode_answer(ids: Sequence[int], tokenizer: Tokenizer) -> str:
-    text = tokenizer.decode(ids, skip_special=True).strip()
-    return f"{text} …" if ids and ids[-1] not in tokenizer.special.stop_ids else text

@@ -13,7 +13,17 @@ __all__: list[str] = []
 
 MIN_QUESTIONS = 6
 """With fewer, even a gain on every one of them comes by chance more than once in twenty times."""
-LOWER_IS_BETTER = ("loss", "kl")
+CONFIDENCE = 0.95
+RIGHT = "right answers"
+PREFERENCE = "preference"
+"""Whether the model itself finds the chosen answer likelier than the rejected one."""
+CHOSEN_LOSS = "loss of chosen answers"
+LOWER_IS_BETTER = ("loss", "kl", CHOSEN_LOSS)
+_SHARES = (RIGHT, PREFERENCE, "accuracy")
+_MIN_EFFECT = 0.02
+"""The least change that counts, as a share of a metric's range, or of a loss of at least one nat."""
+_MAX_LEVELS = 3
+"""A metric with so few different values counts wins, ties and losses."""
 _MIN_FREEDOM = 2
 """Degrees of freedom if one answer has most tokens; with 1, the interval is wider than its level needs."""
 
@@ -63,6 +73,13 @@ class Change:
     """Of after − before; None if there are too few questions."""
     num_rows: int
     num_questions: int
+    min_effect: float
+    """The size below which a change does not matter, however certain it is."""
+
+    @property
+    def effect(self) -> int:
+        """The ``direction`` of a change that is large enough to matter, else 0."""
+        return self.direction if abs(self.after - self.before) >= self.min_effect else 0
 
     @property
     def direction(self) -> int:
@@ -73,7 +90,7 @@ class Change:
         return 1 if has_fallen == (self.metric in LOWER_IS_BETTER) else -1
 
 
-def compare(before: Scores, after: Scores, metric: str = "", confidence: float = 0.95) -> Change | None:
+def compare(before: Scores, after: Scores, metric: str = "", confidence: float = CONFIDENCE) -> Change | None:
     """Return the change over the rows that have a value in both; None if there are none.
 
     >>> def losses(*values):
@@ -96,16 +113,21 @@ def compare(before: Scores, after: Scores, metric: str = "", confidence: float =
     total = math.fsum(row[2] for row in rows)
     old_mean = math.fsum(old * weight for old, _, weight, _ in rows) / total
     new_mean = math.fsum(new * weight for _, new, weight, _ in rows) / total
-    change = new_mean - old_mean
     totals: dict[int, float] = defaultdict(float)
-    residuals: dict[int, float] = defaultdict(float)
+    changes: dict[int, float] = defaultdict(float)
     for old, new, weight, question in rows:
         totals[question] += weight
-        residuals[question] += (new - old - change) * weight
-    interval = None
-    if len(totals) >= MIN_QUESTIONS:
-        margin = _estimate_margin(list(residuals.values()), list(totals.values()), confidence)
-        interval = (change - margin, change + margin)
+        changes[question] += (new - old) * weight
+    levels = {value for row in rows for value in row[:2]}
+    span = 1.0 if metric in _SHARES else max(levels) - min(levels)
+    is_loss = metric in LOWER_IS_BETTER
+    if len(totals) < MIN_QUESTIONS:
+        interval = None
+    elif is_loss or len(levels) > _MAX_LEVELS:
+        interval = _estimate_interval(list(changes.values()), list(totals.values()), confidence)
+    else:
+        win = max(abs(new - old) for old, new, _, _ in rows) or span
+        interval = _estimate_count_interval(list(changes.values()), list(totals.values()), win, confidence)
     return Change(
         metric=metric,
         before=old_mean,
@@ -113,11 +135,28 @@ def compare(before: Scores, after: Scores, metric: str = "", confidence: float =
         interval=interval,
         num_rows=len(rows),
         num_questions=len(totals),
+        min_effect=_MIN_EFFECT * (max(1.0, old_mean) if is_loss else span),
     )
 
 
-def _estimate_margin(residuals: Sequence[float], weights: Sequence[float], confidence: float) -> float:
-    """Return half the interval of a weighted mean, given each question's weighted residual and weight.
+def _estimate_count_interval(
+    sums: Sequence[float], weights: Sequence[float], win: float, confidence: float
+) -> tuple[float, float]:
+    """Return the interval with one more question that wins and one that loses (Bonett and Price 2012).
+
+    Without them, a few questions that all win have no variance, and look like certainty.
+    """
+    weight = math.fsum(weights) / len(weights)
+    low, high = _estimate_interval(
+        [*sums, win * weight, -win * weight], [*weights, weight, weight], confidence
+    )
+    return max(low, -win), min(high, win)
+
+
+def _estimate_interval(
+    sums: Sequence[float], weights: Sequence[float], confidence: float
+) -> tuple[float, float]:
+    """Return the interval of a weighted mean, given each question's weighted sum and weight.
 
     A long answer pulls the mean towards itself, so its residual understates the error. The jackknife, which
     leaves out one question at a time, makes up for that. The degrees of freedom follow from the effective
@@ -125,10 +164,12 @@ def _estimate_margin(residuals: Sequence[float], weights: Sequence[float], confi
     """
     count = len(weights)
     total = math.fsum(weights)
-    shifts = [residual / (total - weight) for residual, weight in zip(residuals, weights, strict=True)]
+    mean = math.fsum(sums) / total
+    shifts = [(own - mean * weight) / (total - weight) for own, weight in zip(sums, weights, strict=True)]
     stderr = math.sqrt((count - 1) / count * math.fsum(shift**2 for shift in shifts))
     effective_count = total**2 / math.fsum(weight**2 for weight in weights)
-    return t_critical_value(confidence, max(_MIN_FREEDOM, round(effective_count) - 1)) * stderr
+    margin = t_critical_value(confidence, max(_MIN_FREEDOM, round(effective_count) - 1)) * stderr
+    return mean - margin, mean + margin
 
 
 def has_question(example: Example) -> bool:

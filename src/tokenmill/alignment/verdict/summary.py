@@ -4,12 +4,15 @@ from typing import Any
 
 from tokenmill.alignment.examples import PROMPT_SETTINGS
 from tokenmill.alignment.verdict.assessor import Subject
+from tokenmill.alignment.verdict.evidence import TuningEvidence
+from tokenmill.alignment.verdict.outcome import decide
+from tokenmill.alignment.verdict.scores import CHOSEN_LOSS, Change
 from tokenmill.alignment.verdict.wording import (
-    TuningEvidence,
     describe_details,
     describe_outcome,
     describe_result,
     format_interval,
+    list_doubts,
 )
 from tokenmill.checkpoint import State
 from tokenmill.operations.results import ANSWERS_TITLE, CHANGES_TITLE, VERDICT_TITLE
@@ -39,12 +42,19 @@ def describe_tuning(subject: Subject, evidence: TuningEvidence, source: State) -
     tuning = describe_start(subject, source)
     tuning["options"] = _list_options(subject, evidence)
     tuning["verdict"] = " ".join(describe_result(evidence))
-    if change := evidence.change():
-        heldout = {name: getattr(change, name) for name in ("metric", "before", "after", "num_rows")}
-        tuning["heldout"] = heldout | ({"interval": list(change.interval)} if change.interval else {})
+    tuning["outcome"], change = decide(evidence)
+    tuning["doubts"] = [{"kind": kind, "text": text} for kind, text in list_doubts(evidence).items()]
+    if change:
+        tuning["heldout"] = _record_change(change)
+        tuning["changes"] = {name: _record_change(each) for name, each in evidence.list_changes().items()}
     if examples := _pair_answers(evidence):
         tuning["examples"] = examples
     return tuning
+
+
+def _record_change(change: Change) -> dict[str, Any]:
+    record = {name: getattr(change, name) for name in ("metric", "before", "after", "num_rows")}
+    return record | ({"interval": list(change.interval)} if change.interval else {})
 
 
 def _list_options(subject: Subject, evidence: TuningEvidence) -> dict[str, Any]:
@@ -87,13 +97,9 @@ def report_verdict(task: Task, evidence: TuningEvidence) -> None:
     sentences = [*describe_outcome(evidence), *describe_details(evidence)]
     task.log.info("%s", " ".join(sentences))
     task.report.note(f"{VERDICT_TITLE}{name}", *sentences)
-    metrics = sorted(evidence.measurements[0].values) if 0 in evidence.measurements else []
-    # The long form would be cut off at a terminal, just where the environments differ.
-    labels = {
-        metric: f"held-out {metric}".replace("held-out reward/environment/", "reward of ")
-        for metric in metrics
+    changes: dict[str, Change | None] = {
+        _label(metric, evidence): change for metric, change in evidence.list_changes().items()
     }
-    changes = {labels[metric]: evidence.change(metric) for metric in metrics}
     changes["loss on general texts"] = evidence.general_change()
     rows = [
         [label, f"{each.before:.4g}", f"{each.after:.4g}", format_interval(each), each.num_rows]
@@ -106,6 +112,13 @@ def report_verdict(task: Task, evidence: TuningEvidence) -> None:
     if answers := _pair_answers(evidence):
         items = [{"title": each["prompt"], "text": _join_answers(each)} for each in answers]
         task.report.texts(f"{ANSWERS_TITLE}{name}", items=items)
+
+
+def _label(metric: str, evidence: TuningEvidence) -> str:
+    if metric == "accuracy" and CHOSEN_LOSS in evidence.measurements[evidence.last_step].values:
+        return "held-out margins above 0"  # beside the right answers, "accuracy" would mislead
+    # The long form would be cut off at a terminal, just where the environments differ.
+    return f"held-out {metric}".replace("held-out reward/environment/", "reward of ")
 
 
 def _join_answers(answers: dict[str, str]) -> str:

@@ -1,14 +1,31 @@
 """The evidence of a tuning in sentences, which claim no more than it shows."""
 
-from dataclasses import dataclass, field
-from typing import Any
+from dataclasses import replace
 
-from tokenmill.alignment.verdict.scores import LOWER_IS_BETTER, MIN_QUESTIONS, Change, Scores, compare
+from tokenmill.alignment.verdict.evidence import TuningEvidence
+from tokenmill.alignment.verdict.outcome import (
+    Outcome,
+    decide,
+    find_fallen_term,
+    find_learned_term,
+    has_costly_rise,
+)
+from tokenmill.alignment.verdict.scores import (
+    CHOSEN_LOSS,
+    LOWER_IS_BETTER,
+    MIN_QUESTIONS,
+    PREFERENCE,
+    RIGHT,
+    Change,
+    Scores,
+    compare,
+)
 from tokenmill.html.units import counted
 
 __all__: list[str] = []
 
 _FEW_QUESTIONS = 30
+_FEW_ROWS = "So few held-out rows give only a rough picture."
 _OVERFITTING_CONFIDENCE = 0.99  # the best of about ten noisy measurements is ahead of the last one by chance
 _MIN_RISE = 0.02
 """Share by which a metric must worsen to be called overfitting, however narrow the interval is."""
@@ -16,98 +33,76 @@ _SUSPECT_RISE = 0.05
 """Share by which a loss must rise to suggest overfitting, however wide the interval is."""
 _MIN_RISE_NATS = 0.02
 """A loss near zero rises by a large share without any effect on the answers."""
-_COSTLY_RISE = 0.1
-"""Share by which the loss of the general texts may rise at a small cost."""
-_NAMES = {"kl": "KL to the teacher"}
+_NAMES = {"kl": "KL to the teacher", PREFERENCE: "preference for the chosen answers"}
+_HEADINGS = {
+    "better": "Better",
+    "worse": "Worse",
+    "no_clear_gain": "No clear gain",
+    "format_only": "Format only",
+    "mixed": "Mixed",
+}
 _ADVISED_SHARE = 0.2
 _ADVISED_ROWS = 64
 
 
-@dataclass(frozen=True, kw_only=True)
-class Probes:
-    """The measurements that are made only before the training and of its result."""
-
-    general: Scores | None = None
-    """The loss of the general texts."""
-    swapped: Scores | None = None
-    """The loss of the held-out answers after other rows' questions."""
-    answers: list[dict[str, Any]] = field(default_factory=list)
-    """As ``Scores.answers``; a greedy one also has the ``prompt_ids`` that it follows."""
-    remark: str = ""
-    """A sentence that explains a missing measurement."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class TuningEvidence:
-    """All that a verdict rests on."""
-
-    job: str
-    measurements: dict[int, Scores]
-    """Step -> its held-out scores: those of step 0, of the best step and of the last one."""
-    best_step: int
-    last_step: int
-    result_step: int
-    num_steps: int
-    has_training_improved: bool
-    """Whether the training rows were fitted better at the end than at the best step."""
-    first: Probes | None
-    """None if the training was resumed from a checkpoint that does not have them."""
-    final: Probes
-    num_train_rows: int
-    num_heldout_rows: int
-    has_eval_data: bool = False
-    """Whether the user gave the held-out rows."""
-
-    def change(self, metric: str = "") -> Change | None:
-        """Return the change on the held-out rows from step 0 to the result."""
-        if not {0, self.result_step} <= self.measurements.keys():
-            return None
-        return compare(self.measurements[0], self.measurements[self.result_step], metric)
-
-    def general_change(self) -> Change | None:
-        """Return the change on the general texts."""
-        if self.first is None or self.first.general is None or self.final.general is None:
-            return None
-        return compare(self.first.general, self.final.general)
-
-
 def describe_outcome(evidence: TuningEvidence) -> list[str]:
     """Return the verdict proper: the change, and what qualifies it."""
-    change = evidence.change()
+    outcome, change = decide(evidence)
     if change is None:
         return [_explain_absence(evidence)]
-    sentences = [_describe_change(change), _describe_overfitting(evidence)]
-    if change.direction > 0 and change.metric == "loss":
-        sentences.append(_describe_dependence(evidence))
+    if evidence.discarded:
+        return [_describe_return(evidence.discarded)]
+    sentences = [_describe_change(outcome, change), _describe_overfitting(evidence)]
+    if change.effect > 0:
+        sentences.append(_describe_gain(evidence, outcome, change))
+    sentences += _list_objections(evidence, outcome, change).values()
     return [each for each in sentences if each]
 
 
 def describe_result(evidence: TuningEvidence) -> list[str]:
     """Return the sentences that are true of the result's weights, which need not be the last step's."""
     sentences = describe_outcome(evidence)
-    if evidence.result_step == evidence.last_step:
+    if evidence.result_step in (0, evidence.last_step):
         return sentences
     overfitting = _describe_overfitting(evidence)
     return [*(each for each in sentences if each != overfitting), _describe_choice(evidence)]
 
 
+def list_doubts(evidence: TuningEvidence) -> dict[str, str]:
+    """Return the sentences that a reader of the result's headline must know too, by their kind."""
+    outcome, change = decide(evidence)
+    if evidence.discarded:
+        return {}
+    doubts = _list_objections(evidence, outcome, change) if change else {}
+    if change and outcome == "format_only":
+        doubts["format"] = _describe_gain(evidence, outcome, change)
+    general = evidence.general_change()
+    if general and general.direction < 0 and has_costly_rise(general):
+        doubts["general_ability"] = _describe_cost(general)
+    if evidence.result_step == evidence.last_step:
+        doubts["overfitting"] = _describe_overfitting(evidence)
+    doubts["best_step"] = _describe_choice(evidence)
+    if change and change.num_questions < _FEW_QUESTIONS:
+        doubts["few_rows"] = _FEW_ROWS
+    return {kind: text for kind, text in doubts.items() if text}
+
+
 def describe_details(evidence: TuningEvidence) -> list[str]:
     """Return the sentences that follow the verdict: the cost, the choice of the result, and advice."""
-    sentences = [_describe_cost(evidence.general_change())]
+    sentences = [] if evidence.discarded else [_describe_cost(evidence.general_change())]
     if evidence.last_step < evidence.num_steps:
         sentences.append(
             f"The training stopped early, after step {evidence.last_step:,} of {evidence.num_steps:,}, since "
-            f"no measurement was better than that of step {evidence.best_step:,}."
+            f"no later measurement was better than that of step {evidence.best_step:,}."
         )
-    if evidence.result_step != evidence.last_step:
-        sentences.append(_describe_choice(evidence))
-    elif _describe_overfitting(evidence):
+    sentences.append(_describe_choice(evidence))
+    if evidence.result_step == evidence.last_step and _describe_overfitting(evidence):
         sentences.append(
             f"Train for fewer steps, or keep the best one: --set jobs.{evidence.job}.config.keep_best=true"
         )
-    change = evidence.change()
+    change = evidence.main_change()
     if change is not None and change.num_questions < _FEW_QUESTIONS:
-        sentences.append(f"So few held-out rows give only a rough picture. {_advise_more_rows(evidence)}")
+        sentences.append(f"{_FEW_ROWS} {_advise_more_rows(evidence)}")
     if evidence.measurements:
         sentences.append(evidence.final.remark)
     else:
@@ -135,10 +130,24 @@ def format_interval(change: Change) -> str:
 
 
 def _describe_choice(evidence: TuningEvidence) -> str:
+    if evidence.discarded or evidence.num_candidates == 1:
+        return ""
+    which = "the best one" if evidence.result_step == evidence.best_step else "the last one"
     return (
-        f"The result has the weights of step {evidence.result_step:,}, the best one. The same held-out "
-        "rows have chosen it, so its figures are a little optimistic."
+        f"The result has the weights of step {evidence.result_step:,}, {which}. The same held-out rows have "
+        f"chosen it among {evidence.num_candidates:,} steps, so its figures may be optimistic. The intervals "
+        "are widened to allow for that."
     )
+
+
+def _describe_return(discarded: TuningEvidence) -> str:
+    outcome, change = decide(replace(discarded, num_candidates=1))
+    if outcome != "worse":
+        change = discarded.change(discarded.measurements[0].metric)
+    text = "Unchanged: the result has the weights of step 0, since the model was best before the training."
+    if change is None:
+        return text
+    return f"{text} By step {discarded.result_step:,}, the best later one, {_format_figures(change)}."
 
 
 def _explain_absence(evidence: TuningEvidence) -> str:
@@ -149,16 +158,88 @@ def _explain_absence(evidence: TuningEvidence) -> str:
     return "Unknown: no held-out row was measured, so nothing shows whether the training helped."
 
 
-def _describe_change(change: Change) -> str:
-    rows = counted(change.num_rows, "row")
+def _format_figures(change: Change) -> str:
+    rows = counted(change.num_rows, "held-out row" if change.metric == RIGHT else "row")
     if change.num_questions < change.num_rows:
         rows += f" with {counted(change.num_questions, 'different question')}"
+    if change.metric == RIGHT:
+        before, after = (round(share * change.num_rows) for share in (change.before, change.after))
+        return f"right answers went from {before:,} to {after:,} of {rows}"
     name = _NAMES.get(change.metric, change.metric)
-    figures = f"the held-out {name} went from {change.before:.3g} to {change.after:.3g} on {rows}"
+    return f"the held-out {name} went from {change.before:.3g} to {change.after:.3g} on {rows}"
+
+
+def _describe_change(outcome: Outcome, change: Change) -> str:
+    figures = _format_figures(change)
     if change.interval is None:
         return f"Too few rows to tell: {figures}, and a verdict needs {MIN_QUESTIONS} different ones."
-    word = {1: "Better", 0: "No clear gain", -1: "Worse"}[change.direction]
-    return f"{word}: {figures} (95 % interval of the change: {format_interval(change)})."
+    if outcome == "proxy_gain":
+        name = "KL" if change.metric == "kl" else change.metric
+        heading = f"Lower {name}" if change.metric in LOWER_IS_BETTER else f"Higher {name}"
+    else:
+        heading = _HEADINGS[outcome]
+    interval = format_interval(change)
+    if change.metric == RIGHT:
+        interval = " to ".join(f"{each * change.num_rows:+.1f}" for each in change.interval)
+    size = ", which is too little to matter" if change.direction and not change.effect else ""
+    return f"{heading}: {figures} (95 % interval of the change: {interval}){size}."
+
+
+def _describe_gain(evidence: TuningEvidence, outcome: Outcome, change: Change) -> str:
+    """Say whether a gain is more than what a model can learn without reading the questions."""
+    if change.metric == "loss":
+        return _describe_dependence(evidence)
+    if change.metric == RIGHT:
+        assert evidence.final.chance is not None
+        figures = f"guessing would get about {evidence.final.chance.blind * change.num_rows:.0f} right"
+    else:
+        name = find_learned_term(evidence) or next(iter(evidence.task_terms), "")
+        term, chance = evidence.change(name), evidence.task_terms.get(name)
+        if outcome == "format_only" and term and term.effect <= 0:
+            return f"The term that checks the task has not clearly risen: {_format_figures(term)}."
+        if chance is None:
+            return ""
+        figures = (
+            f"{name} is {chance.own:.3g}, and {chance.blind:.3g} if the answers are shuffled among the rows"
+        )
+    if outcome == "format_only":
+        return f"The gain may be format and style alone, since it is not clearly above chance: {figures}."
+    return f"The gain is more than format: {figures}."
+
+
+def _list_objections(evidence: TuningEvidence, outcome: Outcome, change: Change) -> dict[str, str]:
+    found = {}
+    if outcome == "proxy_gain":
+        found["not_scored"] = _explain_proxy(evidence, change)
+    chosen = evidence.change(CHOSEN_LOSS)
+    if chosen and chosen != change and has_costly_rise(chosen):
+        found["chosen_answers"] = (
+            f"The chosen answers have become less likely: their loss went from {chosen.before:.3g} to "
+            f"{chosen.after:.3g}. A lower learning rate, or sft_weight for pairs, usually prevents that."
+        )
+    if outcome != "worse" and (term := find_fallen_term(evidence)):
+        found["reward_term"] = f"A part of the task got worse: {_format_figures(term)}."
+    if evidence.num_leaked_rows:
+        found["near_copies"] = (
+            f"The training rows hold near-copies of {evidence.num_leaked_rows:,} of the "
+            f"{evidence.num_heldout_rows:,} held-out rows, so a gain may come from learning by heart."
+        )
+    if change.metric == RIGHT and evidence.first:
+        before, after = evidence.first.num_cut_off, evidence.final.num_cut_off
+        if 2 * max(before, after) > change.num_rows:
+            found["cut_off"] = (
+                "Answers that ran past twice the expected length count as wrong: "
+                f"{before:,} before the training, and {after:,} after it."
+            )
+    return found
+
+
+def _explain_proxy(evidence: TuningEvidence, change: Change) -> str:
+    if change.metric in (PREFERENCE, "accuracy"):
+        return "That is not clearly above the 0.5 of guessing."
+    if evidence.final.right:
+        return "The answers cannot be compared, since they were not scored when the training began."
+    return "No checker has scored the answers, so this does not show that more of them are right."
 
 
 def _describe_overfitting(evidence: TuningEvidence) -> str:
@@ -190,12 +271,12 @@ def _describe_dependence(evidence: TuningEvidence) -> str:
     assert evidence.first is not None
     own = [evidence.measurements[step] for step in (0, evidence.result_step)]
     old, new = evidence.first.swapped, evidence.final.swapped
-    if old is None or new is None or (now := compare(new, own[1])) is None:
+    if old is None or new is None or (now := compare(new, own[1], confidence=evidence.confidence)) is None:
         return "A lower loss may come from format and style alone."
     figures = f"their loss is {now.before:.3g} after other rows' questions, {now.after:.3g} after their own"
     if now.direction <= 0:
         return f"The gain may be format and style alone: the question does not clearly matter ({figures})."
-    growth = compare(_subtract(own[0], old), _subtract(own[1], new))
+    growth = compare(_subtract(own[0], old), _subtract(own[1], new), confidence=evidence.confidence)
     if growth is not None and growth.direction > 0:
         return f"The gain is more than format: the answers depend more on the question now ({figures})."
     return (
@@ -218,7 +299,7 @@ def _describe_cost(change: Change | None) -> str:
     figures += f"{change.after:.3g}"
     if change.direction >= 0:
         return f"General ability: a quick check finds no clear cost; {figures}."
-    if change.after <= (1 + _COSTLY_RISE) * change.before:
+    if not has_costly_rise(change):
         return f"General ability: a quick check finds a small cost; {figures}."
     return (
         f"General ability has suffered: {figures}. A lower learning rate, fewer steps or LoRA usually "

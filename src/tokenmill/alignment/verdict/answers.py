@@ -1,0 +1,153 @@
+"""Greedy answers to held-out questions: some are shown, and a checker of ``evaluate`` scores them."""
+
+import functools
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from tokenmill.alignment.configs import TuningConfig
+from tokenmill.alignment.examples import Answer, Example, Examples
+from tokenmill.alignment.model import ExampleModel
+from tokenmill.alignment.session import Session
+from tokenmill.alignment.verdict import probes
+from tokenmill.alignment.verdict.chance import compare_with_chance, draw_blocks
+from tokenmill.alignment.verdict.evidence import Probes
+from tokenmill.alignment.verdict.questions import find_question
+from tokenmill.alignment.verdict.scores import RIGHT, Scores, has_question, number_questions
+from tokenmill.errors import ConfigError, TokenmillError
+from tokenmill.inference.generation.detokenise import new_text
+from tokenmill.tokens.tokenizer import Tokenizer
+
+if TYPE_CHECKING:
+    from tokenmill.evaluation.grading.checkers import Checker
+
+__all__: list[str] = []
+
+_MAX_SHOWN_TOKENS = 64
+_MIN_ANSWER_TOKENS = 24
+"""Room for a sentence of the old model, even if the expected answer is one word."""
+_MAX_EXPECTED_TOKENS = 256
+"""Rows with a longer answer are not scored, which bounds the time of a verdict."""
+
+
+def probe_answers(session: Session, model: ExampleModel, heldout: Examples, config: TuningConfig) -> Probes:
+    """Return the shown and the scored answers of a model, or the reason for their absence. A collective."""
+    tokenizer = session.tokenizer
+    batch = heldout.spread(config.heldout_examples)
+    shown = [_cut_turn(each, 0) for each in probes.choose_questions(batch, config.num_shown_answers)]
+    scored, checker = choose_scored(batch, tokenizer, config.num_scored_answers)
+    shown_limit = min(_MAX_SHOWN_TOKENS, _find_limit(shown))
+    limits = {tuple(each.prompt): shown_limit for each in shown}
+    # One limit for all rows, or the cut would tell the expected answer's length.
+    limits |= dict.fromkeys((tuple(each.prompt) for each in scored), max(shown_limit, _find_limit(scored)))
+    if not limits:
+        return Probes()
+    if obstacle := probes.find_sampling_obstacle(session, model, 1, max(limits.values())):
+        return Probes(remark=f"No answers are shown or scored, since {obstacle}.")
+    try:
+        replies = probes.answer_greedily(session, model, limits)
+    except Exception as error:  # a model may learn, and yet not generate; that must not cost the result
+        is_divided = model.layout.model.size > 1 or session.options.parallel.sharding == "parameters"
+        if is_divided and model.layout.everyone.size > 1 and not isinstance(error, ConfigError):
+            raise  # other ranks may wait for this one
+        session.task.log.warning("the verdict shows no answers", exc_info=True)
+        cause = error.what if isinstance(error, TokenmillError) else type(error).__name__
+        return Probes(remark=f"No answers are shown or scored, since the model cannot sample: {cause}.")
+    found = Probes()
+    if checker:
+        found = grade_replies(scored, [replies[tuple(each.prompt)] for each in scored], checker, tokenizer)
+    system_prompt = heldout.origin.get("system_prompt", "")
+    answers = [
+        _describe_answer(each, replies[tuple(each.prompt)][:shown_limit], tokenizer, system_prompt)
+        for each in shown
+    ]
+    return replace(found, answers=answers)
+
+
+def choose_scored(
+    examples: Sequence[Example], tokenizer: Tokenizer, count: int
+) -> tuple[list[Example], "Checker | None"]:
+    """Return at most so many turns with a checkable answer, and their checker.
+
+    They are the first turns of conversations, which hold the tool calls, or else the last ones.
+    """
+    from tokenmill.evaluation.grading.checkers import choose_checker  # the first step does not wait for it
+
+    good = [each for each in examples if has_question(each) and each.columns.get("label", True)]
+    first, last = ([_cut_turn(each, place) for each in good] for place in (0, -1))
+    for turns in [first] if first == last else [first, last]:
+        usable = [each for each in turns if _is_scorable(each.answers[0].ids, tokenizer)]
+        texts = [new_text(tokenizer, each.answers[0].ids[:-1]) for each in usable]
+        is_greeting = first != last and len(set(texts)) == 1
+        if not count or is_greeting or 2 * len(usable) <= len(turns):
+            continue
+        if checker := choose_checker(texts, tokenizer):
+            size = min(count, len(usable))
+            return [usable[place * len(usable) // size] for place in range(size)], checker
+    return [], None
+
+
+def grade_replies(
+    turns: Sequence[Example], replies: Sequence[Sequence[int]], checker: "Checker", tokenizer: Tokenizer
+) -> Probes:
+    """Return which replies are right, and how many would be by chance. One that does not end is wrong."""
+    expected = [new_text(tokenizer, each.answers[0].ids[:-1]) for each in turns]
+    texts = [new_text(tokenizer, ids[:-1]) if _has_end(ids, tokenizer) else None for ids in replies]
+
+    @functools.cache
+    def score(text: str | None, wanted: str) -> float:
+        return float(text is not None and checker.grade(text, wanted).right)
+
+    questions = number_questions(turns)
+    blocks = draw_blocks(questions)
+    chance = compare_with_chance(
+        [[[score(texts[i], expected[j]) for j in own] for i in own] for own in blocks]
+    )
+    tested = [expected[place] for block in blocks for place in block]
+    [(commonest, _)] = Counter(tested).most_common(1)
+    constant = sum(score(commonest, each) for each in tested) / len(tested)
+    values: list[float | None] = list(map(score, texts, expected))
+    return Probes(
+        right=Scores(values={RIGHT: values}, metric=RIGHT, weights=[1.0] * len(turns), questions=questions),
+        chance=replace(chance, blind=max(chance.blind, constant)),
+        num_cut_off=texts.count(None),
+    )
+
+
+def _cut_turn(example: Example, place: int) -> Example:
+    """Return one of the assistant's turns as the answer, with all that precedes it as the prompt."""
+    answer = example.answers[0]
+    mask = [*(answer.mask or [1] * len(answer.ids)), 0]
+    starts = [at for at, is_scored in enumerate(mask) if is_scored and not mask[at - 1]]
+    start = starts[place]
+    turn = Answer(answer.ids[start : mask.index(0, start)])
+    return replace(example, prompt=[*example.prompt, *answer.ids[:start]], answers=[turn])
+
+
+def _has_end(ids: Sequence[int], tokenizer: Tokenizer) -> bool:
+    return bool(ids) and ids[-1] in tokenizer.special.stop_ids
+
+
+def _is_scorable(ids: Sequence[int], tokenizer: Tokenizer) -> bool:
+    return len(ids) <= _MAX_EXPECTED_TOKENS and _has_end(ids, tokenizer)
+
+
+def _find_limit(turns: Sequence[Example]) -> int:
+    return max([_MIN_ANSWER_TOKENS, *(2 * len(each.answers[0].ids) for each in turns)])
+
+
+def _describe_answer(
+    turn: Example, reply: Sequence[int], tokenizer: Tokenizer, system_prompt: str
+) -> dict[str, Any]:
+    return {
+        "prompt": probes.shorten_question(find_question(turn.prompt, tokenizer, system_prompt)),
+        "prompt_ids": list(turn.prompt),
+        "expected": _decode_answer(turn.answers[0].ids[:_MAX_SHOWN_TOKENS], tokenizer),
+        "answer": _decode_answer(reply, tokenizer),
+    }
+
+
+def _decode_answer(ids: Sequence[int], tokenizer: Tokenizer) -> str:
+    text = tokenizer.decode(ids, skip_special=True).strip()
+    return f"{text} …" if ids and not _has_end(ids, tokenizer) else text

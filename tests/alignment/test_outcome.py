@@ -1,0 +1,250 @@
+"""A verdict says "Better" only of a model that does its task better."""
+
+import random
+from dataclasses import replace
+from unittest import mock
+
+import numpy as np
+import pytest
+import scipy.stats
+import torch
+from lib.alignment_jobs import METHODS, run_job, run_task, task_of, write_rows
+
+from tokenmill import checkpoint
+from tokenmill.alignment.examples import Answer, Example, Examples
+from tokenmill.alignment.reinforcement.reward_samples import RewardSample
+from tokenmill.alignment.reinforcement.rewards import CheckerReward, LengthReward, ModelReward
+from tokenmill.alignment.reinforcement.task_terms import find_task_terms
+from tokenmill.alignment.verdict import probes
+from tokenmill.alignment.verdict.answers import choose_scored, grade_replies
+from tokenmill.alignment.verdict.assessor import Assessor
+from tokenmill.alignment.verdict.chance import Chance, compare_with_chance
+from tokenmill.alignment.verdict.evidence import Probes, TuningEvidence
+from tokenmill.alignment.verdict.outcome import decide, is_start_best, rank_step
+from tokenmill.alignment.verdict.scores import CHOSEN_LOSS, PREFERENCE, Scores
+from tokenmill.alignment.verdict.wording import describe_outcome, list_doubts
+from tokenmill.parallel.collectives import alone
+from tokenmill.run_folder.jobs.job import TaskStopped
+from tokenmill.tokens.files import load_tokenizer
+
+LABELS = ["ship", "bill", "login"] * 8
+
+
+@pytest.fixture(scope="module")
+def tokenizer(small):
+    return load_tokenizer(small["conversations"]["tokenizer"])
+
+
+def scores_of(values):
+    metric = next(iter(values))
+    count = len(values[metric])
+    return Scores(values=values, metric=metric, weights=[1.0] * count, questions=list(range(count)))
+
+
+def evidence_of(before, after, **fields):
+    return TuningEvidence(
+        job="tune",
+        measurements={0: scores_of(before), 5: scores_of(after)},
+        **dict.fromkeys(("best_step", "last_step", "result_step", "num_steps"), 5),
+        has_training_improved=False,
+        num_train_rows=100,
+        num_heldout_rows=24,
+        **{"first": Probes(), "final": Probes()} | fields,
+    )
+
+
+def ended(tokenizer, text):
+    return [*tokenizer.encode(text), tokenizer.special.stop_ids[0]]
+
+
+def answered(tokenizer, expected, before, after):
+    """Return the evidence of a training whose loss has fallen, whatever its answers are."""
+    rows = [Example([1, n], [Answer(ended(tokenizer, text))]) for n, text in enumerate(expected)]
+    turns, checker = choose_scored(rows, tokenizer, 128)
+    first, final = (
+        grade_replies(turns, [ended(tokenizer, text) for text in texts], checker, tokenizer)
+        for texts in (before, after)
+    )
+    return evidence_of({"loss": [8] * len(rows)}, {"loss": [1] * len(rows)}, first=first, final=final)
+
+
+@pytest.mark.parametrize(
+    ("expected", "before", "after", "outcome"),
+    [
+        (LABELS, ["?"] * 24, LABELS, "better"),
+        (sorted(LABELS * 5), ["?"] * 120, sorted(LABELS * 5), "better"),
+        (LABELS, ["?"] * 24, ["ship"] * 24, "format_only"),
+        (["ok"] * 22 + ["no"] * 2, ["?"] * 24, ["ok"] * 24, "format_only"),
+        (["ok"] * 90 + ["no"] * 10, ["?"] * 100, ["ok"] * 75 + ["no"] * 25, "format_only"),
+        (LABELS, LABELS, LABELS, "no_clear_gain"),
+        (LABELS, ["?"] * 4 + LABELS[4:], LABELS, "no_clear_gain"),
+        (LABELS, LABELS, ["?"] * 24, "worse"),
+        (['{"a": 1}', '{"a": 2}'] * 6, ["?"] * 12, ['{"a":1}', '{"a":2}'] * 6, "better"),
+        (['{"a": 1}', '{"a": 2}'] * 6, ["?"] * 12, ['{"a": 1', '{"a": 2'] * 6, "no_clear_gain"),
+    ],
+)
+def test_the_answers_decide_and_not_the_loss(expected, before, after, outcome, tokenizer):
+    evidence = answered(tokenizer, expected, before, after)
+    assert decide(evidence)[0] == outcome
+    assert describe_outcome(evidence)[0].startswith("Better") == (outcome == "better")
+    assert is_start_best(evidence) == (outcome == "worse")
+
+
+def test_a_collapse_or_leaked_rows_take_the_claim_away(tokenizer):
+    evidence = answered(tokenizer, LABELS, ["?"] * 24, LABELS)
+    leaked = replace(evidence, num_leaked_rows=20)
+    assert (decide(leaked)[0], "near_copies" in list_doubts(leaked)) == ("mixed", True)
+    assert decide(replace(evidence, num_leaked_rows=1))[0] == "better"
+    for before, outcome in [(3, "mixed"), (11, "better")]:  # a random model has no English to lose
+        first = replace(evidence.first, general=scores_of({"loss": [before] * 12}))
+        final = replace(evidence.final, general=scores_of({"loss": [2 * before] * 12}))
+        costly = replace(evidence, first=first, final=final, vocab_size=50_000)
+        assert (decide(costly)[0], "general_ability" in list_doubts(costly)) == (outcome, True)
+
+
+def test_a_greeting_is_not_the_task_and_an_endless_answer_is_wrong(tokenizer):
+    hello = ended(tokenizer, "Hello")
+    numbers = [ended(tokenizer, str(n)) for n in range(8)]
+    rows = [
+        Example([1, 2], [Answer([*hello, n, *ids], [1] * len(hello) + [0] + [1] * len(ids))])
+        for n, ids in enumerate(numbers)
+    ]
+    turns, checker = choose_scored(rows, tokenizer, 128)
+    assert turns[3] == Example([1, 2, *hello, 3], [Answer(numbers[3])])
+    found = grade_replies(turns, [*numbers[:7], tokenizer.encode("7 7 7 7")], checker, tokenizer)
+    assert (found.chance.own, found.num_cut_off) == (7 / 8, 1)
+
+
+def test_the_permutation_test_is_that_of_fisher_for_two_labels():
+    expected, replies = [0] * 7 + [1] * 7, [0] * 5 + [1] * 8 + [0]
+    found = compare_with_chance([np.equal.outer(replies, expected).tolist()])
+    fisher = scipy.stats.fisher_exact([[5, 2], [1, 6]], alternative="greater")
+    assert found.p_value == pytest.approx(fisher.pvalue, abs=0.006)
+
+
+@pytest.mark.parametrize(
+    ("preference", "loss", "outcome"),
+    [
+        ([0, 0, 0, 1], 2, "no_clear_gain"),
+        ([1, 1, 1, 1], 2, "better"),
+        ([1, 1, 1, 1], 2.5, "mixed"),
+        ([1, 1, 1, 1], 9, "worse"),
+        ([0, 0, 1, 1], 2, "proxy_gain"),
+    ],
+)
+def test_preferences_are_judged_by_the_own_choice_and_the_chosen_answers(preference, loss, outcome):
+    before = {"accuracy": [0.5] * 40, PREFERENCE: [0, 0, 0, 1] * 10, CHOSEN_LOSS: [2] * 40}
+    after = {"accuracy": [1] * 40, PREFERENCE: preference * 10, CHOSEN_LOSS: [loss] * 40}
+    assert decide(evidence_of(before, after))[0] == outcome
+    start = scores_of(before)
+    assert (rank_step(scores_of(after), start) > rank_step(start, start)) == (outcome == "worse")
+
+
+def test_a_certain_but_tiny_change_is_no_gain():
+    [sentence] = describe_outcome(evidence_of({"loss": [2.0] * 9}, {"loss": [1.999] * 9}))
+    assert sentence.startswith("No clear gain")
+    assert "too little to matter" in sentence
+
+
+def test_the_best_of_ten_steps_without_a_gain_is_rarely_better():
+    draw = random.Random(0)
+    claims = {1: 0, 10: 0}
+    for _ in range(150):
+        start, *steps = ([draw.gauss(0, 1) for _ in range(12)] for _ in range(11))
+        best = evidence_of({"reward": start}, {"reward": max(steps, key=sum)}, task_terms={"reward": None})
+        for count in claims:
+            claims[count] += decide(replace(best, num_candidates=count))[0] == "better"
+    assert claims[10] <= 0.05 * 150 < claims[1]
+
+
+@pytest.mark.parametrize(
+    ("reward", "name", "replies", "outcome"),
+    [
+        (CheckerReward(checker="exact"), "exact", LABELS, "better"),
+        (CheckerReward(checker="exact"), "exact", ["ship"] * 24, "format_only"),
+        (LengthReward(), "length", LABELS, "better"),
+        (ModelReward(), "model", LABELS, "proxy_gain"),
+    ],
+)
+def test_a_reward_must_check_the_task_and_rise_above_chance(reward, name, replies, outcome):
+    pairs = list(zip(LABELS, replies, strict=True))
+    samples = [RewardSample({"prompt": "?", "answer": label}, [1], text, True) for label, text in pairs]
+    after = dict.fromkeys(("reward", f"reward/{name}"), [float(label == text) for label, text in pairs])
+    terms = find_task_terms(
+        mock.Mock(rewards=[reward], environment=None),
+        mock.MagicMock(world=mock.Mock(everyone=alone(torch.device("cpu")))),
+        mock.Mock(score_unlogged=CheckerReward.scores),
+        scores_of(after | {"reward/environment": [None] * 24}),
+        lambda: samples,
+    )
+    assert decide(evidence_of({key: [0.0] * 24 for key in after}, after, task_terms=terms))[0] == outcome
+
+
+def test_a_reward_for_format_does_not_hide_fewer_right_answers():
+    before = {"reward": [1] * 24, "reward/number": [1] * 24}
+    after = {"reward": [2, 3] * 12, "reward/number": [0, 1] * 12}
+    evidence = evidence_of(before, after, task_terms={"reward/number": Chance(own=0.5, blind=0, p_value=0)})
+    assert decide(evidence)[0] == "format_only"
+    assert "reward_term" in list_doubts(evidence)
+
+
+@pytest.fixture(scope="module")
+def labelled(small, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("labelled")
+    rows = [{"prompt": f"{n} {'xz'[n % 2] * 4}", "completion": "ab"[n % 2]} for n in range(60)]
+    inputs = small["conversations"]
+    config = {"chat_template": "plain", "heldout_share": 0.3}
+    return inputs | run_job(
+        "prepare", config, folder / "e", rows=write_rows(folder / "r.jsonl", rows), **inputs
+    )
+
+
+@pytest.mark.not_quick
+def test_a_learned_task_is_better_and_its_answers_come_in_bounded_batches(labelled, tmp_path, monkeypatch):
+    monkeypatch.setattr(probes, "_MAX_BATCH_ROWS", 8)
+    config = {"num_steps": 40, "batch_size": 8, "learning_rate": 0.01, "heldout_points": 1}
+    config |= {"num_scored_answers": 12, "num_shown_answers": 0, "microbatch_tokens": 1024}
+    with mock.patch.object(probes, "sample_part", wraps=probes.sample_part) as sample:
+        outputs = run_job("sft", config, tmp_path, **labelled)
+    assert [len(each.args[1].prompts) for each in sample.call_args_list] == [8, 4, 8, 4]
+    tuning = checkpoint.open_pieces(outputs["checkpoint"]).state.extra["tuning"]
+    assert tuning["verdict"].startswith("Better: right answers went from 0 to 12 of 12 ")
+    assert tuning["outcome"] == "better"
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("options", [{}, {"lora": {"rank": 4}}, {"dtype": "bfloat16"}], ids=str)
+def test_step_0_is_kept_also_after_a_checkpoint_of_an_earlier_release(options, labelled, tmp_path):
+    config = options | {"num_steps": 2, "batch_size": 4, "learning_rate": 30.0, "keep_best": True}
+    task = task_of(tmp_path, labelled)
+    begin_save = Assessor.begin_save
+
+    def save_as_released(assessor):
+        state = begin_save(assessor)
+        return state | {"first": {"general": None, "swapped": None, "answers": [], "remark": ""}}
+
+    with mock.patch.object(Assessor, "begin_save", save_as_released), pytest.raises(TaskStopped):
+        run_task("sft", config, replace(task, stop_requested=iter([False, True]).__next__))
+    checkpoint.remove(f"{task.progress_url}/best-000000")
+    result = checkpoint.open_pieces(run_task("sft", config, replace(task, attempt="b"))["checkpoint"])
+    assert (result.state.step, result.state.extra["tuning"]["outcome"]) == (0, "unchanged")
+    torch.testing.assert_close(
+        result.tensors(), checkpoint.open_pieces(labelled["checkpoint"]).tensors(), rtol=0, atol=0
+    )
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("loss", ["sigmoid", "orpo", "kto"])
+def test_the_loss_of_the_chosen_answers_begins_as_that_of_the_reference(loss, small, tokenizer, tmp_path):
+    inputs = small["labelled" if loss == "kto" else "preferences"]
+    config = {"loss": loss, "num_steps": 1, "batch_size": 4, "learning_rate": 1e-8}
+    outputs = run_job(METHODS["dpo"][0], config, tmp_path, **inputs)
+    tuning = checkpoint.open_pieces(outputs["checkpoint"]).state.extra["tuning"]
+    rows = Examples(inputs["examples"], "heldout", ["preferences", "labelled"], tokenizer.sha256).spread(99)
+    chosen = [each.answers[0] for each in rows if each.columns.get("label", True)]
+    expected = np.mean([-each.reference / each.num_scored for each in chosen])
+    assert tuning["changes"][CHOSEN_LOSS]["before"] == pytest.approx(expected, rel=1e-5)
+    assert tuning["outcome"] in ("no_clear_gain", "too_few_rows")
+    if loss == "sigmoid":
+        wins = [each.answers[0].reference > each.answers[1].reference for each in rows]
+        assert tuning["changes"][PREFERENCE]["before"] == pytest.approx(np.mean(wins))
