@@ -8,7 +8,9 @@ import numpy as np
 import pytest
 import scipy.stats
 import torch
+from alignment_ranks import gradients
 from lib.alignment_jobs import METHODS, run_job, run_task, task_of, write_rows
+from lib.ranks import pool, succeeded
 
 from tokenmill import checkpoint
 from tokenmill.alignment.examples import Answer, Example, Examples
@@ -26,6 +28,7 @@ from tokenmill.alignment.verdict.wording import describe_outcome, list_doubts
 from tokenmill.parallel.collectives import alone
 from tokenmill.run_folder.jobs.job import TaskStopped
 from tokenmill.tokens.files import load_tokenizer
+from tokenmill.training.parallel_config import ParallelConfig
 
 LABELS = ["ship", "bill", "login"] * 8
 
@@ -169,7 +172,7 @@ def test_the_best_of_ten_steps_without_a_gain_is_rarely_better():
 def test_a_reward_must_check_the_task_and_rise_above_chance(reward, name, replies, outcome):
     pairs = list(zip(LABELS, replies, strict=True))
     samples = [RewardSample({"prompt": "?", "answer": label}, [1], text, True) for label, text in pairs]
-    after = dict.fromkeys(("reward", f"reward/{name}"), [float(label == text) for label, text in pairs])
+    after = {key: [float(label == text) for label, text in pairs] for key in ("reward", f"reward/{name}")}
     terms = find_task_terms(
         mock.Mock(rewards=[reward], environment=None),
         mock.MagicMock(world=mock.Mock(everyone=alone(torch.device("cpu")))),
@@ -199,29 +202,43 @@ def labelled(small, tmp_path_factory):
     )
 
 
-@pytest.mark.not_quick
-def test_a_learned_task_is_better_and_its_answers_come_in_bounded_batches(labelled, tmp_path, monkeypatch):
-    monkeypatch.setattr(probes, "_MAX_BATCH_ROWS", 8)
+@pytest.fixture(scope="module")
+def learned(labelled, tmp_path_factory):
+    """The inputs with a model that knows the labels, and the sizes of the batches of its verdict."""
     config = {"num_steps": 40, "batch_size": 8, "learning_rate": 0.01, "heldout_points": 1}
     config |= {"num_scored_answers": 12, "num_shown_answers": 0, "microbatch_tokens": 1024}
-    with mock.patch.object(probes, "sample_part", wraps=probes.sample_part) as sample:
-        outputs = run_job("sft", config, tmp_path, **labelled)
-    assert [len(each.args[1].prompts) for each in sample.call_args_list] == [8, 4, 8, 4]
-    tuning = checkpoint.open_pieces(outputs["checkpoint"]).state.extra["tuning"]
+    with (
+        mock.patch.object(probes, "_MAX_BATCH_ROWS", 8),
+        mock.patch.object(probes, "sample_part", wraps=probes.sample_part) as sample,
+    ):
+        outputs = run_job("sft", config, tmp_path_factory.mktemp("learned"), **labelled)
+    sizes = [len(each.args[1].prompts) for each in sample.call_args_list]
+    return labelled | {"checkpoint": outputs["checkpoint"]}, sizes
+
+
+@pytest.mark.not_quick
+def test_a_learned_task_is_better_and_its_answers_come_in_bounded_batches(learned):
+    inputs, sizes = learned
+    assert sizes == [8, 4, 8, 4]
+    tuning = checkpoint.open_pieces(inputs["checkpoint"]).state.extra["tuning"]
     assert tuning["verdict"].startswith("Better: right answers went from 0 to 12 of 12 ")
     assert tuning["outcome"] == "better"
 
 
 @pytest.mark.not_quick
 @pytest.mark.parametrize("options", [{}, {"lora": {"rank": 4}}, {"dtype": "bfloat16"}], ids=str)
-def test_step_0_is_kept_also_after_a_checkpoint_of_an_earlier_release(options, labelled, tmp_path):
+def test_step_0_is_kept_also_after_a_checkpoint_of_an_earlier_release(options, learned, tmp_path):
+    inputs, _ = learned
     config = options | {"num_steps": 2, "batch_size": 4, "learning_rate": 30.0, "keep_best": True}
-    task = task_of(tmp_path, labelled)
+    task = task_of(tmp_path, inputs)
     begin_save = Assessor.begin_save
 
     def save_as_released(assessor):
         state = begin_save(assessor)
-        return state | {"first": {"general": None, "swapped": None, "answers": [], "remark": ""}}
+        return state | {
+            "is_first_postponed": False,
+            "first": {"general": None, "swapped": None, "answers": [], "remark": ""},
+        }
 
     with mock.patch.object(Assessor, "begin_save", save_as_released), pytest.raises(TaskStopped):
         run_task("sft", config, replace(task, stop_requested=iter([False, True]).__next__))
@@ -229,7 +246,7 @@ def test_step_0_is_kept_also_after_a_checkpoint_of_an_earlier_release(options, l
     result = checkpoint.open_pieces(run_task("sft", config, replace(task, attempt="b"))["checkpoint"])
     assert (result.state.step, result.state.extra["tuning"]["outcome"]) == (0, "unchanged")
     torch.testing.assert_close(
-        result.tensors(), checkpoint.open_pieces(labelled["checkpoint"]).tensors(), rtol=0, atol=0
+        result.tensors(), checkpoint.open_pieces(inputs["checkpoint"]).tensors(), rtol=0, atol=0
     )
 
 
@@ -248,3 +265,18 @@ def test_the_loss_of_the_chosen_answers_begins_as_that_of_the_reference(loss, sm
     if loss == "sigmoid":
         wins = [each.answers[0].reference > each.answers[1].reference for each in rows]
         assert tuning["changes"][PREFERENCE]["before"] == pytest.approx(np.mean(wins))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "layout", [{"sharding": "parameters"}, {"sharding": "optimizer"}, {"pp": 2}], ids=str
+)
+def test_two_ranks_return_to_step_0(layout, learned, tmp_path):
+    inputs, _ = learned
+    config = {"num_steps": 1, "batch_size": 4, "learning_rate": 30.0, "keep_best": True, "parallel": layout}
+    outputs = pool(2).run(gradients, "sft", config, tmp_path, inputs, mesh=ParallelConfig(**layout).mesh(2))
+    result, start = (
+        checkpoint.open_pieces(each["checkpoint"]) for each in (succeeded(outputs)[0][1], inputs)
+    )
+    assert "right answers went from" in result.state.extra["tuning"]["verdict"]
+    torch.testing.assert_close(result.tensors(), start.tensors(), rtol=0, atol=0)

@@ -98,8 +98,8 @@ def test_the_interval_is_that_of_a_paired_t_test_and_counts_a_question_once():
 @pytest.mark.parametrize(
     ("after", "swapped", "words"),
     [
-        ([1, 2] * 4, [4, 6] * 4, ["Better", "more than format"]),
-        ([1, 2] * 4, [2, 1] * 4, ["Better", "format and style alone"]),
+        ([1, 2] * 4, [4, 6] * 4, ["Lower loss", "more than format", "No checker"]),
+        ([1, 2] * 4, [2, 1] * 4, ["Lower loss", "format and style alone", "No checker"]),
         ([2, 4] * 4, [2, 4] * 4, ["No clear gain"]),
         ([4, 5] * 4, [4, 5] * 4, ["Worse"]),
         ([1, 2], [4, 6], ["Too few rows"]),
@@ -148,6 +148,7 @@ def worsened(best, last, result_step=9):
         last_step=9,
         result_step=result_step,
         num_steps=9,
+        num_candidates=1 if result_step == 9 else 9,
         has_training_improved=True,
         first=Probes(),
         final=Probes(),
@@ -239,13 +240,12 @@ def test_figures_and_answers_are_those_of_the_plain_models(small, tmp_path, caps
         greedy = tokenizer.decode(ids[len(heldout[0].prompt) :], skip_special=True).strip()
         assert tuning["examples"][0][when].removesuffix(" …") == greedy
         assert greedy or when == "after"
-        assert tuning["heldout"][when] == pytest.approx(-sum(logprobs) / len(logprobs), rel=1e-5)
+        assert tuning["changes"]["loss"][when] == pytest.approx(-sum(logprobs) / len(logprobs), rel=1e-5)
     assert (tuning["method"], tuning["data"], tuning["system_prompt"]) == ("SFT", ["r.jsonl"], "Be <b>.")
     assert tuning["examples"][0]["prompt_ids"] == list(heldout[0].prompt)
     assert {each["prompt"] for each in tuning["examples"]} < {row["prompt"] for row in rows}
     assert tuning["num_rows"] + tuning["heldout"]["num_rows"] == len(rows)
-    assert tuning["verdict"].startswith("Better")
-    assert "format and style alone" in tuning["verdict"]
+    assert tuning["verdict"].startswith("No clear gain: right answers")
 
     job = {
         "name": "sft",
@@ -258,7 +258,7 @@ def test_figures_and_answers_are_those_of_the_plain_models(small, tmp_path, caps
     print_results(report)
     page = results_html(report, with_summary=False)
     for text in (capsys.readouterr().out, page):
-        assert all(word in text for word in ("Better: ", "expected: yes", "loss on general texts"))
+        assert all(word in text for word in ("No clear gain: ", "expected: yes", "loss on general texts"))
     assert "<i>" not in page
 
 
@@ -284,9 +284,10 @@ def test_every_method_has_a_verdict_and_measuring_changes_no_weight(method, metr
     torch.testing.assert_close(opened(outputs).tensors(), opened(blind).tensors(), rtol=0, atol=0)
     tuning = opened(outputs).state.extra["tuning"]
     first, last = metrics_of(outputs)
-    assert (tuning["heldout"]["metric"], tuning["data"]) == (metric, ["rows.jsonl"])
-    assert tuning["heldout"]["before"] == pytest.approx(first["before"][f"heldout_{metric}"])
-    assert tuning["heldout"]["after"] == pytest.approx(last[f"heldout_{metric}"])
+    headline = "right answers" if method == "dpo" else metric
+    assert (tuning["heldout"]["metric"], tuning["data"]) == (headline, ["rows.jsonl"])
+    assert tuning["changes"][metric]["before"] == pytest.approx(first["before"][f"heldout_{metric}"])
+    assert tuning["changes"][metric]["after"] == pytest.approx(last[f"heldout_{metric}"])
     assert len(tuning.get("examples", ())) == (0 if method == "reward model" else 3)
     assert all(("prompt_ids" in each) == (method == "dpo") for each in tuning.get("examples", ()))
 

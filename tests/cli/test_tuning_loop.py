@@ -280,7 +280,7 @@ def test_the_best_step_ranks_a_sweep_and_gc_removes_its_copy():
     rows = summarise_sweep("runs/a", dict.fromkeys(folders, "complete"))["rows"]
     states = [checkpoint.open_folder(f"runs/a/latest/{row['job']}/checkpoint").state for row in rows]
     assert min(state.step for state in states) < 4
-    results = [state.extra["tuning"]["heldout"]["after"] for state in states]
+    results = [state.extra["tuning"]["changes"]["loss"]["after"] for state in states]
     assert [row["value"] for row in rows] == pytest.approx(results)
     for row in rows:  # as for an unmerged adapter or a reward model, which write no such checkpoint
         Path(f"runs/a/latest/{row['job']}/checkpoint/index.json").unlink()

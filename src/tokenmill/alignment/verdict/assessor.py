@@ -183,6 +183,7 @@ class Assessor:
             num_train_rows=len(subject.train),
             num_heldout_rows=len(subject.heldout),
             has_eval_data=subject.heldout.origin.get("has_eval_data", False),
+            num_leaked_rows=subject.heldout.origin.get("num_copied", 0),
             num_candidates=self._count_candidates(),
             task_terms=terms,
             is_reward_model=model.role.head == "reward",
