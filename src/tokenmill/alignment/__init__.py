@@ -8,7 +8,7 @@
 DPO and reward models: ``preferences``; PPO and GRPO: ``reinforcement``. Every method trains one kind of
 model (``model``, ``microbatches``, ``lora``) in one loop (``loop``), on the ranks of ``training``.
 ``result`` collects the master weights. ``new_tokens`` supports adapters of a model with added tokens.
-``verdict`` says whether a training has helped.
+``heldout`` chooses the rows on which ``verdict`` says whether a training has helped.
 ``planning`` predicts a job's memory and chooses the options that fit it into its GPUs.
 
 >>> import torch

@@ -7,7 +7,7 @@ import bisect
 import functools
 import itertools
 from array import array
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
@@ -93,7 +93,14 @@ class Example:
         """The example of a line."""
         found = orjson.loads(line)
         answers = [JoinedAnswer(**each) if "starts" in each else Answer(**each) for each in found["answers"]]
+        if "group" in found:
+            return GroupedExample(found["prompt"], answers, found["columns"], found["group"])
         return cls(found["prompt"], answers, found["columns"])
+
+    @property
+    def question_key(self) -> Hashable:
+        """A value that the examples of one question share, since they are no independent evidence."""
+        return tuple(self.prompt)
 
     @property
     def num_tokens(self) -> int:
@@ -103,6 +110,19 @@ class Example:
     def line(self) -> bytes:
         """The example as a line of JSON."""
         return orjson.dumps(self, option=orjson.OPT_APPEND_NEWLINE | orjson.OPT_SORT_KEYS)
+
+
+@dataclass(frozen=True)
+class GroupedExample(Example):
+    """A held-out example whose near-copies are known."""
+
+    group: int = 0
+    """A number that it shares with them."""
+
+    @property
+    def question_key(self) -> Hashable:
+        """The group."""
+        return self.group
 
 
 def marked_texts(
@@ -210,7 +230,8 @@ class Examples:
         max_tokens: limit of a prompt with an answer; 0 if a file does not record it.
         origin: of the held-out split, whose files are written last: ``files``, the names of those with the
             rows, each of ``PROMPT_SETTINGS`` that all training rows share, and ``has_eval_data`` if
-            validation rows were given. Earlier releases wrote none.
+            validation rows were given, with ``num_copied``, the number of their examples that have a
+            near-copy among the training rows. Earlier releases wrote none.
     """
 
     def __init__(
@@ -280,6 +301,7 @@ def _merge_origins(origins: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     merged: dict[str, Any] = {"files": sorted({name for each in origins for name in each["files"]})}
     if any(each.get("has_eval_data") for each in origins):
         merged["has_eval_data"] = True
+        merged["num_copied"] = sum(each.get("num_copied", 0) for each in origins)
     for name in PROMPT_SETTINGS:
         # None: a shard without training rows. A shard whose rows differ lacks the key.
         values = [each[name] for each in origins if each.get(name) is not None]

@@ -2,29 +2,39 @@
 
 rows, tokenizer ──run──▶ examples, tokenizer with its chat template
 
-All rows of the optional input ``heldout_rows`` are held out. Training rows with the same question are
-counted, and kept: many different conversations begin with "Hello".
+All rows of the optional input ``heldout_rows`` are held out. Their near-copies among the training rows are
+counted, and kept. ``heldout`` chooses the held-out rows otherwise.
 """
 
 import contextlib
-import hashlib
+import functools
 import math
-import re
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
-from tokenmill import paths, storage
-from tokenmill.alignment.examples import PROMPT_SETTINGS, Answer, Example, Kind, marked_texts, open_output
-from tokenmill.alignment.rows import RowEncoder, RowError, first_question
+from tokenmill import paths
+from tokenmill.alignment.examples import (
+    PROMPT_SETTINGS,
+    Answer,
+    Example,
+    GroupedExample,
+    Kind,
+    marked_texts,
+    open_output,
+)
+from tokenmill.alignment.heldout.files import RowFiles
+from tokenmill.alignment.heldout.fingerprints import RowQuestion
+from tokenmill.alignment.heldout.groups import HeldoutAmount, RowSide, find_side
+from tokenmill.alignment.heldout.survey import Questions, split_job, split_questions
+from tokenmill.alignment.rows import RowEncoder, RowError, read_question
 from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.readers import Account, ReaderConfig, account_of, report_reading
-from tokenmill.errors import ConfigError, InputError
-from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.errors import ConfigError, FormatError, InputError
+from tokenmill.run_folder.jobs.job import Piece, Shard, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
-from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.tokens.chat.row_formats import NAMES, Row, has_column, renamed, renaming
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.special import TEMPLATE_NAME, TOKENIZER_NAME
@@ -73,14 +83,15 @@ _FIXES = {
     "template_without_tools": "take a template with tools: --set jobs.JOB.config.chat_template=chatml if the "
     "model has <|im_start|>, else plain",
 }
-_TRAIN_WORDS = {"train", "training"}
-_TEST_WORDS = {"test", "testing", "eval", "evaluation", "validation", "valid", "val", "dev"}
-"""Words in the names of splits, as Hugging Face's ``datasets`` knows them."""
 OVERLAP_COUNTER = "rows_also_in_eval_data"
 OVERLAP_WARNING = (
-    "Some training rows have the same question as a row of --eval-data, so the validation may look better "
-    "than the model is. Remove them from one of the two, or use --validation-share instead"
+    "Some training rows are near-copies of a row of --eval-data or the validation split, so the validation "
+    "may look better than the model is. Remove them from one of the two, or use --validation-share instead"
 )
+_MAX_BUFFERED_BYTES = 2_000_000
+"""A smaller input is encoded before it is split, so that dropped rows cannot empty one of its sides."""
+_SURVEYED_CHARACTERS = 32
+"""Read for the split for each token of ``max_total_tokens``: several times what the examples need."""
 _NUM_SHOWN, _MAX_SHOWN_CHARACTERS, _MAX_NAMES = 3, 1800, 50
 
 
@@ -94,7 +105,7 @@ class PrepareConfig:
     max_tokens: int = 2048
     """Longest prompt with an answer; longer rows are dropped and counted, never cut."""
     heldout_share: float = 0.05
-    """Share of prompts that are held out, chosen by their text: the same ones in all data."""
+    """Share of prompts that are held out, chosen by a hash of their text."""
     as_chat: bool = True
     """Plain prompts and answers are turns of a conversation; false: the answer continues the prompt."""
     chat_template: str = ""
@@ -110,13 +121,31 @@ class PrepareConfig:
     """Tokens of all training examples; each shard stops reading at its part of them. 0: no limit."""
     heldout_column: str = added("")
     """Column by whose value rows are held out, for tasks that differ in more than their question."""
+    heldout_by: Literal["first_question", "near_copies"] = added("first_question")
+    """Rows that stay on one side of the split. New runs have ``near_copies``: questions that differ in case,
+    punctuation or white space, or in a word if they have ten different ones beside a shared template. Neither
+    side is then left empty. ``first_question``: rows whose first question is exactly the same."""
+    min_heldout_questions: int = added(0)
+    """Groups of near-copies that are held out even if ``heldout_share`` chooses fewer: at most a sixth of
+    all, but 6 if there are 24. New runs have 50, unless you set the share."""
+    use_validation_split: bool = added(False)
+    """Hold out the files of a validation split that are beside those of a training split, in place of
+    ``heldout_share``. New runs do so, unless you set the share."""
     reader: ReaderConfig = field(default_factory=ReaderConfig)
     """Format and encoding of the files."""
 
     def __post_init__(self) -> None:
         check_range(self, "max_tokens", above=0, finite=True)
-        check_range(self, "max_total_tokens", at_least=0, finite=True)
+        check_range(self, "max_total_tokens", "min_heldout_questions", at_least=0, finite=True)
         check_range(self, "heldout_share", at_least=0, at_most=1)
+        if self.min_heldout_questions and self.heldout_by != "near_copies":
+            raise ConfigError(
+                "a minimum of held-out questions needs groups of near-copies",
+                where="min_heldout_questions",
+                expected="heldout_by: near_copies",
+                got=self.heldout_by,
+                fix="--set jobs.JOB.config.heldout_by=near_copies",
+            )
         if self.chat_template not in ("", *_TEMPLATES) and "messages" not in self.chat_template:
             raise ConfigError(
                 "not a chat template",
@@ -124,6 +153,12 @@ class PrepareConfig:
                 expected="plain, chatml, or Jinja that reads messages",
                 got=self.chat_template[:80],
             )
+
+
+class _EncodedRow(NamedTuple):
+    question: RowQuestion
+    examples: list[Example]
+    prompt_settings: Mapping[str, Any]
 
 
 @role("examples", tokenizer_from="tokenizer")
@@ -164,10 +199,9 @@ def run(config: PrepareConfig, task: Task) -> None:
 
 
 def try_rows(config: PrepareConfig, task: Task, tokenizer: Tokenizer) -> int:
-    """Return the number of held-out examples, or raise what ``run`` would raise; no output is written."""
-    return sum(
-        is_heldout for is_heldout, _ in _examples(config, task, _tokenizer(config, task, tokenizer), {})
-    )
+    """Return the number of different held-out questions, or raise what ``run`` would; nothing is written."""
+    examples = _examples(config, task, _tokenizer(config, task, tokenizer), {})
+    return len({example.question_key for is_heldout, example in examples if is_heldout})
 
 
 def find_absent_columns(config: PrepareConfig, task: Task) -> list[str]:
@@ -223,37 +257,75 @@ def _examples(
     config: PrepareConfig, task: Task, tokenizer: Tokenizer, origin: dict[str, Any]
 ) -> Iterator[tuple[bool, Example]]:
     """Examples of the shard, each with whether it is held out; it fills in ``origin`` on the way."""
-    pieces = task.inputs("rows") if config.all_splits else _training_pieces(task)
+    files = RowFiles(task, all_splits=config.all_splits, use_validation_split=config.use_validation_split)
+    if task.shard.index == 0:
+        files.report()
+    pieces = files.list_training(task.shard)
     origin["files"] = sorted({piece.name for piece in pieces if not paths.is_description(piece.name)})
-    heldout = _heldout_pieces(task)
-    if heldout:
+    if files.has_given:
         origin["has_eval_data"] = True
-    yield from _encode_rows(config, task, tokenizer, pieces, origin, _hash_heldout_rows(config, heldout))
-    if heldout and task.shard.index == 0:
-        config = replace(config, heldout_share=1.0, heldout_column="")
-        yield from _encode_rows(config, task, tokenizer, heldout, {}, ())
+    if files.validation:
+        config = replace(config, heldout_share=0.0)
+    num_copies = 0
+    for row, side in _split_rows(config, task, tokenizer, files):
+        if not side.is_heldout:
+            _keep_shared(origin, row.prompt_settings)
+            num_copies += side.is_copied
+            yield from ((False, example) for example in row.examples)
+            continue
+        if side.is_copied:
+            origin["num_copied"] = origin.get("num_copied", 0) + len(row.examples)
+        for each in row.examples:
+            yield True, each if side.group is None else GroupedExample(**vars(each), group=side.group)
+    if num_copies:
+        task.counters.add(OVERLAP_COUNTER, num_copies)
+        _report_notes(task, "Notes on the rows", Counter({OVERLAP_WARNING: num_copies}))
 
 
-def _heldout_pieces(task: Task) -> tuple[Piece, ...]:
-    """Pieces of the input ``heldout_rows``; a training split beside a test split is left out."""
-    pieces = task.inputs("heldout_rows")
-    if {"train", "test"} <= {_split_of(piece.name) for piece in pieces}:
-        task.log.warning("The files of the training split in --eval-data are not read")
-        pieces = tuple(piece for piece in pieces if _split_of(piece.name) != "train")
-    return pieces
+def _split_rows(
+    config: PrepareConfig, task: Task, tokenizer: Tokenizer, files: RowFiles
+) -> Iterator[tuple[_EncodedRow, RowSide]]:
+    """Yield the shard's rows that give examples, each with its side of the split."""
+    room = config.max_total_tokens / task.num_shards or math.inf
+    encode = functools.partial(_encode_rows, config, task, tokenizer)
+    rows: Iterable[_EncodedRow] = encode(files.list_training(task.shard), is_full=lambda: room <= 0)
+    pieces = files.list_given(task.shard)
+    given: Iterable[_EncodedRow] = encode(pieces, is_given=True) if pieces else ()
+    is_grouped = config.heldout_by == "near_copies"
+    amount = HeldoutAmount(config.heldout_share if is_grouped else 0.0, config.min_heldout_questions)
+    num_bytes = sum(piece.num_bytes for piece in (*files.list_training(task.shard), *pieces))
+    if not (amount.share or files.has_given):
+        sides = None
+    elif task.num_shards == 1 and num_bytes <= _MAX_BUFFERED_BYTES and not config.max_total_tokens:
+        rows, given = list(rows), list(given)
+        questions = [(row.question, False) for row in rows] + [(row.question, True) for row in given]
+        sides = split_questions(questions, amount)
+    else:
+        sides = split_job(task, functools.partial(_read_questions, config, task, files), amount)
+    for row in rows:
+        side = RowSide() if sides is None else find_side(sides, row.question.spelling)
+        if not is_grouped and row.question.rank < config.heldout_share * 2**64:
+            side = RowSide(is_heldout=True)
+        room -= 0 if side.is_heldout else sum(example.num_tokens for example in row.examples)
+        yield row, side
+    for row in given:
+        side = find_side(sides, row.question.spelling) if is_grouped and sides is not None else RowSide()
+        yield row, side._replace(is_heldout=True)
 
 
-def _hash_heldout_rows(config: PrepareConfig, pieces: tuple[Piece, ...]) -> set[bytes]:
-    digests = set()
-    # Every shard reads these rows. The first one also encodes them, and reports the bad ones then.
-    for _, row in read_chat_rows(pieces, config.reader, config.columns, Account()) if pieces else ():
-        with contextlib.suppress(RowError):
-            digests.add(_hash_row(config, renamed(row, config.columns)))
-    return digests
-
-
-def _hash_row(config: PrepareConfig, row: Row) -> bytes:
-    return hashlib.sha256(_find_heldout_key(config, row).encode()).digest()
+def _read_questions(config: PrepareConfig, task: Task, files: RowFiles, shard: Shard) -> Questions:
+    """Yield the questions of any shard. Its own task reports its bad rows and files, and fails for them."""
+    for is_given, pieces in ((False, files.list_training(shard)), (True, files.list_given(shard))):
+        room = _SURVEYED_CHARACTERS * config.max_total_tokens / task.num_shards
+        with contextlib.suppress(FormatError, InputError):
+            for _, row in read_chat_rows(pieces, config.reader, config.columns, Account()):
+                task.signs += 1
+                with contextlib.suppress(RowError):
+                    yield _find_question(config, renamed(row, config.columns), is_given=is_given), is_given
+                if config.max_total_tokens and not is_given:
+                    room -= min(len(str(row)), config.max_tokens) * (1 - config.heldout_share)
+                if room < 0:
+                    break
 
 
 def _encode_rows(
@@ -261,53 +333,50 @@ def _encode_rows(
     task: Task,
     tokenizer: Tokenizer,
     pieces: tuple[Piece, ...],
-    origin: dict[str, Any],
-    heldout_digests: Collection[bytes],
-) -> Iterator[tuple[bool, Example]]:
+    *,
+    is_given: bool = False,
+    is_full: Callable[[], bool] = lambda: False,
+) -> Iterator[_EncodedRow]:
     encoder = RowEncoder(
         tokenizer, as_chat=config.as_chat, max_tokens=config.max_tokens, options=config.chat_template_kwargs
     )
     encode, counts, firsts = getattr(encoder, config.kind), Counter[str](), dict[str, str]()
-    room = config.max_total_tokens / task.num_shards or math.inf
     for place, published in _rows(config, task, pieces):
-        if room <= 0:
+        if is_full():
             _note_limit(config, task)
             break
         try:
             with renaming(published, config.columns) as row:
                 encoder.prompt_settings = {"system_prompt": "", "chat_template_kwargs": {}}
                 found = encode(row)
-                digest = _hash_row(config, row)
+                question = _find_question(config, row, is_given=is_given)
         except RowError as error:
             reason, detail = error.args
             counts[reason] += 1
             firsts.setdefault(reason, f"row {counts.total()} of the shard ({place}): {detail}")
             continue
         counts["kept"] += 1
-        is_heldout = int.from_bytes(digest[:8], "big") < config.heldout_share * 2**64
-        if not is_heldout:
-            _keep_shared(origin, encoder.prompt_settings)
-            if digest in heldout_digests:
-                task.counters.add(OVERLAP_COUNTER)
-                encoder.notes[OVERLAP_WARNING] += 1
-        room -= 0 if is_heldout else sum(example.num_tokens for example in found)
-        yield from ((is_heldout, example) for example in found)
+        yield _EncodedRow(question, found, encoder.prompt_settings)
     for own in config.columns.values():
         if "." in own:  # a part of this column was read
             del encoder.unused[f"column {own.partition('.')[0]}"]
-    for title, notes in {"Not used in the rows": encoder.unused, "Notes on the rows": encoder.notes}.items():
-        if notes:
-            task.report.bars(title, unit="rows", rows=notes.most_common(_MAX_NAMES), by_value=True)
-            task.log.warning("%s: %s", title, "; ".join(name for name, _ in notes.most_common(_MAX_NAMES)))
+    _report_notes(task, "Not used in the rows", encoder.unused)
+    _report_notes(task, "Notes on the rows", encoder.notes)
     _report(task, config.kind, counts, firsts)
 
 
-def _find_heldout_key(config: PrepareConfig, row: Row) -> str:
-    if not config.heldout_column:
-        return first_question(row)
-    if config.heldout_column not in row:
+def _report_notes(task: Task, title: str, notes: Counter[str]) -> None:
+    if notes:
+        task.report.bars(title, unit="rows", rows=notes.most_common(_MAX_NAMES), by_value=True)
+        task.log.warning("%s: %s", title, "; ".join(name for name, _ in notes.most_common(_MAX_NAMES)))
+
+
+def _find_question(config: PrepareConfig, row: Row, *, is_given: bool) -> RowQuestion:
+    if config.heldout_column and config.heldout_column in row:
+        return RowQuestion(str(row[config.heldout_column]), is_exact=True)
+    if config.heldout_column and not is_given:
         raise RowError("no_column", f"no column {config.heldout_column}, which heldout_column names")
-    return str(row[config.heldout_column])
+    return read_question(row)
 
 
 def _keep_shared(origin: dict[str, Any], settings: Mapping[str, Any]) -> None:
@@ -334,37 +403,6 @@ def _rows(config: PrepareConfig, task: Task, pieces: tuple[Piece, ...]) -> Itera
     account = account_of(task)
     yield from read_chat_rows(pieces, config.reader, config.columns, account)
     report_reading(task, account)
-
-
-def _training_pieces(task: Task) -> tuple[Piece, ...]:
-    """Pieces of the shard, without those of test and validation splits if the input has a training split."""
-    pieces, folder = task.inputs("rows"), JobFolder(task.job_url)
-    names = [piece.name for piece in pieces]
-    if storage.exists(folder.at("plan.jsonl")):  # other shards may have the training split
-        names = list(folder.planned_files("rows").values())
-    splits = {name: _split_of(name) for name in names if not paths.is_description(name)}
-    tests = [name for name, split in splits.items() if split == "test"]
-    has_train = "train" in splits.values()
-    if 0 < len(tests) < len(splits) and task.shard.index == 0:
-        files = ", ".join(tests[:4]) + (f" and {len(tests) - 4:,} more" if tests[4:] else "")
-        note = (
-            f"Not read, as test or validation splits: {files}. To train on them: "
-            f"--set jobs.{task.job.name}.config.all_splits=true"
-            if has_train
-            else f"Trained on, though named as test or validation splits, as no file is named train: {files}"
-        )
-        task.log.warning("%s", note)
-        task.report.note(f"Warnings of {task.job.name}", note)
-    return tuple(piece for piece in pieces if not has_train or splits.get(piece.name) != "test")
-
-
-def _split_of(name: str) -> str:
-    """The split, train or test, by a word in the name of a file or its nearest folder; empty if unknown."""
-    for part in reversed(name.lower().split("/")):
-        words = set(re.findall("[a-z]+", part))
-        if words & (_TRAIN_WORDS | _TEST_WORDS):
-            return "train" if words & _TRAIN_WORDS else "test"
-    return ""
 
 
 def _show(task: Task, examples: list[Example], kind: Kind, tokenizer: Tokenizer) -> None:

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from tokenmill.alignment.examples import Answer, Example
+from tokenmill.alignment.heldout.fingerprints import RowQuestion
 from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.chat.row_formats import (
     COLUMNS,
@@ -47,12 +48,19 @@ _Masked = tuple[list[int], list[int]]
 
 def first_question(row: Row) -> str:
     """The first text of the user in a row that gave examples."""
+    return read_question(row).first
+
+
+def read_question(row: Row) -> RowQuestion:
+    """Return the texts of a row that decide its side of the split; raises RowError."""
     source = PublishedRow(row)
     has_prompt = source.name("messages") or (source.name("prompt") and not _is_text(source))
     content = source.prompt() if has_prompt else source.content("chosen", "text", "completion")
-    if isinstance(content, str):
-        return content
-    return next((each["content"] for each in content if each["role"] == "user"), "")
+    messages = _as_turn(content, "user")
+    asked = [each["content"] for each in messages if each["role"] == "user"] or [""]
+    context = [each["content"] for each in messages if each["role"] in ("system", "developer")]
+    context += [str(source.peek(name)) for name in ("system", "history") if source.peek(name)]
+    return RowQuestion(asked[0], "\n".join(asked[1:]), "\n".join(context))
 
 
 class RowEncoder:

@@ -23,6 +23,9 @@ from tokenmill.run_folder.record.fields import EDITION
 __all__ = ["EDITION", "file_of_edition", "has_new_defaults", "write_new_defaults"]
 
 _EXACT_INTERVAL_EDITION = 6
+_NEAR_COPIES_EDITION = 6
+_MIN_HELDOUT_QUESTIONS = 50
+"""Enough to show that a fifth of the answers have become right."""
 
 
 def file_of_edition(url: str, edition: int) -> str:
@@ -37,6 +40,8 @@ def write_new_defaults(draft: RecipeDraft) -> RecipeDraft:
     """Give the defaults of the draft's edition to the options that are not written."""
     if draft.edition == 1:
         return draft
+    if (draft.edition or EDITION) >= _NEAR_COPIES_EDITION:
+        draft = _write_split_defaults(draft)
     for name, job in draft.jobs.items():
         if not isinstance(config := job.get("config"), Mapping):
             continue
@@ -59,10 +64,28 @@ def has_new_defaults(recipe: Recipe) -> bool:
         return True
     return any(
         "sources_as_listed" in job.config
+        or "heldout_by" in job.config
         or job.config.get("heldout_points") == 0
         or _find_versioned(job.config)
         for job in recipe.jobs
     )
+
+
+def _write_split_defaults(draft: RecipeDraft) -> RecipeDraft:
+    """Split a fine-tuning's rows by near-copies, and hold out enough of them unless a share is written."""
+    for name, job in draft.jobs.items():
+        config = job.get("config") or {}
+        rows = str(draft.inputs_of(name).get("rows", "")).partition(".")[0]
+        if not (rows and isinstance(config, Mapping) and draft.is_built_in_for(name, "examples")):
+            continue
+        # Another run must find an environment's held-out tasks again, by their hash alone.
+        if rows in draft.jobs and draft.role_of(rows) == "task_rows":
+            continue
+        config = {"heldout_by": "near_copies", **config}
+        if "heldout_share" not in config and config["heldout_by"] == "near_copies":
+            config = {"min_heldout_questions": _MIN_HELDOUT_QUESTIONS, "use_validation_split": True, **config}
+        draft = draft.with_job(name, {**job, "config": config})
+    return draft
 
 
 def _has_exact_interval(draft: RecipeDraft, job: str) -> bool:

@@ -1,0 +1,106 @@
+"""The files of a job's rows by their split, which a data set states in their names."""
+
+import re
+from collections.abc import Sequence
+
+from tokenmill import paths
+from tokenmill.run_folder.jobs.job import Piece, Shard, Task
+from tokenmill.run_folder.ledger import open_job_folder
+
+__all__: list[str] = []
+
+_WORDS = {
+    "train": {"train", "training"},
+    "validation": {"validation", "valid", "val", "dev"},
+    "test": {"test", "testing", "eval", "evaluation"},
+}
+"""Words in the names of splits, as Hugging Face's ``datasets`` knows them."""
+_MAX_NAMED = 4
+
+
+class RowFiles:
+    """The files that a job trains on, and those that it validates on.
+
+    A test split is never used for validation, so that it remains for a final score.
+
+    Args:
+        task: of any shard.
+        all_splits: train on all files of the input ``rows``.
+        use_validation_split: hold out the validation split of ``rows``, unless there are ``heldout_rows``.
+
+    Attributes:
+        validation: names of the files of ``rows`` that are held out.
+        has_given: whether there are such files, or ``heldout_rows``.
+    """
+
+    def __init__(self, task: Task, *, all_splits: bool, use_validation_split: bool) -> None:
+        self._task = task
+        names = [piece.name for piece in task.inputs("rows")]
+        folder = open_job_folder(task)
+        if folder.has_plan():  # other shards may have the training split
+            names = list(folder.planned_files("rows").values())
+        splits = {name: _find_split(name) for name in names if not (all_splits or paths.is_description(name))}
+        others = {name for name, split in splits.items() if split in ("validation", "test")}
+        has_train = "train" in splits.values()
+        self._untrained = others if has_train else set()
+        self._doubtful = others if not has_train and len(others) < len(splits) else set()
+        self._eval_data = _drop_training_split(task.inputs("heldout_rows"))
+        self.validation: set[str] = set()
+        if use_validation_split and not self._eval_data:
+            self.validation = {name for name in self._untrained if splits[name] == "validation"}
+        self.has_given = bool(self.validation or self._eval_data)
+
+    def list_training(self, shard: Shard) -> tuple[Piece, ...]:
+        """Return a shard's pieces to train on."""
+        return tuple(piece for piece in shard.inputs.get("rows", ()) if piece.name not in self._untrained)
+
+    def list_given(self, shard: Shard) -> tuple[Piece, ...]:
+        """Return a shard's pieces that are held out in full."""
+        if self._eval_data:
+            return self._eval_data if shard.index == 0 else ()
+        return tuple(piece for piece in shard.inputs.get("rows", ()) if piece.name in self.validation)
+
+    def report(self) -> None:
+        """Name the files that are not simply trained on."""
+        task = self._task
+        if self._eval_data != task.inputs("heldout_rows"):
+            task.log.warning("The files of the training split in --eval-data are not read")
+        if self.validation:
+            note = f"Held out, as the validation split: {_join_names(self.validation)}"
+            task.log.info("%s", note)
+            task.report.note(f"Options of {task.job.name}", note)
+        if unread := self._untrained - self.validation:
+            self._warn(
+                f"Not read, as test or validation splits: {_join_names(unread)}. To train on them: "
+                f"--set jobs.{task.job.name}.config.all_splits=true"
+            )
+        if self._doubtful:
+            self._warn(
+                "Trained on, though named as test or validation splits, as no file is named train: "
+                f"{_join_names(self._doubtful)}"
+            )
+
+    def _warn(self, note: str) -> None:
+        self._task.log.warning("%s", note)
+        self._task.report.note(f"Warnings of {self._task.job.name}", note)
+
+
+def _drop_training_split(pieces: Sequence[Piece]) -> tuple[Piece, ...]:
+    """Leave out a training split that is beside another split."""
+    has_other = any(_find_split(piece.name) in ("validation", "test") for piece in pieces)
+    return tuple(piece for piece in pieces if not has_other or _find_split(piece.name) != "train")
+
+
+def _find_split(name: str) -> str:
+    """Return the split by a word in the name of a file or its nearest folder; empty if it is unknown."""
+    for part in reversed(name.lower().split("/")):
+        words = set(re.findall("[a-z]+", part))
+        for split, known in _WORDS.items():
+            if words & known:
+                return split
+    return ""
+
+
+def _join_names(names: set[str]) -> str:
+    rest = f" and {len(names) - _MAX_NAMED:,} more" if len(names) > _MAX_NAMED else ""
+    return ", ".join(sorted(names)[:_MAX_NAMED]) + rest
