@@ -170,9 +170,24 @@ def test_bad_validation_rows_are_found_before_the_import():
 
 
 def test_no_held_out_row_is_said_before_the_training():
-    printed = tune("one", "heldout_share=0.0001", "heldout_examples=4")
-    assert printed.index("No row is held out") < printed.index("import-model: ")
+    printed = tune("one", "heldout_share=0.0001", "heldout_by=first_question", "heldout_examples=4")
+    assert printed.index("There will be no verdict") < printed.index("import-model: ")
     assert "no validation loss" in invoke("alerts", "one")
+
+
+@pytest.mark.parametrize(
+    ("setting", "reason"),
+    [
+        ("heldout_share=0.5", ""),
+        ("heldout_share=0.0001", "and gets 1"),
+        ("heldout_share=0", "holds out no rows"),
+        ("heldout_examples=0", "heldout_examples is 0"),
+    ],
+)
+def test_a_plan_says_if_there_will_be_no_verdict(setting, reason):
+    printed = invoke("plan", "sft", *(f"--set={each}" for each in (*SETTINGS, "heldout_examples=9", setting)))
+    assert ("There will be no verdict" in printed) == bool(reason)
+    assert reason in " ".join(printed.split())
 
 
 def test_plan_fails_on_a_stop_only_if_asked(monkeypatch):

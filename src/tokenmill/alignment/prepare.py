@@ -9,6 +9,7 @@ counted, and kept. ``heldout`` chooses the held-out rows otherwise.
 import contextlib
 import functools
 import math
+import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -28,7 +29,13 @@ from tokenmill.alignment.heldout.files import RowFiles
 from tokenmill.alignment.heldout.fingerprints import RowQuestion
 from tokenmill.alignment.heldout.groups import HeldoutAmount, RowSide, find_side
 from tokenmill.alignment.heldout.survey import Questions, split_job, split_questions
-from tokenmill.alignment.rows import RowEncoder, RowError, read_question
+from tokenmill.alignment.rows import (
+    EMPTY_QUESTION_WARNING,
+    UNUSED_LABEL_WARNING,
+    RowEncoder,
+    RowError,
+    read_question,
+)
 from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.readers import Account, ReaderConfig, account_of, report_reading
 from tokenmill.errors import ConfigError, FormatError, InputError
@@ -36,6 +43,7 @@ from tokenmill.run_folder.jobs.job import Piece, Shard, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.tokens.chat.row_formats import NAMES, Row, has_column, renamed, renaming
+from tokenmill.tokens.chat.turns import find_unstopped_ending
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.special import TEMPLATE_NAME, TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -88,6 +96,12 @@ OVERLAP_WARNING = (
     "Some training rows are near-copies of a row of --eval-data or the validation split, so the validation "
     "may look better than the model is. Remove them from one of the two, or use --validation-share instead"
 )
+ROW_WARNINGS = {
+    OVERLAP_COUNTER: OVERLAP_WARNING,
+    "rows_with_unused_label": UNUSED_LABEL_WARNING,
+    "rows_with_empty_question": EMPTY_QUESTION_WARNING,
+}
+"""Counter -> the note on its rows, which is also printed before a run."""
 _MAX_BUFFERED_BYTES = 2_000_000
 """A smaller input is encoded before it is split, so that dropped rows cannot empty one of its sides."""
 _SURVEYED_CHARACTERS = 32
@@ -196,12 +210,37 @@ def run(config: PrepareConfig, task: Task) -> None:
         _show(task, shown, config.kind, tokenizer)
     if task.shard.index == 0:
         write_tokenizer(task, tokenizer)
+        if warning := _describe_turn_end(config, tokenizer):
+            task.log.warning("%s", warning)
+            task.report.note(f"Warnings of {task.job.name}", warning)
 
 
 def try_rows(config: PrepareConfig, task: Task, tokenizer: Tokenizer) -> int:
     """Return the number of different held-out questions, or raise what ``run`` would; nothing is written."""
     examples = _examples(config, task, _tokenizer(config, task, tokenizer), {})
     return len({example.question_key for is_heldout, example in examples if is_heldout})
+
+
+def list_warnings(config: PrepareConfig, task: Task, tokenizer: Tokenizer) -> list[str]:
+    """Return the warnings about the template, and about the rows that ``try_rows`` has read."""
+    warnings = [text for name, text in ROW_WARNINGS.items() if task.counters.values.get(name)]
+    turn_end = _describe_turn_end(config, _tokenizer(config, task, tokenizer))
+    return [turn_end, *warnings] if turn_end else warnings
+
+
+def _describe_turn_end(config: PrepareConfig, tokenizer: Tokenizer) -> str:
+    """Return a warning if generation would not stop where the template, whatever its source, ends a turn."""
+    ending = find_unstopped_ending(tokenizer) if config.as_chat else None
+    if ending is None:
+        return ""
+    fix = "Write {{ eos_token }} after each answer in the template, or use --chat-template plain"
+    if re.fullmatch(r"<[\w|/]+>", ending):
+        fix = f"To stop there: --set 'new_tokens.stop_tokens=[{ending}]'"
+    return (
+        f"The chat template ends an answer with {ending or 'nothing'}, at which the model does not stop. So "
+        f"answers are learned with {tokenizer.token(tokenizer.end_id)} added, and each turn of a "
+        f"conversation becomes an example of its own. {fix}"
+    )
 
 
 def find_absent_columns(config: PrepareConfig, task: Task) -> list[str]:
@@ -278,7 +317,6 @@ def _examples(
         for each in row.examples:
             yield True, each if side.group is None else GroupedExample(**vars(each), group=side.group)
     if num_copies:
-        task.counters.add(OVERLAP_COUNTER, num_copies)
         _report_notes(task, "Notes on the rows", Counter({OVERLAP_WARNING: num_copies}))
 
 
@@ -301,7 +339,7 @@ def _split_rows(
         questions = [(row.question, False) for row in rows] + [(row.question, True) for row in given]
         sides = split_questions(questions, amount)
     else:
-        sides = split_job(task, functools.partial(_read_questions, config, task, files), amount)
+        sides = split_job(task, functools.partial(_survey_shard, config, task, files), amount)
     for row in rows:
         side = RowSide() if sides is None else find_side(sides, row.question.spelling)
         if not is_grouped and row.question.rank < config.heldout_share * 2**64:
@@ -313,19 +351,25 @@ def _split_rows(
         yield row, side._replace(is_heldout=True)
 
 
-def _read_questions(config: PrepareConfig, task: Task, files: RowFiles, shard: Shard) -> Questions:
+def _survey_shard(config: PrepareConfig, task: Task, files: RowFiles, shard: Shard) -> Questions:
     """Yield the questions of any shard. Its own task reports its bad rows and files, and fails for them."""
     for is_given, pieces in ((False, files.list_training(shard)), (True, files.list_given(shard))):
-        room = _SURVEYED_CHARACTERS * config.max_total_tokens / task.num_shards
         with contextlib.suppress(FormatError, InputError):
-            for _, row in read_chat_rows(pieces, config.reader, config.columns, Account()):
-                task.signs += 1
-                with contextlib.suppress(RowError):
-                    yield _find_question(config, renamed(row, config.columns), is_given=is_given), is_given
-                if config.max_total_tokens and not is_given:
-                    room -= min(len(str(row)), config.max_tokens) * (1 - config.heldout_share)
-                if room < 0:
-                    break
+            yield from _read_questions(config, task, pieces, is_given=is_given)
+
+
+def _read_questions(
+    config: PrepareConfig, task: Task, pieces: tuple[Piece, ...], *, is_given: bool
+) -> Questions:
+    room = _SURVEYED_CHARACTERS * config.max_total_tokens / task.num_shards
+    for _, row in read_chat_rows(pieces, config.reader, config.columns, Account()):
+        task.signs += 1
+        with contextlib.suppress(RowError):
+            yield _find_question(config, renamed(row, config.columns), is_given=is_given), is_given
+        if config.max_total_tokens and not is_given:
+            room -= min(len(str(row)), config.max_tokens) * (1 - config.heldout_share)
+        if room < 0:
+            break
 
 
 def _encode_rows(
@@ -348,7 +392,7 @@ def _encode_rows(
         try:
             with renaming(published, config.columns) as row:
                 encoder.prompt_settings = {"system_prompt": "", "chat_template_kwargs": {}}
-                found = encode(row)
+                found = encode(_without_learned_label(config, row))
                 question = _find_question(config, row, is_given=is_given)
         except RowError as error:
             reason, detail = error.args
@@ -365,7 +409,14 @@ def _encode_rows(
     _report(task, config.kind, counts, firsts)
 
 
+def _without_learned_label(config: PrepareConfig, row: Row) -> Row:
+    """A label that is the answer does not rate its row, or the class "false" would be dropped."""
+    is_answer = config.columns.get("completion", "").lower() == "label" and "label" not in config.columns
+    return {**row, "label": None} if is_answer and config.kind == "conversations" else row
+
+
 def _report_notes(task: Task, title: str, notes: Counter[str]) -> None:
+    task.counters.merge({name: notes[text] for name, text in ROW_WARNINGS.items() if text in notes})
     if notes:
         task.report.bars(title, unit="rows", rows=notes.most_common(_MAX_NAMES), by_value=True)
         task.log.warning("%s: %s", title, "; ".join(name for name, _ in notes.most_common(_MAX_NAMES)))

@@ -32,6 +32,13 @@ from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__ = ["COLUMNS", "MAX_MESSAGES", "Content", "Row", "RowEncoder", "RowError", "first_question"]
 
+UNUSED_LABEL_WARNING = (
+    "The model learns to write the column text, and never sees the column label. To learn the labels: "
+    "--prompt-column text --completion-column label"
+)
+EMPTY_QUESTION_WARNING = (
+    "Some rows have an empty message of the user, and teach an answer to no question. Fill in or remove them"
+)
 _MAX_CHARACTERS_PER_TOKEN = 64
 """A text with more is too long without being tokenized."""
 _FOLLOWERS = {
@@ -104,6 +111,8 @@ class RowEncoder:
             elif str(source.peek("label")) in ("0", "0.0"):
                 self._note("label 0 is taken for a class, and trained on; columns: {label: label} drops it")
             if _is_text(source):
+                if source.peek("label") not in (None, ""):
+                    self._note(UNUSED_LABEL_WARNING)
                 return [_example(self._plain("", str(source.content("text"))))]
             prompt, answer = self._parts(source, "completion", "chosen", is_whole=source.is_conversation)
             if isinstance(prompt, str) and isinstance(answer, str):
@@ -242,6 +251,8 @@ class RowEncoder:
         _check_roles([each["role"] for each in plain] + ["assistant"] * is_prompt)
         if not any(each["content"].strip() for each in plain[: len(plain) - (not is_prompt)]):
             raise RowError("empty_prompt", "a prompt without text")
+        if any(each["role"] == "user" and not each["content"].strip() for each in plain):
+            self._note(EMPTY_QUESTION_WARNING)
         self._check_size(sum(len(each["content"]) for each in plain))
         chat = Chat.read(plain, source.tools(plain), {**self._options, **source.options()})
         self.prompt_settings = {

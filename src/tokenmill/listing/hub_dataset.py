@@ -18,7 +18,9 @@ from fsspec.utils import glob_translate
 
 from tokenmill import paths, storage, values
 from tokenmill.errors import ConfigError, FormatError, InputError
+from tokenmill.listing.input_files import short_names
 from tokenmill.listing.options import InputOptions
+from tokenmill.listing.split_names import SPLIT_WORDS, find_split
 from tokenmill.object_store.hub import HubPath, HubStore, fixed_folder, is_listed
 from tokenmill.yaml_limits import check_yaml_limits
 
@@ -26,11 +28,7 @@ __all__ = ["hub_files", "splits_by_name"]
 
 _HEADER = re.compile(r"\s*---[ \t]*\r?\n(.*?)^---", re.DOTALL | re.MULTILINE)
 _SHARDED = re.compile(r"data/([^/]+)-\d{5}-of-\d{5}[^/]*\.[^/]*")
-_KEYWORDS = {
-    "train": "train|training",
-    "validation": "validation|valid|dev|val",
-    "test": "test|testing|eval|evaluation",
-}
+_KEYWORDS = {split: "|".join(words) for split, words in SPLIT_WORDS.items()}
 _SEPARATOR = "[-._ 0-9/]"
 _DATA = re.compile(
     r"\.(parquet|arrow|jsonl|ndjson|json|csv|tsv|txt|warc|wet|zip|tar)(?:\.(?:gz|zst|bz2|xz))?$"
@@ -66,19 +64,42 @@ def hub_files(url: str, options: InputOptions) -> list[storage.FileInfo]:
 
 def _chosen_files(root: HubPath, options: InputOptions, where: str) -> list[storage.FileInfo]:
     config = _choose_config(_configs_of(root), options.config, where)
+    if options.validation and not options.split:
+        return _list_with_validation(root, config, where) or _list_splits(root, config, "", where)
+    return _list_splits(root, config, options.split, where)
+
+
+def _list_with_validation(root: HubPath, config: Mapping[str, Any], where: str) -> list[storage.FileInfo]:
+    """Return the files of the training and validation splits; none unless their names distinguish them."""
+    for name in SPLIT_WORDS["validation"]:
+        try:
+            validation = _list_splits(root, config, name, where)
+            train = _list_splits(root, config, "train", where)
+        except ConfigError:  # there is no such split
+            continue
+        names = short_names(sorted({file.url for file in train + validation}))
+        found = [{find_split(names[file.url]) for file in files} for files in (train, validation)]
+        if found == [{"train"}, {"validation"}]:
+            return train + validation
+        source = f"{where}#config={config.get('config_name', 'default')}#split={name}"
+        _log.warning("The split %s is not read. To validate on it: --eval-data '%s'", name, source)
+    return []
+
+
+def _list_splits(root: HubPath, config: Mapping[str, Any], names: str, where: str) -> list[storage.FileInfo]:
     folder = _normal(str(config.get("data_dir") or ""))
     if config.get("data_files"):
         splits = _patterns_of(config["data_files"], where)
         splits = {name: [_normal(f"{folder}/{each}") for each in listed] for name, listed in splits.items()}
-        patterns = _choose_splits(splits, options.split, where)
+        patterns = _choose_splits(splits, names, where)
         files = _files_below(root, os.path.commonpath([fixed_folder(pattern) for pattern in patterns]))
         # Each split is matched alone, so that an empty one is refused beside one that has files.
-        chosen = [splits[name] for name in options.split.split("+")] if options.split else [patterns]
+        chosen = [splits[name] for name in names.split("+")] if names else [patterns]
         found = {path for listed in chosen for path in _matching(files, listed, where)}
         return [files[path] for path in sorted(found)]
     files = {path.removeprefix(f"{folder}/"): file for path, file in _files_below(root, folder).items()}
     splits = splits_by_name(_data_paths(files, where))
-    return [files[path] for path in _choose_splits(splits, options.split, where)]
+    return [files[path] for path in _choose_splits(splits, names, where)]
 
 
 def _normal(path: str) -> str:

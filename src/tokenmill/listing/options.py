@@ -36,6 +36,8 @@ class InputOptions:
     """Number of files that are taken, in order of their names, after the share; 0: all."""
     unit: str = ""
     """repository: a git checkout or a source tree counts as one file. A reader of code sets it."""
+    validation: str = ""
+    """auto: a data set of the Hub also gives its validation split, if it has one. A fine-tuning sets it."""
 
 
 def split_options(text: str) -> tuple[str, InputOptions]:
@@ -63,6 +65,8 @@ def split_options(text: str) -> tuple[str, InputOptions]:
 def _value(name: str, text: str, where: str) -> object:
     if name == "implementation" and text not in _IMPLEMENTATIONS:
         raise values.unknown("implementation", text, _IMPLEMENTATIONS, where)
+    if name == "validation" and text != "auto":
+        raise values.unknown("value of validation", text, ("auto",), where)
     if name == "unit" and text != "repository":
         raise values.unknown("unit", text, ("repository",), where)
     try:

@@ -98,10 +98,11 @@ __all__ = ["FORMAT", "JobFolder", "input_files"]
 
 FORMAT = 2
 """Version of the files in a job's folder. A job that was begun in format 1 keeps the paths of that."""
-_REVISION = 6
+_REVISION = 7
 """Grows when an entry writes other bytes for the same identity. 2: token shards have provenance.
 3: pages have their opt-outs and licence. 4: an import stores weights in 16 bits if that rounds none.
-5: the tags and headers of three more crawlers are opt-outs. 6: readers find nested ids and URLs."""
+5: the tags and headers of three more crawlers are opt-outs. 6: readers find nested ids and URLs.
+7: amounts of money in workbooks keep their currency."""
 
 
 class JobFolder:

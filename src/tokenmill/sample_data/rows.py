@@ -75,7 +75,7 @@ def _choose_orders(part: int) -> list[tuple[str, str, str]]:
     trained: list[tuple[str, str, str]] = []
     heldout: list[tuple[str, str, str]] = []
     for order in _list_orders():
-        # The default rule of `alignment.prepare`. It is repeated here, since a sample must never change.
+        # The rank of `alignment.heldout`. It is repeated here, since a sample must never change.
         rank = int.from_bytes(hashlib.sha256(order[0].encode()).digest()[:8], "big")
         (heldout if rank < _HELDOUT_SHARE * 2**64 else trained).append(order)
     return trained[part * NUM_TRAINED :][:NUM_TRAINED] + heldout[part * NUM_HELDOUT :][:NUM_HELDOUT]

@@ -19,8 +19,8 @@ from tokenmill.run_folder.reading import read_run
 
 __all__: list[str] = []
 
-_UNIT = "#unit=repository"
-"""The option that the recipe ``code`` adds to the user's path."""
+_ADDED_OPTION = re.compile("#unit=repository|#validation=auto")
+"""The options that the recipe ``code`` and fine-tunings add to the user's path."""
 _PUBLIC_NAME = re.compile(r"commoncrawl://|hf://|.*\bCC-(MAIN|NEWS)\b|.*wik[a-z]*-(\d{8}|latest)-pages")
 """Common Crawl, the Hub, and the dumps of Wikimedia."""
 
@@ -74,7 +74,7 @@ def list_routes(folder: JobFolder, port: str) -> list[InputRoute]:
 def list_given_routes(folder: JobFolder, name: str) -> list[InputRoute]:
     """Return a route for each path, glob or URL that a job's input names."""
     source = folder.sources[name]
-    texts = [text.replace(_UNIT, "") for part in (source, *source.parts) for text in part.paths]
+    texts = [_ADDED_OPTION.sub("", text) for part in (source, *source.parts) for text in part.paths]
     given = _list_paths_before_earlier(folder, name) if texts else []
     texts = [next((each for each in given if _holds(each, text)), text) for text in texts]
     names = (name_paths(Source(paths=(text,)), folder.run_url) for text in dict.fromkeys(texts))

@@ -40,6 +40,30 @@ def test_cells_of_all_kinds(tmp_path):
     assert account.broken == {"cell": 2}
 
 
+@pytest.mark.parametrize(
+    ("value", "number_format", "text"),
+    [
+        (12.5, '"$"#,##0.00', "$12.50"),
+        (-1234.567, r'_("$"* #,##0.00_);_("$"* \(#,##0.00\)', "-$1,234.567"),
+        (3, r"#,##0.00\ [$€-407]", "3.00 €"),
+        (30, r"[$CHF]\ 0", "CHF 30"),
+        (12.5, "[$-409]0.00", "12.5"),
+        (12.5, r"#,##0.00\ _€", "12.5"),
+        (5000, '"$"0,"K"', "5000"),
+    ],
+)
+def test_money_keeps_its_currency_unless_an_earlier_release_began_the_job(
+    tmp_path, value, number_format, text
+):
+    book = openpyxl.Workbook()
+    for row in [["text", "n"], [value, 1]]:
+        book.active.append(row)
+    book.active["A2"].number_format = number_format
+    book.save(tmp_path / "a.xlsx")
+    for account, wanted in ((Account(), text), (Account(keeps_currency=lambda: False), str(value))):
+        assert [each.text for each in read(tmp_path / "a.xlsx", account)] == [wanted]
+
+
 def test_no_sheet_is_passed_over_and_damage_is_named(tmp_path):
     book = openpyxl.Workbook()
     for sheet in (book.active, book.create_sheet("more")):

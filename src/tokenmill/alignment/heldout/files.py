@@ -1,20 +1,14 @@
 """The files of a job's rows by their split, which a data set states in their names."""
 
-import re
 from collections.abc import Sequence
 
 from tokenmill import paths
+from tokenmill.listing.split_names import find_split
 from tokenmill.run_folder.jobs.job import Piece, Shard, Task
 from tokenmill.run_folder.ledger import open_job_folder
 
 __all__: list[str] = []
 
-_WORDS = {
-    "train": {"train", "training"},
-    "validation": {"validation", "valid", "val", "dev"},
-    "test": {"test", "testing", "eval", "evaluation"},
-}
-"""Words in the names of splits, as Hugging Face's ``datasets`` knows them."""
 _MAX_NAMED = 4
 
 
@@ -39,7 +33,7 @@ class RowFiles:
         folder = open_job_folder(task)
         if folder.has_plan():  # other shards may have the training split
             names = list(folder.planned_files("rows").values())
-        splits = {name: _find_split(name) for name in names if not (all_splits or paths.is_description(name))}
+        splits = {name: find_split(name) for name in names if not (all_splits or paths.is_description(name))}
         others = {name for name, split in splits.items() if split in ("validation", "test")}
         has_train = "train" in splits.values()
         self._untrained = others if has_train else set()
@@ -87,18 +81,8 @@ class RowFiles:
 
 def _drop_training_split(pieces: Sequence[Piece]) -> tuple[Piece, ...]:
     """Leave out a training split that is beside another split."""
-    has_other = any(_find_split(piece.name) in ("validation", "test") for piece in pieces)
-    return tuple(piece for piece in pieces if not has_other or _find_split(piece.name) != "train")
-
-
-def _find_split(name: str) -> str:
-    """Return the split by a word in the name of a file or its nearest folder; empty if it is unknown."""
-    for part in reversed(name.lower().split("/")):
-        words = set(re.findall("[a-z]+", part))
-        for split, known in _WORDS.items():
-            if words & known:
-                return split
-    return ""
+    has_other = any(find_split(piece.name) in ("validation", "test") for piece in pieces)
+    return tuple(piece for piece in pieces if not has_other or find_split(piece.name) != "train")
 
 
 def _join_names(names: set[str]) -> str:

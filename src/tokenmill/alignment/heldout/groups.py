@@ -24,10 +24,11 @@ __all__: list[str] = []
 
 _GROUP_LIMITS = (20, 100)
 """Range of the largest number of different questions in a group; within it, ``_GROUP_SHARE`` of all."""
-_GROUP_SHARE = 0.02
+_GROUP_SHARE = 0.04
+"""Larger groups could be too few for a verdict."""
 _ADDED_SHARE = 1 / 6
 """A minimum takes no more of the groups, since a small data set needs its rows for the training."""
-_NUM_USEFUL = 6
+MIN_USEFUL_GROUPS = 6
 """The fewest that give a verdict, for which ``_LARGE_SHARE`` may be taken. It is not imported from there,
 since the examples must not change with the verdict's rules."""
 _LARGE_SHARE = 0.25
@@ -44,11 +45,15 @@ class HeldoutAmount(NamedTuple):
         total = len(ranks)
         if self.share in (0, 1) or not total:
             return int(self.share * total)
-        spare = int(_ADDED_SHARE * total)
-        if _LARGE_SHARE * total >= _NUM_USEFUL:
-            spare = max(spare, _NUM_USEFUL)
         num_drawn = int((ranks < self.share * 2.0**64).sum())
-        return min(max(1, num_drawn, min(self.minimum, spare)), total - 1)
+        return min(max(1, num_drawn, self.count_minimum(total)), total - 1)
+
+    def count_minimum(self, total: int) -> int:
+        """Return as much of the minimum as ``total`` groups can spare."""
+        spare = int(_ADDED_SHARE * total)
+        if _LARGE_SHARE * total >= MIN_USEFUL_GROUPS:
+            spare = max(spare, MIN_USEFUL_GROUPS)
+        return min(self.minimum, spare) if self.share else 0
 
 
 class RowSide(NamedTuple):
@@ -113,6 +118,7 @@ def _find_groups(spellings: Array, questions: Array, openings: Array, keys: Iter
     nodes = np.unique(np.where(is_literal, spellings, questions), return_inverse=True)[1]
     total = int(nodes.max()) + 1
     limit = min(count_max_copies(total), float(np.clip(_GROUP_SHARE * total, *_GROUP_LIMITS)))
+    limit = min(limit, max(2, total - 1))
     by_opening = _join(np.arange(total), *_link(openings, nodes, limit))
     labels = by_opening.copy()
     for pairs in keys:

@@ -52,9 +52,9 @@ def split_job(task: Task, read: Callable[[Shard], Questions], amount: HeldoutAmo
     from tokenmill.data.dedup.clusters.stages import SharedStages  # deferred: most jobs have one shard
 
     num_parts = min(task.num_shards, _MAX_PARTS)
-    key = hashlib.sha256(folder.plan_inputs.encode()).hexdigest()[:16]
-    shared = SharedStages(task, num_parts, f"{key}-parts")
-    single = SharedStages(task, 1, f"{key}-whole")
+    key = hashlib.sha256(folder.plan_inputs.encode()).hexdigest()
+    shared = SharedStages(task, num_parts, key[:16])
+    single = SharedStages(task, 1, key[16:32])
     rows = shared.run(
         "reading the questions", lambda part: _send_rows(map(read, folder.plan()[part::num_parts]), part)
     )

@@ -4,6 +4,7 @@ import math
 
 from tokenmill import storage
 from tokenmill.alignment.configs import ModelOptions, OfflineConfig, TuningConfig
+from tokenmill.alignment.heldout.groups import HeldoutAmount
 from tokenmill.alignment.planning.memory import Setup
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.planning.estimate import Duration, EstimateRequest, InputOrigin
@@ -67,7 +68,8 @@ def _estimate_heldout_rows(preparer: InputOrigin, num_rows: int) -> float:
     given = preparer.inputs.get("heldout_rows")
     urls = list(given.files().values()) if given else []
     num_given = (estimate_file_tokens(urls) or 0) / _estimate_row_tokens(urls[0]) if urls else 0
-    return num_given + num_rows * preparer.option("heldout_share", 0.0)
+    amount = HeldoutAmount(preparer.option("heldout_share", 0.0), preparer.option("min_heldout_questions", 0))
+    return num_given + max(num_rows * amount.share, amount.count_minimum(num_rows))
 
 
 def _estimate_row_tokens(url: str) -> float:

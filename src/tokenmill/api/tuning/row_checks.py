@@ -19,12 +19,14 @@ from tokenmill.run_folder.jobs.ports import role_of_entry
 from tokenmill.run_folder.ledger import input_files
 
 if TYPE_CHECKING:
+    from tokenmill.alignment.prepare import PrepareConfig
     from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__: list[str] = []
 
 _MAX_BYTES = 2_000_000
 """Rows of up to so many bytes are all checked. Of more, the beginning is."""
+_NO_VERDICT = "There will be no verdict on whether the training helps"
 _MAX_FILES = 8
 _ADVISED_SHARE = 0.2
 _SAMPLE_TOKENS = 200_000
@@ -44,6 +46,8 @@ def check_rows(recipe: Recipe, run_dir: str) -> None:
 
 def find_row_stops(recipe: Recipe, run_dir: str, warn: Callable[[str], None]) -> list[str]:
     """Return a line for each unfinished job that would refuse its local rows."""
+    for warning in _list_disabled_verdicts(recipe):
+        warn(warning)
     stops = []
     for node, importer in _list_readers(recipe, run_dir):
         if has_manifest(node.folder.url):
@@ -97,10 +101,9 @@ def _makes_examples(job: Job) -> bool:
 
 def _check_job(node: Node, tokenizer: "Tokenizer", warn: Callable[[str], None]) -> None:
     from tokenmill.alignment.prepare import (  # deferred: few recipes get here
-        OVERLAP_COUNTER,
-        OVERLAP_WARNING,
         PrepareConfig,
         find_absent_columns,
+        list_warnings,
         try_rows,
     )
 
@@ -109,6 +112,7 @@ def _check_job(node: Node, tokenizer: "Tokenizer", warn: Callable[[str], None]) 
     files = input_files(node.sources["rows"], "rows")
     is_sample = sum(file.num_bytes for file in files) > _MAX_BYTES
     if is_sample:
+        options = replace(options, heldout_share=0.0, use_validation_split=False)
         files = files[:_MAX_FILES]
         share = max(_SAMPLE_BROKEN_SHARE, job.tolerance.broken_share)
         job = replace(job, tolerance=replace(job.tolerance, broken_share=share))
@@ -124,14 +128,40 @@ def _check_job(node: Node, tokenizer: "Tokenizer", warn: Callable[[str], None]) 
             raise
     for name in find_absent_columns(options, task):
         warn(f"No checked row has the column {name}, so a column with a usual name is read instead")
-    if task.counters.values.get(OVERLAP_COUNTER):
-        warn(OVERLAP_WARNING)
-    if options.heldout_share and not (num_heldout or is_sample or "heldout_rows" in node.sources):
+    for warning in list_warnings(options, task, tokenizer):
+        warn(warning)
+    if not is_sample and (shard.inputs["heldout_rows"] or "heldout_rows" not in node.sources):
+        _check_heldout(options, task, num_heldout, warn)
+
+
+def _check_heldout(options: "PrepareConfig", task: Task, count: int, warn: Callable[[str], None]) -> None:
+    """Warn if ``count`` held-out questions give no verdict, and advise a larger share only if it can help."""
+    from tokenmill.alignment.heldout.files import RowFiles  # deferred: few recipes get here
+    from tokenmill.alignment.heldout.groups import MIN_USEFUL_GROUPS
+
+    files = RowFiles(task, all_splits=options.all_splits, use_validation_split=options.use_validation_split)
+    if count >= MIN_USEFUL_GROUPS or not (files.has_given or 0 < options.heldout_share < 1):
+        return
+    if files.has_given:
+        fix = "Add validation rows"
+    elif options.min_heldout_questions >= MIN_USEFUL_GROUPS:
+        fix = "Add rows with other questions"
+    else:
         share = max(_ADVISED_SHARE, min(2 * options.heldout_share, (1 + options.heldout_share) / 2))
-        warn(
-            "No row is held out for validation, so nothing will show whether the training helps. "
-            f"Add rows, or hold out more of them: --validation-share {share:g}"
-        )
+        fix = f"Add rows, or hold out more of them: --validation-share {share:g}"
+    warn(f"{_NO_VERDICT}: it needs {MIN_USEFUL_GROUPS} different held-out questions, and gets {count}. {fix}")
+
+
+def _list_disabled_verdicts(recipe: Recipe) -> Iterator[str]:
+    """Yield a warning for each option that rules out a verdict, whatever the rows are."""
+    tunings = [job for job in recipe.jobs if job.kind.is_tuning]
+    for job in tunings:
+        if job.config.get("heldout_examples") == 0:
+            yield f"{_NO_VERDICT}, since jobs.{job.name}.config.heldout_examples is 0"
+    for job in filter(_makes_examples, recipe.jobs if tunings else ()):
+        may_have_given = "heldout_rows" in job.inputs or job.config.get("use_validation_split")
+        if job.config.get("heldout_share") == 0 and not may_have_given:
+            yield f"{_NO_VERDICT}, since {job.name} holds out no rows. To get one: --validation-share 0.05"
 
 
 def _find_small_heldout(node: Node) -> tuple[Piece, ...]:

@@ -70,6 +70,8 @@ class Account:
     """Whether only the crawlers of version 1 count for these opt-outs."""
     reads_nested_names: Callable[[], bool] = lambda: True
     """Whether ids and URLs are also found below other keys."""
+    keeps_currency: Callable[[], bool] = field(default=lambda: True, kw_only=True)
+    """Whether an amount of money in a workbook is read with its currency and decimal places."""
     is_removed: Callable[[Document], bool] | None = None
     """Whether a removal matches a document, so that the reader skips it; None without removals."""
     lost_files: dict[str, str] = field(default_factory=dict)

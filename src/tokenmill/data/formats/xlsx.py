@@ -11,6 +11,7 @@ import zipfile
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from decimal import Decimal
 from typing import Any, BinaryIO, NamedTuple
 from xml.parsers import expat
 
@@ -27,6 +28,10 @@ _DAMAGE = (zipfile.BadZipFile, zlib.error, EOFError, LookupError, SyntaxError, T
 """openpyxl has no error of its own for a damaged workbook."""
 _ESCAPE = re.compile(r"_x(00[01][0-9A-Fa-f])_")
 """Excel's spelling of a control character, such as a carriage return, which openpyxl leaves as it is."""
+_CURRENCY = re.compile(r'\[\$[^-\]]|(?<![\[_])[$£¥\u20a0-\u20c0]|"\s?[A-Z]{3}\s?"')
+_FORMAT_MARKUP = re.compile(r'\[\$([^-\]]*)[^\]]*\]|"([^"]*)"|\\(.)|\[[^\]]*\]|[_*].')
+"""In a number format: a currency, quoted and escaped text, which are shown; colours and padding."""
+_AMOUNT = re.compile(r"([^#0?]*)([#0,]*[#0])(?:\.(0*)#*)?([^#0?,%]*)")
 
 
 class _Range(NamedTuple):
@@ -89,7 +94,7 @@ def _read_rows(content: bytes, source: ReadContext) -> Iterator[list[str]]:
                 source.fault("cell", f"sheet {name}", problem)
                 yield []
             else:
-                yield [_as_text(cell) for cell, _ in pairs]
+                yield [_as_text(cell, source) for cell, _ in pairs]
 
 
 def _read_merged_ranges(sheet: Any) -> dict[int, list[_Range]]:
@@ -173,7 +178,7 @@ def _find_problem(cell: Any, written: Any) -> str:
     return ""
 
 
-def _as_text(cell: Any) -> str:
+def _as_text(cell: Any, source: ReadContext) -> str:
     """Return a cell's value: dates as in ISO 8601, and numbers with the 15 digits that Excel keeps."""
     value = cell.value
     if value is None:
@@ -181,10 +186,25 @@ def _as_text(cell: Any) -> str:
     if isinstance(value, bool):
         return str(value).upper()
     if isinstance(value, int | float):
-        return _format_number(value, cell.number_format)
+        money = _format_money(value, cell.number_format) if source.account.keeps_currency() else ""
+        return money or _format_number(value, cell.number_format)
     if isinstance(value, datetime.datetime) and value.time() == datetime.time():
         return value.date().isoformat()
     return _ESCAPE.sub(lambda match: chr(int(match[1], 16)), str(value))
+
+
+def _format_money(value: float, number_format: str) -> str:
+    """Return an amount with its currency and decimal places, but not rounded; empty for another format."""
+    positive = number_format.partition(";")[0]
+    if not _CURRENCY.search(positive):
+        return ""
+    match = _AMOUNT.fullmatch(_FORMAT_MARKUP.sub(lambda markup: "".join(markup.groups("")), positive))
+    if match is None:
+        return ""
+    before, digits, zeros, after = match.groups("")
+    whole, _, decimals = format(Decimal(f"{abs(value):.15g}"), ",f" if "," in digits else "f").partition(".")
+    amount = f"{whole}.{decimals.ljust(len(zeros), '0')}".rstrip(".")
+    return f"{'-' if value < 0 else ''}{before.lstrip()}{amount}{after.rstrip()}"
 
 
 def _format_number(value: float, number_format: str) -> str:

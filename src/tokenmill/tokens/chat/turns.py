@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from tokenmill.errors import FormatError
+from tokenmill.errors import FormatError, InputError
 from tokenmill.tokens.chat.dialect import PROBE_CALLS
 from tokenmill.tokens.chat.formats import ReasoningMarks, reasoning_marks
 from tokenmill.tokens.chat.messages import Chat, ChatError, Message
@@ -76,6 +76,23 @@ def learned_sequences(
             found.append((own, mask))
         mask[len(prompt) : len(own)] = [1] * len(answer)
     return found[::-1]
+
+
+def find_unstopped_ending(tokenizer: Tokenizer) -> str | None:
+    """Return the text with which the template ends an answer, if no token that ends generation follows it.
+
+    ``last_turn`` then adds such a token, so that no turn is the beginning of a longer conversation.
+    """
+    chat = Chat((_QUESTION, Message("assistant", _MARK)))
+    try:
+        encoder = chat_encoder(tokenizer)
+        texts = [encoder.render(chat, is_prompt=False), encoder.render(chat.then(_QUESTION))]
+    except (InputError, FormatError):  # the rows will show whether the template suits them
+        return None
+    ending, following = (encoder.ids(text.rpartition(_MARK)[2]) for text in texts)
+    if {*ending, *following} & set(tokenizer.special.stop_ids):
+        return None
+    return tokenizer.decode(ending).strip()
 
 
 def ids_after_turn(

@@ -1,0 +1,212 @@
+"""Near-copies stay on one side of the split, templates do not, and neither side is empty."""
+
+import json
+import random
+from dataclasses import replace
+
+import pytest
+from lib.alignment_jobs import files, run_task, task_of, write_rows
+from typer.testing import CliRunner
+
+from tokenmill import config, recipes
+from tokenmill.alignment.examples import Example, Examples, read_file
+from tokenmill.alignment.heldout.groups import MIN_USEFUL_GROUPS, HeldoutAmount, find_side
+from tokenmill.alignment.heldout.survey import split_questions
+from tokenmill.alignment.prepare import CHATML_TEMPLATE, PrepareConfig, list_warnings, try_rows
+from tokenmill.alignment.rows import read_question
+from tokenmill.alignment.verdict.scores import MIN_QUESTIONS
+from tokenmill.cli import app
+from tokenmill.sample_data.rows import NUM_TRAINED, write_chat, write_preferences
+from tokenmill.tokens.tokenizer import train
+
+TOKENIZER = train(["a b c d"], vocab_size=262)
+DEFAULTS = {"heldout_by": "near_copies", "min_heldout_questions": 50, "use_validation_split": True}
+
+
+def text(seed, count):
+    draw = random.Random(seed)
+    return " ".join("".join(draw.choices("abcdefghijklmnop", k=6)) for _ in range(count))
+
+
+def copies(question):
+    words = question.split()
+    changed = [[*words[:3], "other", *words[4:]], words[1:], [*words, "thanks"]]
+    return [question, f" {question.upper()}?", ",\n".join(words), *map(" ".join, changed)]
+
+
+def rows_of(questions):
+    return [{"prompt": each, "completion": "a"} for each in questions]
+
+
+def chat(*questions):
+    turns = [(("user", each), ("assistant", "a")) for each in questions]
+    return {"messages": [{"role": role, "content": content} for turn in turns for role, content in turn]}
+
+
+def sides_of(rows, share=0.05, minimum=50):
+    questions = list(map(read_question, rows))
+    sides = split_questions([(each, False) for each in questions], HeldoutAmount(share, minimum))
+    return [find_side(sides, each.spelling) for each in questions]
+
+
+def make_task(folder, **inputs):
+    (folder / "tokenizer.json").write_bytes(TOKENIZER.data)
+    return task_of(folder / "job", {"tokenizer": files(folder / "tokenizer.json"), **inputs})
+
+
+def prepare(folder, options, **inputs):
+    written = run_task("prepare", {"chat_template": "plain", **options}, make_task(folder, **inputs))
+    return [
+        Examples(written["examples"], each, ["conversations"], TOKENIZER.sha256)
+        for each in ("train", "heldout")
+    ]
+
+
+@pytest.mark.parametrize("instruction", ["", text("instruction", 200)], ids=["alone", "in a template"])
+@pytest.mark.parametrize("num_words", [11, 80])
+def test_near_copies_are_one_group(instruction, num_words):
+    rows = rows_of(f"{instruction} {each}" for seed in range(40) for each in copies(text(seed, num_words)))
+    groups = [side.group for side in sides_of(rows, share=1)]
+    assert groups == [group for group in groups[::6] for _ in range(6)]
+    assert len(set(groups)) == 40
+
+
+TEMPLATED = {
+    "sums": rows_of(f"What is {a} {sign} {b}?" for a in range(5) for b in range(6) for sign in "+-*/"),
+    "tickets": rows_of(f"{text('sort', 80)} {text(seed, 2)} {text('end', 9)}" for seed in range(120)),
+    "few tickets": rows_of(f"{text('sort', 80)} {seed}" for seed in range(4)),
+    "greeting": [chat("Hello", text(seed, 3)) for seed in range(120)],
+    "system": [{"system": text(seed, 9), "prompt": "Sum up.", "completion": "a"} for seed in range(120)],
+    "morse": rows_of(f"Decode {number:b}".replace("0", ".").replace("1", "-") for number in range(120)),
+}
+
+
+@pytest.mark.parametrize("name", TEMPLATED)
+def test_a_template_is_no_group(name):
+    rows = TEMPLATED[name]
+    assert len({side.group for side in sides_of(rows, share=1)}) == len(rows)
+    assert 0 < sum(side.is_heldout for side in sides_of(rows, share=0.2)) <= len(rows) / 2
+
+
+def test_instructions_too_rare_for_a_template_are_no_groups_either():
+    rows = rows_of(f"{text(seed % 12, 40)} {seed}" for seed in range(360))
+    assert len({side.group for side in sides_of(rows, share=1)}) > 0.75 * len(rows)
+
+
+def test_conversations_that_branch_from_one_question_are_one_group():
+    rows = [chat(text(seed // 2, 4), text(-seed, 20)) for seed in range(60)]
+    assert len({side.group for side in sides_of(rows, share=1)}) == 30
+
+
+@pytest.mark.parametrize(
+    ("total", "share", "minimum", "count"),
+    [
+        (0, 0.05, 50, 0),
+        (1, 0.9, 50, 0),
+        (24, 0.05, 50, 6),
+        (400, 0.05, 50, 50),
+        (9, 1e-9, 0, 1),
+        (9, 0.9999, 0, 8),
+    ],
+)
+def test_the_number_of_held_out_questions(total, share, minimum, count):
+    assert sum(side.is_heldout for side in sides_of(rows_of(range(total)), share, minimum)) == count
+
+
+def test_the_split_and_the_verdict_agree_on_the_fewest_questions():
+    assert MIN_USEFUL_GROUPS == MIN_QUESTIONS
+
+
+def test_a_question_that_fills_the_data_is_trained_on():
+    assert not any(sides_of(rows_of([number] * 50 + list(range(9))))[0].is_heldout for number in range(9))
+
+
+@pytest.mark.parametrize("write", [write_chat, write_preferences])
+def test_the_samples_keep_their_split(tmp_path, write):
+    write(tmp_path)
+    rows = list(map(json.loads, next(tmp_path.glob("*.jsonl")).read_text().splitlines()))
+    assert [side.is_heldout for side in sides_of(rows)] == [n >= NUM_TRAINED for n in range(len(rows))]
+
+
+def test_dropped_rows_do_not_count(tmp_path):
+    rows = write_rows(tmp_path / "a.jsonl", rows_of([*range(24), *(text(seed, 20) for seed in range(99))]))
+    assert list(map(len, prepare(tmp_path, DEFAULTS | {"max_tokens": 50}, rows=rows))) == [18, 6]
+
+
+@pytest.mark.parametrize("limit", [0, 100_000])
+@pytest.mark.parametrize("name", ["rows", "heldout_rows"])
+def test_given_rows_are_held_out_and_their_copies_counted(tmp_path, name, limit):
+    rows = write_rows(tmp_path / "train.jsonl", rows_of(text(seed, 12) for seed in range(60)))
+    inputs = {"rows": (*rows, *write_rows(tmp_path / "test.jsonl", rows_of("xyz")))}
+    given = write_rows(tmp_path / "dev.jsonl", rows_of([*copies(text(0, 12)), "new"]))
+    inputs[name] = (*inputs.get(name, ()), *given)
+    options = DEFAULTS | {"max_total_tokens": limit, "heldout_share": 0.05 if name == "rows" else 0}
+    trained, heldout = prepare(tmp_path, options, **inputs)
+    assert (len(trained), len(heldout), heldout.origin["num_copied"]) == (60, 7, 6)
+    assert len({replace(each, columns={}).question_key for each in heldout.spread(7)}) == 2
+
+
+@pytest.mark.not_quick
+def test_shards_files_and_tasks_do_not_change_the_split(tmp_path):
+    rows = rows_of(f"{text('task', 12)} {each}" for seed in range(90) for each in copies(text(seed, 12)))
+    _, wanted = prepare(tmp_path, DEFAULTS, rows=write_rows(tmp_path / "all.jsonl", rows))
+    for number in range(3):
+        write_rows(tmp_path / f"part-{number}.jsonl", rows[number::3])
+    job = {"entry": "tokenmill.alignment.prepare.run", "inputs": {"rows": "rows", "tokenizer": "tokenizer"}}
+    job |= {"config": {"chat_template": "plain"}, "sharding": {"over": "rows", "target_bytes": 20_000}}
+    inputs = {"rows": f"{tmp_path}/part-*", "tokenizer": f"{tmp_path}/tokenizer.json"}
+    for tasks in (1, 2):
+        recipe = {"name": "a", "inputs": inputs, "jobs": {"examples": job | {"resources": {"tasks": tasks}}}}
+        (tmp_path / "a.yaml").write_text(json.dumps(recipe))
+        run = tmp_path / f"run-{tasks}"
+        ended = CliRunner().invoke(app, ["run", f"{tmp_path}/a.yaml", "-o", str(run), "--executor", "local"])
+        assert ended.exit_code == 0, ended.output
+        written = list(run.glob("latest/examples/examples/heldout-*"))
+        assert len(written) > 3
+        lines = [line for path in written for line in read_file(str(path))[1]]
+        assert sorted(lines) == sorted(map(Example.line, wanted.spread(len(rows))))
+        assert not list(run.rglob("stages"))
+
+
+@pytest.mark.parametrize(
+    ("edition", "settings", "options", "suffix"),
+    [
+        (5, [], {}, ""),
+        (6, [], DEFAULTS, "#validation=auto"),
+        (6, ["inputs.eval_data=/b.jsonl"], DEFAULTS, ""),
+        (6, ["heldout_share=0.05"], {"heldout_by": "near_copies"}, ""),
+    ],
+)
+def test_the_defaults_of_an_edition(edition, settings, options, suffix):
+    values = config.load_yaml(recipes.find_recipe("sft"))
+    settings = ["inputs.conversations=hf://datasets/a/b", *settings]
+    recipe = recipes.recipe_of_values(values, settings, need_inputs=False, edition=edition)
+    [job] = [each for each in recipe.jobs if each.name == "examples"]
+    assert {name: job.config[name] for name in DEFAULTS if name in job.config} == options
+    assert repr(f"hf://datasets/a/b{suffix}") in repr(recipe.inputs["conversations"])
+
+
+@pytest.mark.parametrize(
+    ("row", "template", "warning"),
+    [
+        (chat("a", "b"), "plain", ""),
+        (chat("a", "b"), CHATML_TEMPLATE, "stop_tokens=[<|im_end|>]"),
+        (chat("a", "b"), "{% for m in messages %}{{ m.content }}\n{% endfor %}", "eos_token"),
+        ({"text": "a b", "label": "spam"}, "plain", "--completion-column label"),
+        ({"system": "Sort.", "prompt": " ", "completion": "a"}, "plain", "empty message"),
+    ],
+    ids=["none", "other token", "no token", "label", "empty question"],
+)
+def test_warnings_before_a_run(tmp_path, row, template, warning):
+    task = make_task(tmp_path, rows=write_rows(tmp_path / "a.jsonl", [row]))
+    options = PrepareConfig(chat_template=template)
+    try_rows(options, task, TOKENIZER)
+    assert [warning in each for each in list_warnings(options, task, TOKENIZER)] == (
+        [True] if warning else []
+    )
+
+
+def test_a_label_that_is_the_answer_drops_no_class(tmp_path):
+    (tmp_path / "a.csv").write_text("text,label\na,true\nb,false\n")
+    options = {"columns": {"prompt": "text", "completion": "label"}, "heldout_share": 0}
+    assert len(prepare(tmp_path, options, rows=files(tmp_path / "a.csv"))[0]) == 2
