@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from tokenmill.alignment.examples import Answer, Example
+from tokenmill.alignment.heldout.fingerprints import RowQuestion
 from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.chat.row_formats import (
     COLUMNS,
@@ -31,6 +32,13 @@ from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__ = ["COLUMNS", "MAX_MESSAGES", "Content", "Row", "RowEncoder", "RowError", "first_question"]
 
+UNUSED_LABEL_WARNING = (
+    "The model learns to write the column text, and never sees the column label. To learn the labels: "
+    "--prompt-column text --completion-column label"
+)
+EMPTY_QUESTION_WARNING = (
+    "Some rows have an empty message of the user, and teach an answer to no question. Fill in or remove them"
+)
 _MAX_CHARACTERS_PER_TOKEN = 64
 """A text with more is too long without being tokenized."""
 _FOLLOWERS = {
@@ -47,12 +55,19 @@ _Masked = tuple[list[int], list[int]]
 
 def first_question(row: Row) -> str:
     """The first text of the user in a row that gave examples."""
+    return read_question(row).first
+
+
+def read_question(row: Row) -> RowQuestion:
+    """Return the texts of a row that decide its side of the split; raises RowError."""
     source = PublishedRow(row)
     has_prompt = source.name("messages") or (source.name("prompt") and not _is_text(source))
     content = source.prompt() if has_prompt else source.content("chosen", "text", "completion")
-    if isinstance(content, str):
-        return content
-    return next((each["content"] for each in content if each["role"] == "user"), "")
+    messages = _as_turn(content, "user")
+    asked = [each["content"] for each in messages if each["role"] == "user"] or [""]
+    context = [each["content"] for each in messages if each["role"] in ("system", "developer")]
+    context += [str(source.peek(name)) for name in ("system", "history") if source.peek(name)]
+    return RowQuestion(asked[0], "\n".join(asked[1:]), "\n".join(context))
 
 
 class RowEncoder:
@@ -96,6 +111,8 @@ class RowEncoder:
             elif str(source.peek("label")) in ("0", "0.0"):
                 self._note("label 0 is taken for a class, and trained on; columns: {label: label} drops it")
             if _is_text(source):
+                if source.peek("label") not in (None, ""):
+                    self._note(UNUSED_LABEL_WARNING)
                 return [_example(self._plain("", str(source.content("text"))))]
             prompt, answer = self._parts(source, "completion", "chosen", is_whole=source.is_conversation)
             if isinstance(prompt, str) and isinstance(answer, str):
@@ -234,6 +251,8 @@ class RowEncoder:
         _check_roles([each["role"] for each in plain] + ["assistant"] * is_prompt)
         if not any(each["content"].strip() for each in plain[: len(plain) - (not is_prompt)]):
             raise RowError("empty_prompt", "a prompt without text")
+        if any(each["role"] == "user" and not each["content"].strip() for each in plain):
+            self._note(EMPTY_QUESTION_WARNING)
         self._check_size(sum(len(each["content"]) for each in plain))
         chat = Chat.read(plain, source.tools(plain), {**self._options, **source.options()})
         self.prompt_settings = {
