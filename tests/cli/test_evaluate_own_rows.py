@@ -7,12 +7,13 @@ from pathlib import Path
 
 import openpyxl
 import pytest
-from chat_models import TEMPLATES
+from chat_models import TEMPLATES, TOOLS
 from typer.testing import CliRunner
 
 import tokenmill
 from tokenmill.alignment.rows import RowEncoder
 from tokenmill.cli import app
+from tokenmill.config import Place
 from tokenmill.errors import ConfigError, InputError, JobError
 from tokenmill.evaluation.evaluate_config import GenerativeConfig
 from tokenmill.evaluation.generation import _prompt
@@ -21,6 +22,8 @@ from tokenmill.evaluation.tasks.conversations import ConversationsConfig
 from tokenmill.evaluation.tasks.items import whole_file
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.evaluation.tasks.own_files import sort_task_files
+from tokenmill.recipes.benchmarks import Benchmarking
+from tokenmill.recipes.benchmarks_config import BenchmarkedModel, BenchmarksConfig
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.special import TEMPLATE_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -62,7 +65,7 @@ class Provider(BaseHTTPRequestHandler):
     def do_POST(self):
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         self.server.requests.append((self.path, self.headers["Authorization"], body))
-        status, value = 200, {"choices": [{"message": {"content": "Seven"}, "finish_reason": "stop"}]}
+        status, value = 200, {"choices": [{"message": self.server.message, "finish_reason": "stop"}]}
         if self.server.filtered in json.dumps(body):
             status, value = 400, {"error": {"message": "The prompt was filtered."}}
         data = json.dumps(value).encode()
@@ -87,6 +90,7 @@ def server(tmp_path, monkeypatch):
         found.server_bind()
         found.server_activate()
         found.requests, found.filtered = [], "Problem 23."
+        found.message = {"content": "Seven"}
         found.url = f"http://127.0.0.1:{found.server_port}/v1"
         threading.Thread(target=found.serve_forever, args=(0.01,), daemon=True).start()
         yield found
@@ -217,12 +221,40 @@ def test_earlier_calls_and_tools_reach_the_server_in_openais_form(server):
     turns = [*ASKED, call, {"role": "tool", "content": "7"}, {"role": "assistant", "content": "Seven"}]
     tools = [{"type": "function", "function": {"name": "add", "parameters": {"type": "object"}}}]
     write_rows("calls.jsonl", [{"messages": turns, "tools": tools}, {"messages": turns[:2], "tools": tools}])
-    assert evaluate(server, "calls.jsonl").rows[0]["value"] == 1
+    assert evaluate(server, "calls.jsonl", judge="reply").rows[0]["value"] == 1
     [(_, _, body)] = server.requests
     _, asked, result = body["messages"]
     assert json.loads(asked["tool_calls"][0]["function"]["arguments"]) == {"a": 3}
     assert result["tool_call_id"] == asked["tool_calls"][0]["id"]
     assert body["tools"][0]["function"]["name"] == "add"
+
+
+def write_calls():
+    answers = [{"tool_calls": [{"name": "twice", "arguments": {"a": a}}]} for a in (3, 4)]
+    answers = [{"content": "Seven"}, *answers, {"content": "<tool_call>spelled out</tool_call>"}]
+    rows = [{"messages": [*ASKED, {"role": "assistant", **each}], "tools": TOOLS} for each in answers]
+    write_rows("mine.jsonl", rows)
+
+
+@pytest.mark.parametrize(("limit", "share"), [(0, 1 / 3), (2, 1 / 2)])
+def test_tool_calls_are_a_task_beside_the_answers_in_words(server, limit, share):
+    write_calls()
+    server.message = {"tool_calls": [{"id": "x", "function": {"name": "twice", "arguments": '{"a":3}'}}]}
+    rows = evaluate(server, "mine.jsonl", limit=limit).rows
+    scores = {(row["benchmark"], row["metric"]): row["value"] for row in rows}
+    assert (scores["mine", "exact_match"], scores["mine_calls", "call_match"]) == (0, share)
+
+
+@pytest.mark.parametrize(
+    ("edition", "name", "expected"),
+    [(5, "mine.jsonl", None), (6, "chats.csv", None), (6, "mine.jsonl", {"tool_calls": True})],
+)
+def test_only_a_new_evaluation_of_calls_has_another_config(server, edition, name, expected):
+    write_calls()
+    model = BenchmarkedModel(endpoint={"base_url": server.url, "model": "theirs"})
+    section = Benchmarking(BenchmarksConfig(tasks=(name,), models={"a": model}), Place("mine.yaml"), edition)
+    jobs, _ = section.added_to({}, {}, need_inputs=True)
+    assert jobs["evaluate-a"]["config"].get("conversations") == expected
 
 
 def test_many_refusals_fail_and_are_asked_again(server):

@@ -33,12 +33,12 @@ _SHRINKING = (
         "the small model solves no problem, and a training refuses rewards that are all equal",
     ),
     (
-        _REAL_RUN + "grpo",
+        _REAL_RUN + "(grpo|distill)",
         ["--steps 2", "--batch-size 4", "--num-generations 2", "--max-new-tokens 4"],
         "fewer and shorter completions",
     ),
     (r"tokenmill evaluate .*--limit", ["--limit 2"], "fewer items"),
-    (r"tokenmill evaluate .*(gsm8k|\.csv)", ["--max-new-tokens 8"], "the small model never ends an answer"),
+    (r"tokenmill evaluate .*(gsm8k|\.csv|\.jsonl)", ["--max-new-tokens 8"], "the small model never ends an answer"),
     (r"tokenmill chat ", ["--max-new-tokens 8"], "a shorter answer, to one message from a pipe"),
     (r"tokenmill (serve|ui)\b(?!.*--dry-run)", ["--port 0"], "the usual port may be taken"),
     (r"tools/quickstart\b", ["--help"], "it only starts, since it has a check of its own"),
@@ -72,6 +72,11 @@ def changes_shell(command: str) -> bool:
     return bool(re.fullmatch(r"""(export )?\w+=(\S*|'[^']*'|"[^"]*")|\. \S+""", command))
 
 
+def set_option(command: str, option: str) -> str:
+    """Return a command with an option such as ``--steps 2``, in place of its earlier value."""
+    return re.sub(rf" {option.split()[0]} \S+", "", command) + f" {option}"
+
+
 def shrink(command: str, source: str) -> tuple[str, list[str]]:
     """Return a command as it is run, and each change with its reason; ``source`` is the package's URL."""
     if match := re.fullmatch(r'pip install "(?:\.|tokenmill)(\[[\w,]+\])(?: @ \S+)?"', command):
@@ -80,7 +85,7 @@ def shrink(command: str, source: str) -> tuple[str, list[str]]:
     for pattern, options, reason in _SHRINKING:
         if re.search(pattern, command):
             for option in options:
-                command = re.sub(rf" {option.split()[0]} \S+", "", command) + f" {option}"
+                command = set_option(command, option)
             changes.append(f"{' '.join(options)}: {reason}")
     return command, changes
 

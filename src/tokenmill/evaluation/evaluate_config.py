@@ -115,7 +115,7 @@ class EvaluateConfig:
     endpoint: EndpointConfig | None = None
     """A served model, instead of the input ``checkpoint``."""
     conversations: ConversationsConfig | None = added(None)  # noqa: RUF009 - None
-    """Options for files of conversations among the items."""
+    """Options for files of conversations among the items: judge, columns, encoding, sheet and tool calls."""
 
     def __post_init__(self) -> None:
         if self.suite == "core":
