@@ -262,6 +262,8 @@ class Benchmarking:
             writing["max_refused_share"] = options.max_refused_share
         if self._kinds.has_calls:
             conversations["tool_calls"] = True
+        if options.trained_prompt:
+            writing["trained_prompt"] = True
         if options.columns:
             conversations["columns"] = options.columns
         reader = self._reader()
@@ -356,7 +358,12 @@ class Benchmarking:
             num_shards=self._options.shards,
         )
         answering = next(iter(jobs))
-        values = {"engine": self._engine(), "chat_template_kwargs": self._options.chat_template_kwargs}
+        values: dict[str, Any] = {
+            "engine": self._engine(),
+            "chat_template_kwargs": self._options.chat_template_kwargs,
+        }
+        if self._options.trained_prompt:
+            values["trained_prompt"] = True
         own = {"config": {**jobs[answering]["config"], **values}, "resources": self._resources(name)}
         return {**jobs, answering: jobs[answering] | own}
 
