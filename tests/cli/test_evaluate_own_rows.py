@@ -243,6 +243,7 @@ def test_tool_calls_are_a_task_beside_the_answers_in_words(server, limit, share)
     rows = evaluate(server, "mine.jsonl", limit=limit).rows
     scores = {(row["benchmark"], row["metric"]): row["value"] for row in rows}
     assert (scores["mine", "exact_match"], scores["mine_calls", "call_match"]) == (0, share)
+    assert scores["mine_calls", "call_exact_match"] == share
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,9 @@ from tokenmill.run_folder.jobs.kinds import JobKind
 
 __all__: list[str] = []
 
-_SHARE = re.compile(r"(acc|accuracy|exact_match|word_f1|pass_at|majority_at)([_,].*)?|pass@.*|\d+")
+_SHARE = re.compile(
+    r"(acc|accuracy|exact_match|call_\w*match|word_f1|pass_at|majority_at)([_,].*)?|pass@.*|\d+"
+)
 """Further metrics that are shares; a number is a context length."""
 
 

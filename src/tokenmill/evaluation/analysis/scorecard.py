@@ -211,9 +211,9 @@ def _rows(name: str, models: Models) -> Iterator[ScorecardRow]:
 
 
 def _further_metrics(metrics: Mapping[str, Any]) -> dict[str, str]:
-    """Metric -> label, of the context lengths, of the overlap of words, and of pass@k with the largest k."""
+    """Metric -> label, of context lengths, word overlap, exact tool calls, and pass@k with the largest k."""
     labels = {key: f"{int(key):,} tokens" for key in sorted(filter(str.isdecimal, metrics), key=int)}
-    labels |= {"word_f1": "word_f1"} if "word_f1" in metrics else {}
+    labels |= {key: key for key in ("word_f1", "call_exact_match") if key in metrics}
     ks = {int(match[1]): key for key in metrics if (match := _PASS_AT.fullmatch(key))}
     return labels | ({ks[max(ks)]: f"pass_at_{max(ks)}"} if max(ks, default=1) > 1 else {})
 
