@@ -33,6 +33,8 @@ _TEMPLATE = (
     "{% for part in m.content %}{{ part.text or '<start_of_image>' }}{% endfor %}{% endif %}<|im_end|>\n"
     "{% endfor %}{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
 )
+_PAD = "<|endoftext|>"
+_END = "<|im_end|>"
 _IMAGE_TOKENS = {"boi_token": "<start_of_image>", "eoi_token": "<end_of_image>", "image_token": "<image>"}
 _SIZES = {"hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 2, "num_attention_heads": 2}
 
@@ -67,12 +69,12 @@ def _make_tokenizer(named: Mapping[str, str]) -> Any:
         *map(json.dumps, make_calls(TRAIN) + make_chats(TRAIN, SYSTEM)),
         *["<tool_call>\n</tool_call>"] * 9,
     ]
-    special = ["<|endoftext|>", "<|im_start|>", "<|im_end|>", *named.values()]
+    special = [_PAD, "<|im_start|>", _END, *named.values()]
     made.train_from_iterator(texts, vocab_size=512, special_tokens=special, show_progress=False)
     return transformers.PreTrainedTokenizerFast(
         tokenizer_object=tokenizers.Tokenizer.from_str(made.to_str()),
-        eos_token="<|im_end|>",
-        pad_token="<|endoftext|>",
+        eos_token=_END,
+        pad_token=_PAD,
         chat_template=_TEMPLATE,
         extra_special_tokens=dict(named),
     )

@@ -38,7 +38,7 @@ _SHRINKING = (
         "fewer and shorter completions",
     ),
     (r"tokenmill evaluate .*--limit", ["--limit 2"], "fewer items"),
-    (r"tokenmill evaluate .*(gsm8k|\.csv|\.jsonl)", ["--max-new-tokens 8"], "the small model never ends an answer"),
+    (r"tokenmill evaluate .*(gsm8k|\.csv)", ["--max-new-tokens 8"], "the small model never ends an answer"),
     (r"tokenmill chat ", ["--max-new-tokens 8"], "a shorter answer, to one message from a pipe"),
     (r"tokenmill (serve|ui)\b(?!.*--dry-run)", ["--port 0"], "the usual port may be taken"),
     (r"tools/quickstart\b", ["--help"], "it only starts, since it has a check of its own"),
@@ -74,7 +74,7 @@ def changes_shell(command: str) -> bool:
 
 def set_option(command: str, option: str) -> str:
     """Return a command with an option such as ``--steps 2``, in place of its earlier value."""
-    return re.sub(rf" {option.split()[0]} \S+", "", command) + f" {option}"
+    return re.sub(rf" {option.split(maxsplit=1)[0]} \S+", "", command) + f" {option}"
 
 
 def shrink(command: str, source: str) -> tuple[str, list[str]]:
