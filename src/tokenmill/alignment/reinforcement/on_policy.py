@@ -192,9 +192,7 @@ class OnPolicy:
             values=values,
             metric="kl" if self._distills else "reward",
             weights=[1.0] * len(examples),
-            questions=number_questions(prompts, by_row=True)
-            if self._config.environment
-            else number_questions(examples),
+            questions=number_questions(prompts, by_row=bool(self._config.environment)),
             answers=self._list_answers(examples[: self._config.num_shown_answers]),
         )
         return found

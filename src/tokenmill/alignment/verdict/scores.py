@@ -5,7 +5,7 @@ from collections import defaultdict
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
 
-from tokenmill.alignment.examples import Example
+from tokenmill.alignment.examples import Example, GroupedExample
 from tokenmill.alignment.reinforcement.mixture.members import KEY_COLUMN, NAME_COLUMN
 from tokenmill.evaluation.uncertainty import t_critical_value
 
@@ -185,7 +185,7 @@ def identify_task(example: Example) -> Hashable:
 
 
 def number_questions(examples: Sequence[Example], *, by_row: bool = False) -> list[int]:
-    """Return for each example the place of the first one with its prompt; a plain text gets its own.
+    """Return for each example the place of the first one with its question, or with a near-copy of it.
 
     With ``by_row``, examples are equal as ``identify_task`` says.
     """
@@ -193,7 +193,9 @@ def number_questions(examples: Sequence[Example], *, by_row: bool = False) -> li
     if by_row:
         return [firsts.setdefault(identify_task(example), place) for place, example in enumerate(examples)]
     return [
-        firsts.setdefault(tuple(example.prompt) if has_question(example) else place, place)
+        firsts.setdefault(example.question_key, place)
+        if has_question(example) or isinstance(example, GroupedExample)
+        else place
         for place, example in enumerate(examples)
     ]
 
