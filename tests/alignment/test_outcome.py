@@ -79,6 +79,7 @@ def answered(tokenizer, expected, before, after):
         (LABELS, ["?"] * 24, ["ship"] * 24, "format_only"),
         (["ok"] * 22 + ["no"] * 2, ["?"] * 24, ["ok"] * 24, "format_only"),
         (["ok"] * 90 + ["no"] * 10, ["?"] * 100, ["ok"] * 75 + ["no"] * 25, "format_only"),
+        (["ok"] * 80 + ["no"] * 20, ["?"] * 100, ["ok"] * 62 + ["no"] * 38, "format_only"),
         (LABELS, LABELS, LABELS, "no_clear_gain"),
         (LABELS, ["?"] * 4 + LABELS[4:], LABELS, "no_clear_gain"),
         (LABELS, LABELS, ["?"] * 24, "worse"),
@@ -147,6 +148,10 @@ def test_a_certain_but_tiny_change_is_no_gain():
     [sentence] = describe_outcome(evidence_of({"loss": [2.0] * 9}, {"loss": [1.999] * 9}))
     assert sentence.startswith("No clear gain")
     assert "too little to matter" in sentence
+
+
+def test_a_tie_goes_to_step_0():
+    assert is_start_best(evidence_of({"reward": [1] * 9}, {"reward": [1] * 9}))
 
 
 def test_the_best_of_ten_steps_without_a_gain_is_rarely_better():
@@ -280,3 +285,29 @@ def test_two_ranks_return_to_step_0(layout, learned, tmp_path):
     )
     assert "right answers went from" in result.state.extra["tuning"]["verdict"]
     torch.testing.assert_close(result.tensors(), start.tensors(), rtol=0, atol=0)
+
+
+@pytest.mark.slow
+def test_two_ranks_give_the_same_verdict_on_a_checker(learned, tmp_path):
+    inputs, _ = learned
+    rows = [{"prompt": f"{n} {'xz'[n % 2] * 4}", "answer": "ab"[n % 2]} for n in range(80)]
+    options = {"kind": "prompts", "chat_template": "plain", "heldout_share": 0.5}
+    inputs = inputs | run_job(
+        "prepare", options, tmp_path / "e", rows=write_rows(tmp_path / "r.jsonl", rows), **inputs
+    )
+    module, _, config = METHODS["grpo"]
+    config = config | {"rewards": [{"kind": "checker", "checker": "exact"}], "temperature": 1.5}
+    config |= {
+        "num_steps": 6,
+        "batch_size": 32,
+        "learning_rate": 0.003,
+        "dtype": "float64",
+        "keep_best": True,
+    }
+    one = run_job(module, config, tmp_path / "one", **inputs)
+    two = pool(2).run(gradients, module, config, tmp_path / "two", inputs, mesh=ParallelConfig().mesh(2))
+    first, second = (
+        checkpoint.open_pieces(each["checkpoint"]).state.extra["tuning"]
+        for each in (one, succeeded(two)[0][1])
+    )
+    assert first["verdict"] == second["verdict"]

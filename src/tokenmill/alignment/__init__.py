@@ -8,12 +8,8 @@
 DPO and reward models: ``preferences``; PPO and GRPO: ``reinforcement``. Every method trains one kind of
 model (``model``, ``microbatches``, ``lora``) in one loop (``loop``), on the ranks of ``training``.
 ``result`` collects the master weights. ``new_tokens`` supports adapters of a model with added tokens.
-<<<<<<< HEAD
 ``heldout`` chooses the rows on which ``verdict`` says whether a training has helped.
-=======
 ``stages`` records a model's history, and ``adapter_base`` the weights that an adapter belongs to.
-``verdict`` says whether a training has helped.
->>>>>>> w-calls
 ``planning`` predicts a job's memory and chooses the options that fit it into its GPUs.
 
 >>> import torch

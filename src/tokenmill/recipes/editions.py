@@ -72,12 +72,9 @@ def has_new_defaults(recipe: Recipe) -> bool:
         return True
     return any(
         "sources_as_listed" in job.config
-<<<<<<< HEAD
         or "heldout_by" in job.config
-=======
         or "prompt_defaults" in job.config
         or job.config.get("trained_prompt")
->>>>>>> w-calls
         or job.config.get("heldout_points") == 0
         or _find_versioned(job.config)
         for job in recipe.jobs

@@ -102,11 +102,8 @@ _REVISION = 7
 """Grows when an entry writes other bytes for the same identity. 2: token shards have provenance.
 3: pages have their opt-outs and licence. 4: an import stores weights in 16 bits if that rounds none.
 5: the tags and headers of three more crawlers are opt-outs. 6: readers find nested ids and URLs.
-<<<<<<< HEAD
-7: amounts of money in workbooks keep their currency."""
-=======
-7: a tuned model records all its stages, an adapter its base, and a multimodal import its processor."""
->>>>>>> w-calls
+7: a tuned model records all its stages, an adapter its base, and a multimodal import its processor;
+amounts of money in workbooks keep their currency; a verdict scores answers, and keep_best may keep step 0."""
 
 
 class JobFolder:

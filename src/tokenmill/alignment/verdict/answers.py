@@ -1,6 +1,7 @@
 """Greedy answers to held-out questions: some are shown, and a checker of ``evaluate`` scores them."""
 
 import functools
+import math
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
@@ -29,6 +30,8 @@ _MIN_ANSWER_TOKENS = 24
 """Room for a sentence of the old model, even if the expected answer is one word."""
 _MAX_EXPECTED_TOKENS = 256
 """Rows with a longer answer are not scored, which bounds the time of a verdict."""
+_MIN_LEAD_ERRORS = 1.645
+"""Standard errors of a one-sided 95 % bound."""
 
 
 def probe_answers(session: Session, model: ExampleModel, heldout: Examples, config: TuningConfig) -> Probes:
@@ -107,10 +110,11 @@ def grade_replies(
     tested = [expected[place] for block in blocks for place in block]
     [(commonest, _)] = Counter(tested).most_common(1)
     constant = sum(score(commonest, each) for each in tested) / len(tested)
+    stderr = math.sqrt(chance.own * (1 - chance.own) / len(tested))
     values: list[float | None] = list(map(score, texts, expected))
     return Probes(
         right=Scores(values={RIGHT: values}, metric=RIGHT, weights=[1.0] * len(turns), questions=questions),
-        chance=replace(chance, blind=max(chance.blind, constant)),
+        chance=replace(chance, blind=max(chance.blind, constant), min_lead=_MIN_LEAD_ERRORS * stderr),
         num_cut_off=texts.count(None),
     )
 

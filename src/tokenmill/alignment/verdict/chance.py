@@ -30,11 +30,13 @@ class Chance:
     """The mean score of the shuffled answers; or that of one answer to all questions, if it is higher."""
     p_value: float
     """The share of the shuffles that score at least as well as the true order."""
+    min_lead: float = 0.0
+    """By which ``own`` must exceed ``blind``; the shuffles do not test the lead over one constant answer."""
 
     def is_beaten(self, confidence: float) -> bool:
         """Return whether the answers are clearly above chance; ``confidence`` is two-sided."""
         level = max((1 - confidence) / 2, 1 / _NUM_PERMUTATIONS)
-        return self.p_value <= level and self.own > self.blind
+        return self.p_value <= level and self.own > self.blind + self.min_lead
 
 
 def draw_blocks(questions: Sequence[int]) -> list[list[int]]:

@@ -81,7 +81,8 @@ def find_learned_term(evidence: TuningEvidence) -> str:
 
 
 def _has_objection(evidence: TuningEvidence, change: Change) -> bool:
-    if change.metric != RIGHT and has_costly_rise(evidence.change(CHOSEN_LOSS)):
+    chosen = replace(evidence, num_candidates=1).change(CHOSEN_LOSS)
+    if has_collapsed(chosen) or (change.metric != RIGHT and has_costly_rise(chosen)):
         return True
     if find_fallen_term(evidence) or _has_lost_general_ability(evidence):
         return True
@@ -122,10 +123,10 @@ def rank_step(scores: Scores, start: Scores | None) -> tuple[float, ...]:
 
 
 def is_start_best(evidence: TuningEvidence) -> bool:
-    """Return whether the model was better before the training than at the evidence's result."""
+    """Return whether the model was at least as good before the training as at the evidence's result."""
     if not {0, evidence.result_step} <= evidence.measurements.keys():
         return False
     outcome, _ = decide(replace(evidence, num_candidates=1))  # a choice is no claim, and needs no correction
     if outcome in ("better", "worse"):
         return outcome == "worse"
-    return evidence.measurements[0].rank() < evidence.measurements[evidence.result_step].rank()
+    return evidence.measurements[0].rank() <= evidence.measurements[evidence.result_step].rank()

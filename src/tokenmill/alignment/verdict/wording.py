@@ -53,7 +53,7 @@ def describe_outcome(evidence: TuningEvidence) -> list[str]:
     if evidence.discarded:
         return [_describe_return(evidence.discarded)]
     sentences = [_describe_change(outcome, change), _describe_overfitting(evidence)]
-    if change.effect > 0:
+    if change.effect > 0 and outcome != "mixed":
         sentences.append(_describe_gain(evidence, outcome, change))
     sentences += _list_objections(evidence, outcome, change).values()
     return [each for each in sentences if each]
@@ -144,7 +144,7 @@ def _describe_return(discarded: TuningEvidence) -> str:
     outcome, change = decide(replace(discarded, num_candidates=1))
     if outcome != "worse":
         change = discarded.change(discarded.measurements[0].metric)
-    text = "Unchanged: the result has the weights of step 0, since the model was best before the training."
+    text = "Unchanged: the result has the weights of step 0, since no later step was better."
     if change is None:
         return text
     return f"{text} By step {discarded.result_step:,}, the best later one, {_format_figures(change)}."
