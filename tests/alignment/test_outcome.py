@@ -154,6 +154,7 @@ def test_a_tie_goes_to_step_0():
     assert is_start_best(evidence_of({"reward": [1] * 9}, {"reward": [1] * 9}))
 
 
+@pytest.mark.not_quick
 def test_the_best_of_ten_steps_without_a_gain_is_rarely_better():
     draw = random.Random(0)
     claims = {1: 0, 10: 0}
