@@ -183,7 +183,7 @@ class CheckerReward:
     weight: float = 1.0
     """Factor in the sum of rewards."""
     checker: str = "number"
-    """number, boxed, exact, text, letter; or python, which runs the answer's code with the tests."""
+    """number, boxed, exact, text, letter, json; or python, which runs the answer's code with the tests."""
     column: str = "answer"
     """Column with the right answer, a list of right ones, or the tests of a program. Dots lead into a
     nested column: ``reward_model.ground_truth``."""
@@ -430,6 +430,14 @@ class Rewards:
             sum([term for term in own if term is not None] or [math.nan]) for own in zip(*terms, strict=True)
         ]
         return torch.tensor(totals, dtype=torch.float64).view(len(examples), -1), means
+
+    def score_unlogged(
+        self, reward: CheckerReward | FunctionReward, samples: Sequence[RewardSample]
+    ) -> Scores:
+        """Return one term's scores, computed by this rank alone, without counts or logged metrics."""
+        if isinstance(reward, FunctionReward):
+            return reward.scores(samples, RewardContext(self._state))
+        return reward.scores(samples)
 
     def set_progress(self, step: int, num_steps: int, steps_per_epoch: float) -> None:
         """Set the ``trainer_state`` of reward functions to that after a step, and forget what they logged."""
