@@ -1,4 +1,4 @@
-"""The part of ``verdicts`` that transformers computes: the tiny base model, and every model's right answers."""
+"""The part of ``verdicts`` that transformers computes: the tiny base model, and the right answers."""
 
 import random
 from collections.abc import Sequence
