@@ -197,9 +197,24 @@ def test_bad_validation_rows_are_found_before_the_import():
 
 
 def test_no_held_out_row_is_said_before_the_training():
-    printed = tune("one", "heldout_share=0.0001", "heldout_examples=4")
-    assert printed.index("No row is held out") < printed.index("import-model: ")
+    printed = tune("one", "heldout_share=0.0001", "heldout_by=first_question", "heldout_examples=4")
+    assert printed.index("There will be no verdict") < printed.index("import-model: ")
     assert "no validation loss" in invoke("alerts", "one")
+
+
+@pytest.mark.parametrize(
+    ("setting", "reason"),
+    [
+        ("heldout_share=0.5", ""),
+        ("heldout_share=0.0001", "and gets 1"),
+        ("heldout_share=0", "holds out no rows"),
+        ("heldout_examples=0", "heldout_examples is 0"),
+    ],
+)
+def test_a_plan_says_if_there_will_be_no_verdict(setting, reason):
+    printed = invoke("plan", "sft", *(f"--set={each}" for each in (*SETTINGS, "heldout_examples=9", setting)))
+    assert ("There will be no verdict" in printed) == bool(reason)
+    assert reason in " ".join(printed.split())
 
 
 def test_plan_fails_on_a_stop_only_if_asked(monkeypatch):
@@ -307,7 +322,7 @@ def test_the_best_step_ranks_a_sweep_and_gc_removes_its_copy():
     rows = summarise_sweep("runs/a", dict.fromkeys(folders, "complete"))["rows"]
     states = [checkpoint.open_folder(f"runs/a/latest/{row['job']}/checkpoint").state for row in rows]
     assert min(state.step for state in states) < 4
-    results = [state.extra["tuning"]["heldout"]["after"] for state in states]
+    results = [state.extra["tuning"]["changes"]["loss"]["after"] for state in states]
     assert [row["value"] for row in rows] == pytest.approx(results)
     for row in rows:  # as for an unmerged adapter or a reward model, which write no such checkpoint
         Path(f"runs/a/latest/{row['job']}/checkpoint/index.json").unlink()

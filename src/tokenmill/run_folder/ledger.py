@@ -102,7 +102,8 @@ _REVISION = 7
 """Grows when an entry writes other bytes for the same identity. 2: token shards have provenance.
 3: pages have their opt-outs and licence. 4: an import stores weights in 16 bits if that rounds none.
 5: the tags and headers of three more crawlers are opt-outs. 6: readers find nested ids and URLs.
-7: a tuned model records all its stages, an adapter its base, and a multimodal import its processor."""
+7: a tuned model records all its stages, an adapter its base, and a multimodal import its processor;
+amounts of money in workbooks keep their currency; a verdict scores answers, and keep_best may keep step 0."""
 
 
 class JobFolder:
@@ -695,7 +696,8 @@ class JobFolder:
 
     def _remove_stages(self) -> None:
         """Free the scratch space of a divided job. The records go first, since a repair would trust them."""
-        if self.job.kind.division and (self.num_shards() or 0) > 1:
+        has_stages = self.job.kind.division or self.job.kind.is_built_in_for("examples")
+        if has_stages and (self.num_shards() or 0) > 1:
             self._remove_stage_files("done", "rows", "claims")
             Remover(self.url).remove_tree(STAGES_FOLDER)
 

@@ -146,7 +146,8 @@ class FunctionReward:
     weight: float = 1.0
     """Factor in the sum of rewards."""
     function: str
-    """Its dotted name. It returns a number for each answer, or None where it does not apply."""
+    """Its dotted name. It returns a number for each answer, or None where it does not apply. The verdict
+    also calls it with about 1,000 pairs of a held-out answer and another row, to measure chance."""
 
     def __post_init__(self) -> None:
         import_custom(self.function, "function", "function")
@@ -444,6 +445,14 @@ class Rewards:
             sum([term for term in own if term is not None] or [math.nan]) for own in zip(*terms, strict=True)
         ]
         return torch.tensor(totals, dtype=torch.float64).view(len(examples), -1), means
+
+    def score_unlogged(
+        self, reward: CheckerReward | FunctionReward, samples: Sequence[RewardSample]
+    ) -> Scores:
+        """Return one term's scores, computed by this rank alone, without counts or logged metrics."""
+        if isinstance(reward, FunctionReward):
+            return reward.scores(samples, RewardContext(self._state))
+        return reward.scores(samples)
 
     def set_progress(self, step: int, num_steps: int, steps_per_epoch: float) -> None:
         """Set the ``trainer_state`` of reward functions to that after a step, and forget what they logged."""
