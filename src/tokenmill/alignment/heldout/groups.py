@@ -122,15 +122,14 @@ def _find_groups(spellings: Array, questions: Array, openings: Array, keys: Iter
     by_opening = _join(np.arange(total), *_link(openings, nodes, limit))
     labels = by_opening.copy()
     for pairs in keys:
-        labels = _join(labels, *_link(pairs[:, 0], nodes[spellings.searchsorted(pairs[:, 1])], limit))
+        shared = pairs[_count_equal(pairs[:, 0]) > 1]  # usually few, which saves most of the search
+        labels = _join(labels, *_link(shared[:, 0], nodes[spellings.searchsorted(shared[:, 1])], limit))
     found: Array = np.where(np.bincount(labels)[labels] > limit, by_opening, labels)[nodes]
     return found
 
 
 def _link(keys: Array, nodes: Array, limit: float) -> tuple[Array, Array]:
     """Return both ends of links between the nodes with an equal key, unless more than ``limit`` have it."""
-    is_shared = _count_equal(keys) > 1
-    keys, nodes = keys[is_shared], nodes[is_shared]
     different = np.unique(mix_hashes([keys, nodes.astype(np.uint64)]), return_index=True)[1]
     keys, nodes = keys[different], nodes[different]
     _, firsts, places, counts = np.unique(keys, return_index=True, return_inverse=True, return_counts=True)
