@@ -301,7 +301,8 @@ def _merge_origins(origins: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     merged: dict[str, Any] = {"files": sorted({name for each in origins for name in each["files"]})}
     if any(each.get("has_eval_data") for each in origins):
         merged["has_eval_data"] = True
-        merged["num_copied"] = sum(each.get("num_copied", 0) for each in origins)
+    if num_copied := sum(each.get("num_copied", 0) for each in origins):
+        merged["num_copied"] = num_copied
     for name in PROMPT_SETTINGS:
         # None: a shard without training rows. A shard whose rows differ lacks the key.
         values = [each[name] for each in origins if each.get(name) is not None]

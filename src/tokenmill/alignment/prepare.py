@@ -42,6 +42,7 @@ from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.run_folder.jobs.job import Piece, Shard, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
+from tokenmill.run_folder.ledger import open_job_folder
 from tokenmill.tokens.chat.row_formats import NAMES, Row, has_column, renamed, renaming
 from tokenmill.tokens.chat.turns import find_unstopped_ending
 from tokenmill.tokens.files import load_tokenizer
@@ -301,7 +302,7 @@ def _examples(
         files.report()
     pieces = files.list_training(task.shard)
     origin["files"] = sorted({piece.name for piece in pieces if not paths.is_description(piece.name)})
-    if files.has_given:
+    if files.has_given and open_job_folder(task).revision > 6:
         origin["has_eval_data"] = True
     if files.validation:
         config = replace(config, heldout_share=0.0)

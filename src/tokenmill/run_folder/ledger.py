@@ -102,7 +102,7 @@ _REVISION = 7
 """Grows when an entry writes other bytes for the same identity. 2: token shards have provenance.
 3: pages have their opt-outs and licence. 4: an import stores weights in 16 bits if that rounds none.
 5: the tags and headers of three more crawlers are opt-outs. 6: readers find nested ids and URLs.
-7: amounts of money in workbooks keep their currency."""
+7: amounts of money in workbooks keep their currency; examples record that validation rows were given."""
 
 
 class JobFolder:
