@@ -60,7 +60,7 @@ def pretrain(folder: Path) -> None:
     schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, _NUM_STEPS)
     for _ in range(_NUM_STEPS):
         logits, targets = _predict(model, tokenizer, draw_pretraining(_BATCH_SIZE, rng))
-        torch.nn.functional.cross_entropy(logits, targets).backward()
+        torch.nn.functional.cross_entropy(logits, targets).backward()  # type: ignore[no-untyped-call]
         optimizer.step()
         optimizer.zero_grad()
         schedule.step()
