@@ -146,7 +146,8 @@ class TuningConfig(ModelOptions):
     """Stop after so many measurements in a row that are no better than the best one; 0: never."""
     num_shown_answers: int = added(3)
     """Held-out questions that the verdict shows with the expected, the old and the new answer. These are
-    greedy and at most 64 tokens long; reinforcement learning shows its sampled answers."""
+    greedy, and are cut at twice the longest expected one, within 24 to 64 tokens;
+    reinforcement learning shows its sampled answers."""
     num_scored_answers: int = added(128)
     """Most held-out rows whose greedy answers the verdict of SFT or DPO scores, if they are labels, numbers,
     JSON or tool calls of at most 256 tokens. It scores the first turns, or else the last ones. An answer is

@@ -142,7 +142,8 @@ class FunctionReward:
     weight: float = 1.0
     """Factor in the sum of rewards."""
     function: str
-    """Its dotted name. It returns a number for each answer, or None where it does not apply."""
+    """Its dotted name. It returns a number for each answer, or None where it does not apply. The verdict
+    also calls it with about 1,000 pairs of a held-out answer and another row, to measure chance."""
 
     def __post_init__(self) -> None:
         import_custom(self.function, "function", "function")
