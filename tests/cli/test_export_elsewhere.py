@@ -9,6 +9,7 @@ import tempfile
 from dataclasses import replace
 
 import huggingface_hub
+import jinja2
 import pytest
 import torch
 import transformers
@@ -22,6 +23,7 @@ from tokenmill.cli import app
 from tokenmill.inference.loading import tokenizer_of
 from tokenmill.inference.quantization.kept_answers import describe_kept_answers
 from tokenmill.models.gguf.reader import GgufModel
+from tokenmill.models.tuning import Tuning
 from tokenmill.tokens.prompts import prompt_ids
 from tokenmill.training.checkpointing.importing import write_checkpoint
 from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
@@ -105,7 +107,8 @@ def test_the_card_has_the_origin_and_nothing_private(tuned, tmp_path, monkeypatc
     for text in (r"Data: \<b\>rows.csv", "1,200", "| learning_rate | 0.0001 |", "got better", "@software"):
         assert text in card.text
     assert "2.5 before, 1.25 after; rows: 40; interval of the change: -1.5 to -1." in card.text
-    assert "Private" not in card.content
+    assert "Private question" not in card.content
+    assert "```text\nPrivate prompt.\n```" in card.text
     assert "/home" not in card.content
 
 
@@ -168,8 +171,8 @@ def test_the_answers_of_a_quantized_file_are_counted(tuned, tmp_path):
     kept = sampled | {"prompt_ids": ids}
     undone = kept | {"expected": "x", "before": cut, "after": "x"}
     path = f"{tmp_path}/a.gguf"
-    assert describe_kept_answers(path, TUNING | {"examples": [kept]}).are_all_kept
-    said, are_all_kept = describe_kept_answers(path, TUNING | {"examples": [kept, kept, undone, sampled]})
+    assert describe_kept_answers(path, Tuning(examples=(kept,))).are_all_kept
+    said, are_all_kept = describe_kept_answers(path, Tuning(examples=(kept, kept, undone, sampled)))
     assert not are_all_kept
     assert "answers 2 word for word as the fine-tuned model did, 1 as before the fine-tuning, and 0" in said
     assert "2 of the expected answers, the fine-tuned model 3." in said
@@ -245,3 +248,37 @@ def test_only_a_public_upload_goes_to_a_public_repository(tuned, tmp_path, writa
     writable.token = "another"
     assert "hf auth login" in invoke("export", tuned, "hf://me/other", code=1)
     assert writable.created == {"me/open": False}
+
+
+@pytest.mark.parametrize(
+    ("flags", "is_published", "said"),
+    [
+        ("", True, "can read the repository"),
+        ("--public", False, "left out of a public upload"),
+        ("--public --trained-prompt --format gguf", True, "can read the repository"),
+        ("--no-trained-prompt --format ollama", False, ""),
+    ],
+)
+def test_a_system_prompt_is_never_uploaded_in_silence(tuned, writable, flags, is_published, said):
+    assert said in invoke("export", tuned, "hf://me/mine", *flags.split())
+    assert any(b"Private prompt" in data for data in writable.files("me/mine").values()) == is_published
+
+
+def test_an_upload_has_the_files_that_ollama_reads_from_the_hub(tuned, writable):
+    invoke("export", tuned, "hf://me/mine", "--format", "ollama")
+    files = writable.files("me/mine")
+    assert files["system"] == b"Private prompt."
+    assert b'TEMPLATE """' + files["template"] + b'"""' in files["Modelfile"]
+    assert json.loads(files["params"]) == {"stop": ["<|endoftext|>"], "repeat_penalty": 1}
+
+
+def test_the_templates_own_defaults_hold_against_those_of_llama_cpp(tmp_path):
+    model = write_tuned(tmp_path, TUNING)
+    template = TEMPLATE + "{% if not enable_thinking %}<think></think>{% endif %}{{ date_string or 'May' }}"
+    (tmp_path / "tokenizer/chat_template.jinja").write_text(template)
+    said = invoke("export", model, tmp_path / "out", "--format", "ollama")
+    assert "removes. Ollama 0.30 and later do not have this limit." in said
+    exported = jinja2.Template(GgufModel(f"{tmp_path}/out/model.gguf").metadata["tokenizer.chat_template"])
+    server = {"enable_thinking": True, "date_string": "today", "strftime_now": lambda _: "today"}
+    prompt = exported.render(messages=[{"role": "user", "content": "Hi"}], **server)
+    assert prompt == "system: Private prompt.\nuser: Hi\nassistant:<think></think>May"

@@ -17,6 +17,7 @@ from tokenmill.errors import InputError
 from tokenmill.models.gguf.k_quants import K_QUANTS, find_quantizer, path_of, quantize
 from tokenmill.models.gguf.writer import PACKED, write_gguf
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.models.tuning import Tuning
 from tokenmill.tokens.chat.defaults import PromptDefaults
 from tokenmill.tokens.chat.modelfile import (
     MODELFILE_NAME,
@@ -28,7 +29,7 @@ from tokenmill.tokens.chat.modelfile import (
 from tokenmill.tokens.chat.prelude import add_prelude
 from tokenmill.tokens.gguf_vocabulary import vocabulary
 from tokenmill.tokens.tokenizer import Tokenizer
-from tokenmill.training.checkpointing.model_card import build_card, describe_size, read_tuning
+from tokenmill.training.checkpointing.model_card import build_card, describe_size
 
 __all__: list[str] = []
 
@@ -36,10 +37,17 @@ _RESERVED_TITLES = re.compile("phi-?3|modern-bert", re.IGNORECASE)
 """llama.cpp tokenizes by other rules if a model's ``general.name`` has one of these."""
 
 
+def _for_llama_cpp(template: str) -> str:
+    """Replace the empty tuple of the templates plain and chatml, at which llama-server refuses to start."""
+    return template.replace(" in message.tool_calls or () %}", " in message.tool_calls or [] %}")
+
+
 class GgufExport:
     """The export of a checkpoint to the GGUF file ``url``; raises InputError without a tokenizer."""
 
-    def __init__(self, opened: Checkpoint, tokenizer: Tokenizer | None, url: str, seq_len: int) -> None:
+    def __init__(
+        self, opened: Checkpoint, tokenizer: Tokenizer | None, url: str, seq_len: int, tuning: Tuning
+    ) -> None:
         if tokenizer is None:
             raise InputError(
                 "a GGUF file needs the tokenizer", where="inputs.tokenizer", expected="tokenizer.json"
@@ -47,7 +55,7 @@ class GgufExport:
         self.folder, _, self.name = url.rpartition("/")
         self._url = url
         self._state = opened.state
-        self._tuning = read_tuning(opened.state.extra)
+        self._tuning = tuning
         self._tokenizer = tokenizer
         self._seq_len = seq_len
 
@@ -61,7 +69,7 @@ class GgufExport:
         special = self._tokenizer.special
         for suffix, template in (("", special.chat_template), (".tool_use", special.tool_template)):
             if template and defaults is not None:
-                metadata[f"tokenizer.chat_template{suffix}"] = add_prelude(template, defaults)
+                metadata[f"tokenizer.chat_template{suffix}"] = add_prelude(_for_llama_cpp(template), defaults)
         if not _RESERVED_TITLES.search(title := self._choose_title()):
             metadata["general.name"] = title
         kind: torch.dtype | str = torch.float32  # K-quants are made of the unrounded weights
@@ -117,7 +125,8 @@ class GgufExport:
     def _choose_title(self) -> str:
         """Return the file's own name if the user has chosen one, else a name after the base model."""
         stem = self.name.removesuffix(".gguf")
-        base = PurePath((self._tuning.get("base") or {}).get("name") or "").name
+        base = PurePath(self._tuning.base_name).name
         if stem != "model" or not base:
             return stem
-        return f"{base} {self._tuning.get('method') or ''}".strip()
+        stages = self._tuning.stages
+        return f"{base} {stages[-1].method}".strip() if stages else base
