@@ -53,6 +53,7 @@ def test_attempts_are_read_as_typed_values() -> None:
         "simulation/tasks.py",
     }
     other_records = {
+        "alignment/verdict/summary.py",  # the verdict on a fine-tuning
         "doctor/recipe/results.py",  # the verdict on a first step
         "run_folder/files/commits.py",  # commit records
     }
