@@ -1,5 +1,6 @@
 """Near-copies stay on one side of the split, templates do not, and neither side is empty."""
 
+import itertools
 import json
 import random
 from dataclasses import replace
@@ -15,6 +16,7 @@ from tokenmill.alignment.heldout.survey import split_questions
 from tokenmill.alignment.prepare import CHATML_TEMPLATE, PrepareConfig, list_warnings, try_rows
 from tokenmill.alignment.rows import read_question
 from tokenmill.alignment.verdict.scores import MIN_QUESTIONS
+from tokenmill.api.trained_rows import describe_trained_tasks
 from tokenmill.cli import app
 from tokenmill.sample_data.rows import NUM_TRAINED, write_chat, write_preferences
 from tokenmill.tokens.tokenizer import train
@@ -69,6 +71,46 @@ def test_near_copies_are_one_group(instruction, num_words):
     groups = [side.group for side in sides_of(rows, share=1)]
     assert groups == [group for group in groups[::6] for _ in range(6)]
     assert len(set(groups)) == 40
+
+
+REWRITES = {
+    "greeting": lambda words: ["Hello support team,", *words],
+    "thanks": lambda words: ["Hi!", *words, "Thank you in advance. Sent from my phone"],
+    "swapped letters": lambda words: [words[0][1::-1] + words[0][2:], *words[1:]],
+    "lost letter": lambda words: [*words[:-1], words[-1][:3] + words[-1][4:]],
+    "ticket number": lambda words: [f"#{int(words[0], 36)}", *words],
+    "rewording": lambda words: ["How do I", *words[:0:-1], words[0][::-1]],
+}
+
+
+@pytest.mark.parametrize("names", [*([name] for name in REWRITES), list(REWRITES)], ids=", ".join)
+def test_rewritten_short_questions_are_one_group(names):
+    rows = [
+        {"prompt": " ".join(rewrite(text(seed, 4).split())), "completion": str(seed % 4)}
+        for rewrite in (list, *map(REWRITES.get, names))
+        for seed in range(40)
+    ]
+    groups = [side.group for side in sides_of(rows, share=1)]
+    assert groups == groups[:40] * (1 + len(names))
+    assert len(set(groups)) == 40
+    assert sides_of(rows[::-1]) == sides_of(rows)[::-1]
+
+
+def test_near_copies_with_other_answers_are_one_group():
+    questions = [each for seed in range(20) for each in copies(text(seed, 30))]
+    rows = [{"prompt": each, "completion": text(each, 3)} for each in questions]
+    assert len({side.group for side in sides_of(rows, share=1)}) == 20
+
+
+@pytest.mark.parametrize("count", [100, 400])
+def test_a_template_with_slots_keeps_its_verdict(count):
+    slots = itertools.product(text("who", 12).split(), text("what", 10).split(), text("how", 4).split())
+    drawn = random.Random(0).sample(list(slots), count)
+    rows = [{"prompt": f"{who} says: my {what} is {how}", "completion": how} for who, what, how in drawn]
+    assert len({side.group for side in sides_of(rows) if side.is_heldout}) >= count / 10
+    questions = [(read_question(row), number < 30) for number, row in enumerate(rows)]
+    sides = split_questions(questions, HeldoutAmount(0))
+    assert sum(find_side(sides, each.spelling).is_copied for each, _ in questions[:30]) <= 5
 
 
 TEMPLATED = {
@@ -210,3 +252,34 @@ def test_a_label_that_is_the_answer_drops_no_class(tmp_path):
     (tmp_path / "a.csv").write_text("text,label\na,true\nb,false\n")
     options = {"columns": {"prompt": "text", "completion": "label"}, "heldout_share": 0}
     assert len(prepare(tmp_path, options, rows=files(tmp_path / "a.csv"))[0]) == 2
+
+
+def invoke(*words):
+    ended = CliRunner().invoke(app, list(map(str, words)))
+    assert ended.exit_code == 0, ended.output
+    return ended.output
+
+
+def run_examples(folder, **splits):
+    (folder / "tokenizer.json").write_bytes(TOKENIZER.data)
+    for name, seeds in splits.items():
+        write_rows(folder / f"{name}.jsonl", rows_of(text(seed, 6) for seed in seeds))
+    inputs = {"rows": f"{folder}/*.jsonl", "tokenizer": f"{folder}/tokenizer.json"}
+    job = {"entry": "tokenmill.alignment.prepare.run", "inputs": {name: name for name in inputs}}
+    job["config"] = {"chat_template": "plain"}
+    (folder / "a.yaml").write_text(json.dumps({"name": "a", "inputs": inputs, "jobs": {"examples": job}}))
+    invoke("run", folder / "a.yaml", "-o", folder / "run", "--executor", "local")
+    return folder / "run"
+
+
+@pytest.mark.not_quick
+def test_other_splits_are_not_called_trained_and_a_removal_reaches_them_and_the_survey(tmp_path):
+    run = run_examples(tmp_path, train=range(9), dev=range(9, 12), test=[12])
+    [warning] = describe_trained_tasks(str(run), list(map(str, tmp_path.glob("*.jsonl"))), "")
+    assert "train.jsonl" in warning
+    left = next(run.glob("jobs/examples*")) / "progress/stages/rows/key-1/0.attempt"
+    left.parent.mkdir(parents=True)
+    left.write_bytes(b"hashes")
+    invoke("remove", run, "--text", text(10, 6), "--yes")
+    assert sum(len(read_file(str(path))[1]) for path in run.glob("latest/examples/examples/heldout-*")) == 2
+    assert not left.exists()

@@ -137,8 +137,8 @@ class PrepareConfig:
     heldout_column: str = added("")
     """Column by whose value rows are held out, for tasks that differ in more than their question."""
     heldout_by: Literal["first_question", "near_copies"] = added("first_question")
-    """Rows that stay on one side of the split. New runs have ``near_copies``: questions that differ in case,
-    punctuation or white space, or in a word if they have ten different ones beside a shared template. Neither
+    """Rows that stay on one side of the split. New runs have ``near_copies``: questions that are nearly equal
+    beside a shared template, or that have one answer and differ by a greeting, a typo or some words. Neither
     side is then left empty. ``first_question``: rows whose first question is exactly the same."""
     min_heldout_questions: int = added(0)
     """Groups of near-copies that are held out even if ``heldout_share`` chooses fewer: at most a sixth of

@@ -67,7 +67,12 @@ def read_question(row: Row) -> RowQuestion:
     asked = [each["content"] for each in messages if each["role"] == "user"] or [""]
     context = [each["content"] for each in messages if each["role"] in ("system", "developer")]
     context += [str(source.peek(name)) for name in ("system", "history") if source.peek(name)]
-    return RowQuestion(asked[0], "\n".join(asked[1:]), "\n".join(context))
+    answers = [source.peek("completion"), source.peek("chosen")]
+    answers += [each for each in messages if each["role"] == "assistant"]
+    answer = next((each for each in answers if each is not None), "")
+    if isinstance(answer, list):  # a chosen conversation may repeat the question
+        answer = answer[-1:]
+    return RowQuestion(asked[0], "\n".join(asked[1:]), "\n".join(context), str(answer))
 
 
 class RowEncoder:

@@ -4,7 +4,7 @@ import os
 from collections.abc import Iterator, Sequence
 
 from tokenmill import storage
-from tokenmill.listing.locations import list_input
+from tokenmill.listing.split_names import find_untrained
 from tokenmill.run_folder.reading import folders_of
 
 __all__: list[str] = []
@@ -35,8 +35,11 @@ def _list_trained_files(run: str) -> Iterator[tuple[str, str]]:
         if not folder.job.kind.is_built_in_for("examples"):
             continue
         sheet = folder.job.config.get("reader", {}).get("sheet", "")
-        for path in filter(storage.is_local, folder.sources["rows"].paths):
-            yield from ((_real(file.url), sheet) for file in list_input(path))
+        names = folder.planned_files("rows")
+        untrained = set() if folder.job.config.get("all_splits") else find_untrained(names.values())
+        for url in filter(storage.is_local, names):
+            if names[url] not in untrained:
+                yield _real(url), sheet
 
 
 def _real(path: str) -> str:

@@ -1,6 +1,9 @@
 """The split of a data set that a file's name states."""
 
 import re
+from collections.abc import Iterable
+
+from tokenmill import paths
 
 __all__: list[str] = []
 
@@ -20,3 +23,11 @@ def find_split(name: str) -> str:
             if words.intersection(known):
                 return split
     return ""
+
+
+def find_untrained(names: Iterable[str]) -> set[str]:
+    """Return the files of test and validation splits, if they are beside those of a training split."""
+    splits = {name: find_split(name) for name in names if not paths.is_description(name)}
+    if "train" not in splits.values():
+        return set()
+    return {name for name, split in splits.items() if split in ("validation", "test")}

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from tokenmill import paths
-from tokenmill.listing.split_names import find_split
+from tokenmill.listing.split_names import find_split, find_untrained
 from tokenmill.run_folder.jobs.job import Piece, Shard, Task
 from tokenmill.run_folder.ledger import open_job_folder
 
@@ -35,9 +35,8 @@ class RowFiles:
             names = list(folder.planned_files("rows").values())
         splits = {name: find_split(name) for name in names if not (all_splits or paths.is_description(name))}
         others = {name for name, split in splits.items() if split in ("validation", "test")}
-        has_train = "train" in splits.values()
-        self._untrained = others if has_train else set()
-        self._doubtful = others if not has_train and len(others) < len(splits) else set()
+        self._untrained = set() if all_splits else find_untrained(names)
+        self._doubtful = others - self._untrained if len(others) < len(splits) else set()
         self._eval_data = _drop_training_split(task.inputs("heldout_rows"))
         self.validation: set[str] = set()
         if use_validation_split and not self._eval_data:

@@ -1,20 +1,22 @@
 """Hashes by which the near-copies of a question find each other, without comparing pairs.
 
-Questions are equal if they differ only in case, punctuation and white space. A long question also has a
-sketch: its words with the lowest hashes, in their order (a bottom-k sketch; Broder 1997). A changed word
-replaces at most one of them, so near-copies share a key that leaves out one word of the sketch. The phrases
-that many questions have are a template, and their words are in no sketch.
+Questions are equal if they differ only in case, punctuation and white space. Each also has a signature, a
+weighted MinHash (Chum et al. 2008) of the pieces of its words. The share of equal bytes in two signatures is
+the questions' similarity. A typo changes few pieces, and the order of the words changes none. A piece weighs
+less the more questions have it, so greetings count little, and the long phrases of a template not at all.
 
 >>> split_words("What's  12-3.5, Ann?")
 ['whats', '12', '-', '3.5', 'ann']
 """
 
+import functools
 import hashlib
+import itertools
 import re
 import unicodedata
 import zlib
 from array import array
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -23,11 +25,21 @@ import numpy.typing as npt
 __all__: list[str] = []
 
 Array = npt.NDArray[Any]
-SPELLING, QUESTION, OPENING, RANK, IS_GIVEN, NUM_WORDS = range(6)
-"""Columns of ``Fingerprints.table``."""
-_SKETCH_WORDS = 10
-"""In a question with fewer different words, one other word usually asks something else."""
-_PHRASE_WORDS = 4
+SPELLING, QUESTION, OPENING, ANSWER, RANK, IS_GIVEN, SIGNATURE = range(7)
+"""Columns of a fingerprint: the hashes of a row's spelling, normalized texts, normalized first message and
+answer; its rank; 1 if the user gave it for validation; and from there on the bytes of its signature."""
+SIGNATURE_BYTES = 128
+"""They give a similarity to about 0.04."""
+NUM_COLUMNS = SIGNATURE + SIGNATURE_BYTES // 8
+_PERMUTATIONS = np.frombuffer(hashlib.shake_128().digest(4 * SIGNATURE_BYTES), "<u4") | np.uint32(1)
+_PIECE_LETTERS = 4
+_PHRASE_WORDS = 8
+_MAX_WORDS = 20_000
+"""The signature reads no more of a question, which bounds its memory."""
+_MAX_LETTERS = 500
+"""The same for a word, which is a whole sentence in Thai."""
+_HALF_WEIGHT_SHARE = 0.05
+"""A piece that this share of the questions have weighs about half as much as a unique one."""
 _NUM_SAMPLED = 256
 _TEMPLATE_SHARE = 0.1
 _MIN_COPIES = 5
@@ -36,6 +48,7 @@ _PUNCTUATION = r'.,;:!?"`_*/\-¡¿«»\u060c\u061f\u0964\u200b-\u2027\u3001\u300
 _SINGLES = r"()\[\]{}<>=+^%&|\u3040-\u30ff\u3400-\u9fff"
 """Brackets and operators carry meaning, and Chinese and Japanese have no spaces between their words."""
 _WORD = re.compile(rf"[^\s\d{_PUNCTUATION}{_SINGLES}]+|\d+(?:\.\d+)?|[{_SINGLES}]|[-*/](?=\s*[\d(])")
+_FIGURE = re.compile(r"[-+*/=<>^%\d]")
 _APOSTROPHE = re.compile(r"['\u2019]")
 
 
@@ -47,6 +60,7 @@ class RowQuestion(NamedTuple):
     later: str = ""
     """The user's other messages."""
     system: str = ""
+    answer: str = ""
     is_exact: bool = False
     """Whether it is the value of a column, which has no near-copies."""
 
@@ -61,32 +75,47 @@ class RowQuestion(NamedTuple):
         return _hash(self.first)
 
 
-class Fingerprints(NamedTuple):
-    """The hashes of some rows."""
-
-    table: Array
-    """For each row: the hashes of its spelling, of its normalized texts and of its normalized first message;
-    its rank; 1 if the user gave it for validation; and the number of its words."""
-    words: Array
-    """Hashes of the words of all rows, one row after the other."""
-
-    def list_words(self) -> Iterator[Array]:
-        """Yield the words of each row."""
-        start = 0
-        for count in self.table[:, NUM_WORDS].tolist():
-            yield self.words[start : start + count]
-            start += count
-
-
 def split_words(text: str) -> list[str]:
     """Return the words, numbers and operators of a text, in lower case."""
     return _WORD.findall(_APOSTROPHE.sub("", unicodedata.normalize("NFKC", text).casefold()))
 
 
-def take_fingerprints(questions: Iterable[tuple[RowQuestion, bool]]) -> Fingerprints:
-    """Hash questions, each of which comes with whether the user gave it for validation."""
+def sample_questions(questions: Iterable[RowQuestion]) -> Array:
+    """Return pairs of a spelling and one of its pieces or phrases, for the lowest spellings."""
+    kept: dict[int, RowQuestion] = {}
+    for question in questions:
+        kept[question.spelling] = question
+        if len(kept) > 2 * _NUM_SAMPLED:
+            kept = dict(sorted(kept.items())[:_NUM_SAMPLED])
+    pairs = [np.zeros((0, 2), np.uint64)]
+    for spelling, question in sorted(kept.items())[:_NUM_SAMPLED]:
+        words = split_words(f"{question.first}\n{question.later}")[:_MAX_WORDS]
+        hashes = np.concatenate([_hash_pieces(words), _hash_phrases(words)])
+        pairs.append(np.column_stack([np.full_like(hashes, spelling), hashes]))
+    return np.concatenate(pairs)
+
+
+def count_hashes(samples: Iterable[Array]) -> Array:
+    """Return sorted pairs of a piece or phrase and the number of sampled questions that have it.
+
+    The first pair is 0 and the size of the sample. Samples of parts give the same as one of all rows.
+    """
+    kept = np.zeros((0, 2), np.uint64)
+    spellings: list[int] = []
+    for sample in samples:
+        kept = np.concatenate([kept, sample])
+        spellings = sorted(set(kept[:, 0].tolist()))[:_NUM_SAMPLED]
+        kept = kept[kept[:, 0] <= np.uint64(max(spellings, default=0))]
+    different = np.unique(mix_hashes(list(kept.T)), return_index=True)[1]
+    hashes, counts = np.unique(kept[different, 1], return_counts=True)
+    pairs = np.column_stack([hashes, counts.astype(np.uint64)])
+    return np.concatenate([np.array([[0, len(spellings)]], np.uint64), pairs[counts > 1]])
+
+
+def take_fingerprints(questions: Iterable[tuple[RowQuestion, bool]], counts: Array) -> Array:
+    """Hash questions, each with whether the user gave it for validation, given ``count_hashes`` of all."""
+    signer = _Signer(counts)
     table = array("Q")
-    hashes = array("I")
     for question, is_given in questions:
         words = [] if question.is_exact else split_words(question.first)
         opening = whole = _hash_words(words) if words else question.rank
@@ -94,50 +123,14 @@ def take_fingerprints(questions: Iterable[tuple[RowQuestion, bool]]) -> Fingerpr
             later = split_words(question.later)
             whole = _hash_words([*split_words(question.system), str(opening), *later])
             words += later
-        table.extend((question.spelling, whole, opening, question.rank, is_given, len(words)))
-        hashes.extend([zlib.crc32(word.encode(errors="replace")) for word in words])
-    return Fingerprints(np.asarray(table, np.uint64).reshape(-1, NUM_WORDS + 1), np.asarray(hashes))
-
-
-def sample_questions(batches: Iterable[Fingerprints]) -> Fingerprints:
-    """Return the different questions with the lowest hashes, so a sample of samples is that of all rows."""
-    sample = take_fingerprints(())
-    for batch in batches:
-        table, words = map(np.concatenate, zip(sample, batch, strict=True))
-        order = np.argsort(table[:, SPELLING])
-        is_kept = np.zeros(len(table), bool)
-        is_kept[order[np.unique(table[order, QUESTION], return_index=True)[1][:_NUM_SAMPLED]]] = True
-        sample = Fingerprints(table[is_kept], words[np.repeat(is_kept, table[:, NUM_WORDS].astype(int))])
-    return sample
+        table.extend((question.spelling, whole, opening, _hash(question.answer), question.rank, is_given))
+        table.frombytes(signer.sign(words[:_MAX_WORDS] or [str(whole)]))
+    return np.asarray(table, np.uint64).reshape(-1, NUM_COLUMNS)
 
 
 def count_max_copies(num_questions: int) -> float:
     """Return the number of different questions that can share a text before it counts as a template."""
     return max(_MIN_COPIES, _TEMPLATE_SHARE * num_questions)
-
-
-def find_template(sample: Fingerprints) -> Array:
-    """Return the sorted hashes of the phrases that many questions have."""
-    found = [phrase for words in sample.list_words() for phrase in set(_hash_phrases(words).tolist())]
-    phrases, counts = np.unique(np.array(found, np.uint64), return_counts=True)
-    return phrases[counts > count_max_copies(len(sample.table))]
-
-
-def make_keys(batch: Fingerprints, template: Array) -> Array:
-    """Return pairs of a key that near-copies share and the spelling of a row that has it."""
-    sketches = array("Q")
-    spellings = array("Q")
-    for spelling, words in zip(batch.table[:, SPELLING].tolist(), batch.list_words(), strict=True):
-        if len(words) < _SKETCH_WORDS:
-            continue
-        own = dict.fromkeys(_remove_template(words, template).tolist())
-        if len(own) >= _SKETCH_WORDS:
-            highest = sorted(own)[_SKETCH_WORDS - 1]
-            sketches.extend([word for word in own if word <= highest])
-            spellings.append(spelling)
-    columns = list(np.asarray(sketches, np.uint64).reshape(-1, _SKETCH_WORDS).T)
-    keys = [mix_hashes(columns[:place] + columns[place + 1 :]) for place in range(_SKETCH_WORDS)]
-    return np.column_stack([np.concatenate(keys), np.tile(np.asarray(spellings, np.uint64), _SKETCH_WORDS)])
 
 
 def mix_hashes(columns: list[Array]) -> Array:
@@ -148,17 +141,60 @@ def mix_hashes(columns: list[Array]) -> Array:
     return mixed
 
 
-def _remove_template(words: Array, template: Array) -> Array:
-    if not len(template):
-        return words
-    phrases = _hash_phrases(words)
-    is_start = template.take(template.searchsorted(phrases), mode="clip") == phrases
-    return words[~np.convolve(is_start, np.ones(_PHRASE_WORDS, bool))]
+class _Signer:
+    """Makes signatures, given the result of ``count_hashes``."""
+
+    def __init__(self, counts: Array) -> None:
+        self._hashes = counts[:, 0].copy()
+        self._counts = counts[:, 1].astype(np.float32)
+        self._total = max(1, int(counts[0, 1]))
+        self._max_copies = count_max_copies(self._total)
+        is_phrase = self._hashes >= 2**32
+        self._has_template = (self._counts[is_phrase] > self._max_copies).any()
+
+    def sign(self, words: list[str]) -> bytes:
+        """Return the signature of at least one word."""
+        pieces = _hash_pieces(self._remove_template(words) or words)
+        counts = self._count(pieces)
+        costs = (counts + _MIN_COPIES + _HALF_WEIGHT_SHARE * self._total) / (self._total + 1 - counts)
+        draws = (pieces.astype(np.uint32)[:, None] * _PERMUTATIONS).astype(np.float32)
+        draws *= costs[:, None]
+        # The lowest draw identifies its piece, and so do its last bits, but for one time in 256.
+        return bytes(draws.min(axis=0).view(np.uint32).astype(np.uint8))
+
+    def _count(self, hashes: Array) -> Array:
+        places = self._hashes.searchsorted(hashes, "right") - 1
+        return np.where(self._hashes[places] == hashes, self._counts[places], np.float32(1))
+
+    def _remove_template(self, words: list[str]) -> list[str]:
+        if not self._has_template or len(words) < _PHRASE_WORDS:
+            return words
+        is_start = self._count(_hash_phrases(words)) > self._max_copies
+        is_own = ~np.convolve(is_start, np.ones(_PHRASE_WORDS, bool))
+        return list(itertools.compress(words, is_own.tolist()))
 
 
-def _hash_phrases(words: Array) -> Array:
+def _hash_pieces(words: list[str]) -> Array:
+    """All numbers and operators count as one word, since one other digit makes another calculation."""
+    pieces = b"".join(map(_cut_word, set(itertools.filterfalse(_FIGURE.match, words))))
+    if figures := " ".join(filter(_FIGURE.match, words)):
+        pieces += hashlib.sha256(figures.encode()).digest()
+    return np.frombuffer(pieces, "<u4").astype(np.uint64)
+
+
+@functools.lru_cache(maxsize=2**15)
+def _cut_word(word: str) -> bytes:
+    """Return hashes of a word's runs of letters, and of its sorted letters, which outlast a swap."""
+    padded = f" {word[:_MAX_LETTERS]} "
+    pieces = [padded[start : start + _PIECE_LETTERS] for start in range(len(padded) - _PIECE_LETTERS + 1)]
+    pieces.append("".join(sorted(word)))
+    return b"".join([zlib.crc32(piece.encode(errors="replace")).to_bytes(4, "little") for piece in pieces])
+
+
+def _hash_phrases(words: list[str]) -> Array:
+    hashes = np.array([zlib.crc32(word.encode(errors="replace")) for word in words], np.uint64)
     count = max(0, len(words) - _PHRASE_WORDS + 1)
-    return mix_hashes([words[start : start + count] for start in range(_PHRASE_WORDS)])
+    return mix_hashes([hashes[start : start + count] for start in range(_PHRASE_WORDS)])
 
 
 def _hash_words(words: list[str]) -> int:

@@ -1,19 +1,23 @@
 """Groups of near-copies, and the choice of the groups that are held out.
 
-Questions are linked if they share a key or their first message. A link or a chain of links that joins very
-many questions comes from a template or a greeting, and is not followed. Nothing depends on the order of rows.
+Questions are linked if they are similar or share their first message. A chain of links that joins very many
+questions comes from a template or a greeting, so only its closer links are followed. Nothing depends on the
+order of rows.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import numpy as np
 
 from tokenmill.alignment.heldout.fingerprints import (
+    ANSWER,
     IS_GIVEN,
     OPENING,
     QUESTION,
     RANK,
+    SIGNATURE,
+    SIGNATURE_BYTES,
     SPELLING,
     Array,
     count_max_copies,
@@ -22,6 +26,20 @@ from tokenmill.alignment.heldout.fingerprints import (
 
 __all__: list[str] = []
 
+_LEVELS = (0.9, 0.8, 0.7, 0.6, 0.5, 0.4, 0.3)
+"""Similarities at which questions are linked, the closest first."""
+_SURE_LEVEL = 0.8
+"""Less similar questions are linked only if their answers are equal."""
+_COPY_LEVEL = 0.6
+"""Less similar questions stay together, which costs little, but do not count as copies of given rows."""
+_LOOSE_LEVEL = 0.6
+_MAX_LOOSE_GROUP = 10
+"""From ``_LOOSE_LEVEL`` down, a larger group is rather a whole class, which the training needs."""
+_RIVALLED_SHARE = 0.25
+"""More questions with a similar one that has another answer show a template, not just some wrong answers."""
+_SORT_STEP = 4
+"""Signatures are sorted from every so many bytes on."""
+_CHUNK_ROWS = 2**16
 _GROUP_LIMITS = (20, 100)
 """Range of the largest number of different questions in a group; within it, ``_GROUP_SHARE`` of all."""
 _GROUP_SHARE = 0.04
@@ -61,7 +79,7 @@ class RowSide(NamedTuple):
 
     is_heldout: bool = False
     is_copied: bool = False
-    """Whether its group has both training rows and rows that the user gave for validation."""
+    """Whether its near-copies include both training rows and rows that the user gave for validation."""
     group: int | None = None
     """Number of its group; None for a training row without such a copy."""
 
@@ -75,18 +93,20 @@ def find_side(sides: Array, spelling: int) -> RowSide:
     return RowSide(bool(is_heldout), bool(is_copied), group)
 
 
-def choose_sides(table: Array, keys: Iterable[Array], amount: HeldoutAmount) -> Array:
+def choose_sides(table: Array, amount: HeldoutAmount) -> Array:
     """Return the sorted spellings that are not simply trained on, and below them the fields of ``RowSide``.
 
     Args:
         table: the fingerprints of all rows.
-        keys: the pairs of ``make_keys`` in batches; equal keys are in one batch.
         amount: to hold out of the rows that the user did not give for validation.
     """
     if not len(table):
         return np.zeros((1 + len(RowSide._fields), 0), np.uint64)
-    spellings, firsts, rows = np.unique(table[:, SPELLING], return_index=True, return_inverse=True)
-    groups = _find_groups(spellings, table[firsts, QUESTION], table[firsts, OPENING], keys)
+    order = np.argsort(table[:, ANSWER])  # of a question's answers, the same one counts in any order of rows
+    spellings, firsts = np.unique(table[order, SPELLING], return_index=True)
+    firsts = order[firsts]
+    rows = spellings.searchsorted(table[:, SPELLING])
+    copies, groups = _find_groups(table, firsts)
     _, leaders, groups = np.unique(groups, return_index=True, return_inverse=True)
     is_given = table[:, IS_GIVEN] > 0
     sizes = np.bincount(groups[rows[~is_given]], minlength=len(leaders))
@@ -95,10 +115,12 @@ def choose_sides(table: Array, keys: Iterable[Array], amount: HeldoutAmount) -> 
     ranks = table[firsts[leaders], RANK]
     ranks = np.where(_count_equal(ranks) > 1, spellings[leaders], ranks)  # many groups open with "Hello"
     is_heldout = _choose_groups(ranks, sizes, amount)
-    is_copied = has_given & (sizes > 0) & ~is_heldout
+    is_copied = ~is_heldout[groups]
+    for side in (is_given, ~is_given):
+        is_copied &= np.bincount(copies[rows[side]], minlength=len(copies))[copies] > 0
     is_listed = (is_heldout | has_given)[groups]
-    groups = groups[is_listed]
-    return np.stack([spellings[is_listed], is_heldout[groups], is_copied[groups], groups.astype(np.uint64)])
+    fields = spellings, is_heldout[groups], is_copied, groups
+    return np.stack([each[is_listed].astype(np.uint64) for each in fields])
 
 
 def _choose_groups(ranks: Array, sizes: Array, amount: HeldoutAmount) -> Array:
@@ -111,21 +133,61 @@ def _choose_groups(ranks: Array, sizes: Array, amount: HeldoutAmount) -> Array:
     return is_heldout
 
 
-def _find_groups(spellings: Array, questions: Array, openings: Array, keys: Iterable[Array]) -> Array:
-    """Return a label for each spelling, which near-copies share."""
+def _find_groups(table: Array, rows: Array) -> tuple[Array, Array]:
+    """Return two labels for some rows: one that near-copies share, and one that rewordings share too."""
+    spellings, questions, openings = (table[rows, column] for column in (SPELLING, QUESTION, OPENING))
     # If most spellings are one question, the task is about punctuation, as with Morse code.
     is_literal = _count_equal(questions) > max(_GROUP_LIMITS[0], len(questions) / 2)
-    nodes = np.unique(np.where(is_literal, spellings, questions), return_inverse=True)[1]
-    total = int(nodes.max()) + 1
+    keys = np.where(is_literal, spellings, questions)
+    _, firsts, nodes = np.unique(keys, return_index=True, return_inverse=True)
+    total = len(firsts)
     limit = min(count_max_copies(total), float(np.clip(_GROUP_SHARE * total, *_GROUP_LIMITS)))
     limit = min(limit, max(2, total - 1))
-    by_opening = _join(np.arange(total), *_link(openings, nodes, limit))
-    labels = by_opening.copy()
-    for pairs in keys:
-        shared = pairs[_count_equal(pairs[:, 0]) > 1]  # usually few, which saves most of the search
-        labels = _join(labels, *_link(shared[:, 0], nodes[spellings.searchsorted(shared[:, 1])], limit))
-    found: Array = np.where(np.bincount(labels)[labels] > limit, by_opening, labels)[nodes]
-    return found
+    groups = copies = _join(np.arange(total), *_link(openings, nodes, limit))
+    chains, rivals = _find_chains(table, rows[firsts], groups)
+    for level, labels in chains.items():
+        if level <= _LOOSE_LEVEL:  # a guess must leave enough groups for a verdict
+            limit = min(limit, _MAX_LOOSE_GROUP, _GROUP_SHARE * total)
+        sizes = np.bincount(labels)
+        is_group = sizes <= limit
+        # Where questions with other answers are as similar, the similarity is that of a template.
+        if level < _SURE_LEVEL and (rivals >= level).mean() > _RIVALLED_SHARE:
+            is_group &= 2 * np.bincount(labels, rivals >= level) < sizes
+        groups = np.where(is_group[labels], labels, groups)
+        copies = groups if level >= _COPY_LEVEL else copies
+    return copies[nodes], groups[nodes]
+
+
+def _find_chains(table: Array, rows: Array, labels: Array) -> tuple[dict[float, Array], Array]:
+    """Return the joined labels of each level, and each row's highest similarity to one of another answer."""
+    chains = {level: labels.copy() for level in _LEVELS}
+    rivals = np.zeros(len(rows))
+    answers = table[rows, ANSWER]
+    for left, right, similarity in _pair_neighbours(table, rows):
+        is_rival = (answers[left] != answers[right]) & (similarity < _SURE_LEVEL)
+        for ends in (left, right):
+            rivals[ends] = np.maximum(rivals[ends], similarity * is_rival)
+        for level, joined in chains.items():
+            is_linked = (similarity >= level) & ~is_rival
+            chains[level] = _join(joined, left[is_linked], right[is_linked])
+    return chains, rivals
+
+
+def _pair_neighbours(table: Array, rows: Array) -> Iterator[tuple[Array, Array, Array]]:
+    """Yield places in ``rows`` that may be linked, and their similarities.
+
+    Similar signatures are neighbours in one of several sorted orders (Charikar 2002), so few are compared.
+    """
+    signatures = table.view(np.uint8)[:, 8 * SIGNATURE :]
+    for start in range(0, SIGNATURE_BYTES - 7, _SORT_STEP):
+        order = np.argsort(signatures[rows, start : start + 8].view("<u8")[:, 0], kind="stable")
+        chunks = (
+            signatures[rows[order[at : at + _CHUNK_ROWS + 1]]] for at in range(0, len(rows), _CHUNK_ROWS)
+        )
+        num_equal = [(each[1:] == each[:-1]).sum(axis=1, dtype=np.uint8) for each in chunks]
+        similarity = np.concatenate(num_equal) / SIGNATURE_BYTES
+        is_kept = similarity >= _LEVELS[-1]
+        yield order[:-1][is_kept], order[1:][is_kept], similarity[is_kept]
 
 
 def _link(keys: Array, nodes: Array, limit: float) -> tuple[Array, Array]:

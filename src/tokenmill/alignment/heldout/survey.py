@@ -1,22 +1,20 @@
 """One split for all shards of a job, since the copies of a question may be in any file.
 
-The shards share the work through scratch files, so the rows are read for it once, by any number of tasks.
+The shards share the work through scratch files, so the rows are read for it twice, by any number of tasks.
 """
 
 import hashlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from tokenmill.alignment.heldout.fingerprints import (
-    NUM_WORDS,
+    NUM_COLUMNS,
     Array,
-    Fingerprints,
     RowQuestion,
-    find_template,
-    make_keys,
+    count_hashes,
     sample_questions,
     take_fingerprints,
 )
@@ -33,15 +31,13 @@ Questions = Iterable[tuple[RowQuestion, bool]]
 """Each with whether the user gave it for validation."""
 _MAX_PARTS = 64
 """Every shard reads a record of every part, so their number must not grow with the data."""
-_KEY_BITS = 4
-"""Keys are compared in batches by so many of their first bits, which bounds the memory."""
 
 
 def split_questions(questions: Questions, amount: HeldoutAmount) -> Array:
     """Return the sides of some questions, for ``find_side``."""
-    batch = take_fingerprints(questions)
-    keys = make_keys(batch, find_template(sample_questions([batch])))
-    return choose_sides(batch.table, _cut_keys(keys), amount)
+    questions = list(questions)
+    counts = count_hashes([sample_questions(question for question, _ in questions)])
+    return choose_sides(take_fingerprints(questions, counts), amount)
 
 
 def split_job(task: Task, read: Callable[[Shard], Questions], amount: HeldoutAmount) -> Array:
@@ -55,56 +51,39 @@ def split_job(task: Task, read: Callable[[Shard], Questions], amount: HeldoutAmo
     key = hashlib.sha256(folder.plan_inputs.encode()).hexdigest()
     shared = SharedStages(task, num_parts, key[:16])
     single = SharedStages(task, 1, key[16:32])
-    rows = shared.run(
-        "reading the questions", lambda part: _send_rows(map(read, folder.plan()[part::num_parts]), part)
-    )
-    template = single.run("finding their template", lambda _: _send_template(rows))
-    keys = shared.run("hashing the questions", lambda part: _send_keys(rows, template, part))
-    sides = single.run("choosing the held-out rows", lambda _: _send_sides(keys, amount))
+
+    def read_part(part: int) -> Iterable[Questions]:
+        return map(read, folder.plan()[part::num_parts])
+
+    samples = shared.run("sampling the questions", lambda part: _send_sample(read_part(part)))
+    counts = single.run("finding their common words", lambda _: _send_counts(samples))
+    table = shared.run("hashing the questions", lambda part: _send_table(read_part(part), counts))
+    sides = single.run("choosing the held-out rows", lambda _: _send_sides(table, amount))
     return np.ascontiguousarray(_gather(sides, "sides", 4).T)
 
 
-def _send_rows(shards: Iterable[Questions], part: int) -> "Letters":
-    sample = take_fingerprints(())
-    for batch in map(take_fingerprints, shards):
-        yield from _send_batch("rows", part, batch)
-        sample = sample_questions([sample, batch])
-    yield from _send_batch("sample", 0, sample)
+def _send_sample(shards: Iterable[Questions]) -> "Letters":
+    yield "sample", 0, sample_questions(question for shard in shards for question, _ in shard)
 
 
-def _send_template(rows: "StageMail") -> "Letters":
-    yield "phrases", 0, find_template(sample_questions(_read_batches(rows, "sample", 0)))[:, None]
+def _send_counts(samples: "StageMail") -> "Letters":
+    yield "counts", 0, count_hashes(sample for _, sample in samples.read("sample", 0))
 
 
-def _send_keys(rows: "StageMail", template: "StageMail", part: int) -> "Letters":
-    phrases = _gather(template, "phrases", 1)[:, 0]
-    for batch in _read_batches(rows, "rows", part):
-        yield "table", 0, batch.table[:, :NUM_WORDS]
-        for number, pairs in enumerate(_cut_keys(make_keys(batch, phrases))):
-            yield f"keys-{number}", 0, pairs
+def _send_table(shards: Iterable[Questions], counts: "StageMail") -> "Letters":
+    pairs = _gather(counts, "counts", 2)
+    return (("table", 0, take_fingerprints(shard, pairs)) for shard in shards)
 
 
-def _send_sides(keys: "StageMail", amount: HeldoutAmount) -> "Letters":
-    batches = (_gather(keys, f"keys-{number}", 2) for number in range(2**_KEY_BITS))
-    yield "sides", 0, choose_sides(_gather(keys, "table", NUM_WORDS), batches, amount).T
-
-
-def _cut_keys(pairs: Array) -> Iterator[Array]:
-    numbers = pairs[:, 0] >> np.uint64(64 - _KEY_BITS)
-    return (pairs[numbers == number] for number in range(2**_KEY_BITS))
-
-
-def _send_batch(topic: str, part: int, batch: Fingerprints) -> "Letters":
-    yield f"{topic}-table", part, batch.table
-    yield f"{topic}-words", part, batch.words
-
-
-def _read_batches(mail: "StageMail", topic: str, part: int) -> Iterator[Fingerprints]:
-    words = mail.read(f"{topic}-words", part)
-    for _, table in mail.read(f"{topic}-table", part):
-        # An empty array is not sent.
-        yield Fingerprints(table, next(words)[1] if table[:, NUM_WORDS].any() else np.zeros(0, np.uint32))
+def _send_sides(table: "StageMail", amount: HeldoutAmount) -> "Letters":
+    yield "sides", 0, choose_sides(_gather(table, "table", NUM_COLUMNS), amount).T
 
 
 def _gather(mail: "StageMail", topic: str, width: int) -> Array:
-    return np.concatenate([np.zeros((0, width), np.uint64), *(rows for _, rows in mail.read(topic, 0))])
+    """Fill one array, since concatenating would hold all rows twice."""
+    gathered = np.empty((mail.count(topic, 0), width), np.uint64)
+    start = 0
+    for _, rows in mail.read(topic, 0):
+        gathered[start : start + len(rows)] = rows
+        start += len(rows)
+    return gathered

@@ -22,6 +22,7 @@ from tokenmill.run_folder.files.paths import (
 )
 from tokenmill.run_folder.jobs.kinds import PortContent
 from tokenmill.run_folder.jobs.plan import load_header
+from tokenmill.run_folder.jobs.workload import STAGES_FOLDER
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.removals import FOLDER
@@ -207,10 +208,13 @@ class RunFiles:
             return RunFile(path=path, url=url, num_bytes=num_bytes, kind=kind)
         name, sha256 = self._outputs.get(path, ("", ""))
         port = name.partition("/")[0] or place._replace(inner=place.inner.removeprefix("withdrawn/")).port
-        content = self.jobs[place.folder_name].job.kind.find_content(port) if port else None
+        job_kind = self.jobs[place.folder_name].job.kind
+        content = job_kind.find_content(port) if port else None
         kind = _find_kind(place.inner, _JOB_KINDS)
         if content == "examples" and _has_examples_header(url):
             kind = "examples"
+        if place.inner.startswith(f"{STAGES_FOLDER}/") and job_kind.is_built_in_for("examples"):
+            kind = "cache"  # a dictionary would turn its hashes back into the words of questions
         roles = {self.jobs[job].job.kind.role for job in self.readers.get(path, ())}
         return RunFile(
             path=path,
