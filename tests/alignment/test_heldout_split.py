@@ -283,3 +283,15 @@ def test_other_splits_are_not_called_trained_and_a_removal_reaches_them_and_the_
     invoke("remove", run, "--text", text(10, 6), "--yes")
     assert sum(len(read_file(str(path))[1]) for path in run.glob("latest/examples/examples/heldout-*")) == 2
     assert not left.exists()
+
+
+@pytest.mark.not_quick
+def test_a_repair_after_a_removal_keeps_the_split(tmp_path):
+    run = run_examples(tmp_path, rows=range(60))
+    invoke("remove", run, "--text", text(10, 6), "--yes")
+    [path] = run.glob("latest/examples/examples/heldout-*")
+    before = path.read_bytes()
+    path.resolve().unlink()
+    invoke("verify", run, "--repair")
+    invoke("resume", run)
+    assert next(run.glob("latest/examples/examples/heldout-*")).read_bytes() == before

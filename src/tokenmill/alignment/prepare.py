@@ -37,6 +37,7 @@ from tokenmill.alignment.rows import (
     read_question,
 )
 from tokenmill.data.chat_rows import read_chat_rows
+from tokenmill.data.document import Document
 from tokenmill.data.readers import Account, ReaderConfig, account_of, report_reading
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.run_folder.jobs.job import Piece, Shard, Task
@@ -338,6 +339,9 @@ def _split_rows(
     elif task.num_shards == 1 and num_bytes <= _MAX_BUFFERED_BYTES and not config.max_total_tokens:
         rows, given = list(rows), list(given)
         questions = [(row.question, False) for row in rows] + [(row.question, True) for row in given]
+        if is_removed := account_of(task, progress="none").is_removed:
+            # Removed rows keep their places, or a repair would move other rows across the split.
+            questions += _survey_shard(config, task, files, task.shard, lambda each: not is_removed(each))
         sides = split_questions(questions, amount)
     else:
         sides = split_job(task, functools.partial(_survey_shard, config, task, files), amount)
@@ -352,18 +356,26 @@ def _split_rows(
         yield row, side._replace(is_heldout=True)
 
 
-def _survey_shard(config: PrepareConfig, task: Task, files: RowFiles, shard: Shard) -> Questions:
+def _survey_shard(
+    config: PrepareConfig,
+    task: Task,
+    files: RowFiles,
+    shard: Shard,
+    is_skipped: Callable[[Document], bool] | None = None,
+) -> Questions:
     """Yield the questions of any shard. Its own task reports its bad rows and files, and fails for them."""
     for is_given, pieces in ((False, files.list_training(shard)), (True, files.list_given(shard))):
         with contextlib.suppress(FormatError, InputError):
-            yield from _read_questions(config, task, pieces, is_given=is_given)
+            yield from _read_questions(
+                config, task, pieces, Account(is_removed=is_skipped), is_given=is_given
+            )
 
 
 def _read_questions(
-    config: PrepareConfig, task: Task, pieces: tuple[Piece, ...], *, is_given: bool
+    config: PrepareConfig, task: Task, pieces: tuple[Piece, ...], account: Account, *, is_given: bool
 ) -> Questions:
     room = _SURVEYED_CHARACTERS * config.max_total_tokens / task.num_shards
-    for _, row in read_chat_rows(pieces, config.reader, config.columns, Account()):
+    for _, row in read_chat_rows(pieces, config.reader, config.columns, account):
         task.signs += 1
         with contextlib.suppress(RowError):
             yield _find_question(config, renamed(row, config.columns), is_given=is_given), is_given
