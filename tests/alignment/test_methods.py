@@ -276,6 +276,24 @@ def test_prompts_without_a_reward_are_left_out_and_counted(small, tmp_path, monk
         trained("rloo", small, tmp_path / "b", rewards=[VOWELS])
 
 
+def test_a_step_whose_only_prompt_is_refused_has_no_update(small, tmp_path, monkeypatch):
+    are_refused = iter([True, False, True, True, True, True])
+
+    def rate(_endpoint, _rubric, cases, _options, counts, _adapted):
+        is_refused = next(are_refused)
+        counts["judge_refused"] += is_refused
+        return [float("nan") if is_refused else 0.0] + [1.0] * (len(cases) - 1)
+
+    monkeypatch.setattr("tokenmill.alignment.reinforcement.rewards.rate_cases", rate)
+    judge = {"kind": "judge", "endpoint": {"base_url": "http://127.0.0.1:9/v1", "model": "never asked"}}
+    options = {"rewards": [judge], "num_samples": 8, "heldout_examples": 0, "checkpoint_every_steps": 1}
+    records = metrics_of(trained("rloo", small, tmp_path / "a", **options))
+    assert [each["unscored_prompts"] for each in records] == [1, 0, 1]
+    assert ["learning_rate" in each for each in records] == [False, True, False]
+    with pytest.raises(TrainingError, match=r"(?s)step 3.*judge_refused"):  # it has learned nothing
+        trained("rloo", small, tmp_path / "b", **options)
+
+
 def test_dynamic_sampling_refills_with_new_prompts(small, tmp_path, monkeypatch):
     asked = []
 

@@ -47,6 +47,7 @@ FAULTS = {
     "Azure, reply": ("prompt", reply('{"score": 9', "content_filter")),
     "OpenRouter, moderation": ("prompt", error('Your input was flagged for "violence"', 403)),
     "vLLM, context": ("prompt", error("'max_tokens' or 'max_completion_tokens' is too large: 9.")),
+    "gateway, context": ("prompt", error("Too many tokens", 200, code="context_length_exceeded")),
     "a prompt's words": ("prompt", error("Unsupported image: a stop sign at a high temperature")),
     "no credit": ("account", error("Insufficient Balance", 402)),
     "gateway, no credit": ("account", error("Insufficient credits", 200, code=402)),
@@ -161,6 +162,9 @@ def test_a_lasting_overload_is_no_refusal_but_a_reply_that_always_fails_is(serve
     play(server, *[error("Overloaded", 529)] * 2)
     with pytest.raises(EndpointError, match="529 Overloaded"):
         is_generated(server.config)
+    play(server, *[reply("Half", "insufficient_system_resource")] * 2)
+    with pytest.raises(EndpointError, match="insufficient_system_resource"):
+        is_generated(server.config)
     play(server, *[reply("Half", "error")] * 2)
     assert not is_generated(server.config)
 
@@ -189,6 +193,12 @@ def test_an_adaptation_that_does_not_help_is_not_kept(server):
         with pytest.raises(ConfigError, match="max_completion_tokens: null"):
             endpoint.ask("p", BODY)
     assert not endpoint.adapted_fields
+
+
+def test_a_users_token_limit_under_its_new_name_replaces_ours(server):
+    play(server)
+    assert is_generated(replace(server.config, extra_body={"max_completion_tokens": 99}))
+    assert [name for name in server.received[0] if "tokens" in name] == ["max_completion_tokens"]
 
 
 def test_the_fields_of_users_are_not_adapted(server):

@@ -39,6 +39,7 @@ from tokenmill.alignment.reinforcement.experience import (
     policy_loss,
     value_loss,
 )
+from tokenmill.alignment.reinforcement.judge import JUDGE_REFUSED
 from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
 from tokenmill.alignment.reinforcement.rewards import Rewards, RewardSample, samples_of
 from tokenmill.alignment.reinforcement.rollouts import RolloutQueue
@@ -142,6 +143,9 @@ class OnPolicy:
             release_freed_memory()
         self._set_progress(step - 1)
         examples, rewards_pk, metrics = self._collect(step)
+        if not examples and metrics.get(JUDGE_REFUSED):
+            self._set_progress(step)
+            return metrics
         with task.doing("scoring", f"the scoring of step {step}", measure_work(examples)):
             samples = samples_of(examples, self._session.tokenizer)
             batch = self._experience(examples, rewards_pk, is_stale=metrics["staleness"] > 0)
@@ -161,7 +165,7 @@ class OnPolicy:
             metrics |= self._learn(examples, batch, advantages, is_kept, step)
             task.pace.resize(measure_work(examples) * statistics.fmean(is_kept))
             mean = statistics.fmean(float(each.rewards(config.beta).sum()) for each in batch)
-            self.state["mean_return"] = ((earlier or 0.0) * (step - 1) + mean) / step
+            self.state["mean_return"] = mean if earlier is None else (earlier * (step - 1) + mean) / step
         self._set_progress(step)
         return metrics
 
@@ -303,17 +307,25 @@ class OnPolicy:
         if not examples:
             check_groups(sampled, step)
         metrics = {**diagnose(scored, means), **counts, "staleness": staleness}
+        if config.dynamic_sampling:
+            self.state["num_refills"] = number - step
+        # A resumed job would meet the same refusal, and the judge's max_refused_share bounds such steps.
+        if rewards_pk.numel() < 2 and counts[JUDGE_REFUSED] and not self._has_learned_nothing(step):
+            return [], rewards_pk[:0], metrics
         if not self._distills:
             metrics["flat"] = int(self._check_rewards(examples, rewards_pk, counts, step))
         if any(means):
             metrics["reward"] = float(rewards_pk.mean())
         if not config.dynamic_sampling:
             return examples, rewards_pk, metrics
-        self.state["num_refills"] = number - step
         metrics |= {"sampling_rounds": len(rewards), "dropped_prompts": len(examples) - len(useful)}
         metrics["missing_prompts"] = max(0, wanted - len(useful))
         kept = (useful or list(range(len(examples))))[:wanted]
         return [examples[place] for place in kept], rewards_pk[kept], metrics
+
+    def _has_learned_nothing(self, step: int) -> bool:
+        """Return whether the first steps are over, and no rewards have differed."""
+        return not self.state["rewards_differed"] and step >= min(MAX_FLAT_STEPS, self.num_steps)
 
     def _check_rewards(
         self, examples: Sequence[Example], rewards_pk: Tensor, counts: Counter[str], step: int
@@ -321,7 +333,7 @@ class OnPolicy:
         """True if all rewards are equal; raises TrainingError if there are none, or none have differed."""
         if rewards_pk.numel() < 2:
             causes = [
-                name for name in counts if "timeout" in name or name in ("episode_error", "judge_refused")
+                name for name in counts if "timeout" in name or name in ("episode_error", JUDGE_REFUSED)
             ]
             raise TrainingError(
                 "the answers of a step have no rewards",
@@ -333,7 +345,7 @@ class OnPolicy:
             )
         is_equal = rewards_pk == (rewards_pk[:, :1] if self._config.compares_answers else rewards_pk[0, 0])
         self.state["rewards_differed"] |= not is_equal.all()
-        if not self.state["rewards_differed"] and step >= min(MAX_FLAT_STEPS, self.num_steps):
+        if self._has_learned_nothing(step):
             first = samples_of(examples, self._session.tokenizer)[0]
             raise TrainingError(
                 "all rewards are equal, so there is nothing to learn from",

@@ -291,7 +291,7 @@ class JudgeReward:
     """Options for the judge's chat template, such as ``{enable_thinking: false}``."""
     max_refused_share: float = added(MAX_JUDGE_REFUSED_SHARE)
     """Share of the answers so far that the server may refuse, as a content filter does, before the job fails.
-    A refused answer has no reward."""
+    A refused answer has no reward, and a step that is left without rewards makes no update."""
 
     def __post_init__(self) -> None:
         check_range(self, "max_refused_share", at_least=0, at_most=1)

@@ -313,9 +313,7 @@ class Endpoint:
             try:
                 return list(pool.map(work, items))
             except BaseException:
-                self._sender.is_cancelled = (
-                    True  # else an interrupt would wait for the retries of all the others
-                )
+                self.give_up()  # else an interrupt would wait for the retries of all the others
                 raise
 
     def _only_choice(self, name: str, response: Mapping[str, Any]) -> dict[str, Any]:

@@ -46,6 +46,7 @@ _MEANT_STATUSES = (
 """The status that a provider sends, its words, and the status that other providers have for that case."""
 _FAILED_FINISHES = ("error", "abort", "insufficient_system_resource")  # OpenRouter, vLLM, DeepSeek
 _FILTERED = "content_filter"
+_PROMPT_CODES = (_FILTERED, "context_length_exceeded")
 _TUNNEL_NEEDS_LOGIN = "Tunnel connection failed: 407"
 """``http.client`` gives the status of a refused CONNECT only in the text of an OSError."""
 _FIELD_REJECTIONS = (
@@ -72,6 +73,8 @@ class EndpointFault:
     """Wait that the server asks for."""
     may_retry: bool = True
     """False if the server forbids another try."""
+    may_be_of_prompt: bool = False
+    """Whether a transient fault that outlasts the retries is the prompt's, which an overload never is."""
     response: dict[str, Any] | None = None
     """The response, if only its finish reason shows the fault."""
 
@@ -148,12 +151,15 @@ def _find_inner_fault(content: Any) -> EndpointFault | None:
             return _classify(int(code), _read_words(error))
         if not choices:
             message = f"200 {_read_words(error)}"
-            return EndpointFault(kind="prompt" if code == _FILTERED else "transient", message=message)
+            fault = EndpointFault(kind="transient", message=message)
+            return replace(fault, kind="prompt", fix=_PROMPT_FIX) if code in _PROMPT_CODES else fault
     for choice in choices:
         reason = str(choice.get("finish_reason"))
         message = f"the reply has the finish reason {reason}"
         if reason in _FAILED_FINISHES:
-            return EndpointFault(kind="transient", message=message, response=content)
+            return EndpointFault(
+                kind="transient", message=message, response=content, may_be_of_prompt=reason == "error"
+            )
         if reason.startswith(_FILTERED):  # a category may follow
             return EndpointFault(kind="prompt", message=message, response=content)
     return None

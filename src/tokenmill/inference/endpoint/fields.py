@@ -50,6 +50,8 @@ def add_extra_body(body: Mapping[str, Any], extra: Mapping[str, Any]) -> dict[st
     >>> add_extra_body({"seed": 1, "top_p": 1}, {"seed": None, "reasoning_effort": "low"})
     {'top_p': 1, 'reasoning_effort': 'low'}
     """
+    if extra.get("max_completion_tokens") is not None:  # it is the same limit under its new name
+        extra = {"max_tokens": None, **extra}
     kept = {name: value for name, value in body.items() if name not in extra}
     return kept | {name: value for name, value in extra.items() if value is not None}
 

@@ -101,7 +101,7 @@ class RequestSender:
             pause = _BACKOFF.pause_seconds(tries, fault.pause_seconds, uniform=uniform(0, name, tries))
             seconds = self._clock.now() - began
             is_last = tries > config.num_retries or seconds + pause > config.total_seconds
-            if is_last and fault.response:  # the server is up, and fails on this prompt every time
+            if is_last and fault.may_be_of_prompt:  # the server is up, and fails on this prompt every time
                 return replace(fault, kind="prompt")
             if is_last or self.is_cancelled or not fault.may_retry:
                 got = f"{tries} tries in {seconds:.0f} s; the last: {fault.message}{asked}"
