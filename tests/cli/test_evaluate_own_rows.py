@@ -258,6 +258,25 @@ def test_only_a_new_evaluation_of_calls_has_another_config(server, edition, name
     assert jobs["evaluate-a"]["config"].get("conversations") == expected
 
 
+def test_an_evaluation_that_a_release_began_keeps_its_jobs(server, monkeypatch):
+    write_calls()
+    with monkeypatch.context() as released:  # it had edition 5, and did not record that
+        released.setattr("tokenmill.recipes.benchmarks._TOOL_CALLS_EDITION", 99)
+        before = evaluate(server, "mine.jsonl")
+    path = Path(before.run_dir, "run_record.json")
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"choices": None}))
+    server.requests.clear()
+    assert evaluate(server, "mine.jsonl").rows == before.rows
+    assert not server.requests
+
+
+def test_a_file_cannot_have_the_name_of_the_calls_of_another(server):
+    write_calls()
+    write_rows("mine_calls.jsonl", [{"prompt": "How many?", "completion": "Seven"}])
+    with pytest.raises(ConfigError, match="rename"):
+        evaluate(server, "mine_calls.jsonl", "mine.jsonl")
+
+
 def test_many_refusals_fail_and_are_asked_again(server):
     server.filtered = "Problem 2"
     with pytest.raises(JobError, match=r"(?s)too often.*--max-refused-share"):

@@ -43,6 +43,7 @@ from tokenmill.run_folder.jobs.job import Piece, Shard, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.run_folder.ledger import open_job_folder
+from tokenmill.tokens.chat.begun import keep_begun_prompts
 from tokenmill.tokens.chat.row_formats import NAMES, Row, has_column, renamed, renaming
 from tokenmill.tokens.chat.turns import find_unstopped_ending
 from tokenmill.tokens.files import load_tokenizer
@@ -193,7 +194,7 @@ def run(config: PrepareConfig, task: Task) -> None:
         ConfigError: the model has no chat template.
         InputError: more rows are malformed than the job tolerates.
     """
-    tokenizer, shown = _tokenizer(config, task), list[Example]()
+    tokenizer, shown = keep_begun_prompts(_tokenizer(config, task), task), list[Example]()
     origin: dict[str, Any] = dict.fromkeys(PROMPT_SETTINGS)
     examples = _examples(config, task, tokenizer, origin)
     if config.kind == "labelled":

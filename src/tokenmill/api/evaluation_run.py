@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
-from tokenmill import recipes, storage
+from tokenmill import storage
 from tokenmill.api.driving import RecipeRun, RunMode, start_run
 from tokenmill.api.evaluation_results import ranked_models
 from tokenmill.api.notifications import NotifyOptions
@@ -37,6 +37,7 @@ from tokenmill.inputs.weights_origin import WeightsOrigin
 from tokenmill.operations.tables import print_table, print_wrapped
 from tokenmill.recipes.benchmarks_config import COMMAND, RANKING_JOB, job_name
 from tokenmill.recipes.external_models import is_external
+from tokenmill.recipes.upgrades import load_evaluation
 from tokenmill.run_folder.originals import (
     TOKENIZER_FIX,
     find_inherited_tokenizer,
@@ -288,12 +289,12 @@ def score_models(
     if options.allow_modules:  # what one job is allowed, all are
         overrides.append(Override.from_value(f"jobs.{RANKING_JOB}.allow_modules", options.allow_modules))
     values = _served_recipe(places, section, options) if options.endpoint else _recipe(located, section)
-    loaded = recipes.recipe_of_values(values, overrides)
     # The other ranks of torchrun already wait in the folder.
     is_fixed = bool(options.run_dir) or placement.executor == "torchrun"
     run_dir = choose_run_dir(
         run_dir, [path for paths in located.values() for path in paths if path], is_fixed=is_fixed
     )
+    loaded = load_evaluation(values, overrides, run_dir)
     manner = RunMode(
         dry_run=options.dry_run, detach=options.detach, controller=options.controller, details=options.details
     )

@@ -29,6 +29,7 @@ from tokenmill.parallel.collectives import World, all_reduce, gather_objects
 from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.run_folder.jobs.job import Task
+from tokenmill.tokens.chat.begun import keep_begun_prompts
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.tokens.usual_sizes import BYTES_PER_TOKEN
@@ -149,7 +150,7 @@ def open_backend(
         engine = replace(engine, device="cuda")
     engine = resolve_engine(engine, task.local_rank)
     task.report_phase("loading the model")
-    tokenizer = load_tokenizer(task.inputs("tokenizer"), is_lazy=True)
+    tokenizer = keep_begun_prompts(load_tokenizer(task.inputs("tokenizer"), is_lazy=True), task)
     with threads(engine.num_threads), _world(task, engine) as world:
         pieces = task.inputs("checkpoint")
         if world is None:

@@ -15,7 +15,7 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.inputs.edits import with_recorded_edits
 from tokenmill.recipes import begun
 from tokenmill.recipes.editions import EDITION, file_of_edition
-from tokenmill.recipes.loading import find_recipe, load_edition, select_understood
+from tokenmill.recipes.loading import find_recipe, load_edition, recipe_of_values, select_understood
 from tokenmill.recipes.robots import FOUND_INPUT
 from tokenmill.run_folder.files.paths import is_run, list_folder_names
 from tokenmill.run_folder.graph import lay_out
@@ -58,12 +58,32 @@ def load_for_run(path: str, overrides: Sequence[str], run_dir: str) -> tuple[Rec
         recipe = replace(recipe, choices=begun.update_choices(choices, recipe, parsed, run_url))
     if choices.edition == EDITION:
         return recipe, path
+    _report_earlier_edition(recipe)
+    return recipe, file_of_edition(url, choices.edition)
+
+
+def load_evaluation(values: config.Values, overrides: Sequence[config.Override], run_dir: str) -> Recipe:
+    """Return the recipe of ``tokenmill evaluate``, which has no file, in the edition of its run folder."""
+    run_url = storage.absolute(run_dir)
+    choices = read_record(run_url).choices
+    if choices is None:  # the guess is not recorded, since it holds only for these models and tasks
+        from tokenmill.compat.unrecorded.editions import guess_evaluation_edition
+
+        edition = guess_evaluation_edition(values, overrides, run_url)
+    else:
+        edition = choices.edition
+    recipe = recipe_of_values(values, overrides, edition=edition)
+    if edition != EDITION:
+        _report_earlier_edition(recipe)
+    return replace(recipe, choices=choices)
+
+
+def _report_earlier_edition(recipe: Recipe) -> None:
     _log.warning(
         "this run began with an earlier edition of the recipe %s or of its defaults, and keeps that, "
         "so finished work is not repeated. For the new recipe, give this command another --run-dir",
         recipe.name,
     )
-    return recipe, file_of_edition(url, choices.edition)
 
 
 def _load_with_choices(

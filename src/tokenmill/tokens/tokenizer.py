@@ -116,6 +116,7 @@ class Tokenizer:
         special: further special tokens, and the chat template.
         prompt_defaults: what its conversations get where they state nothing. It is empty, also if
             ``special`` has those of an export, until ``with_prompt_defaults`` chooses some.
+        completes_tools: whether every tool is rendered with a description and parameters, see ``chat.begun``.
         ignored_options: the truncation and padding that the file holds, in words; empty if it has none.
         encoder: name of the package that encodes.
         encoder_note: why it is not the fast one; empty if it is.
@@ -140,6 +141,7 @@ class Tokenizer:
         self.special = read_special(self._tokenizer, files, where=where, end_token=end_token)
         self.end_id = self.special.end_id
         self.prompt_defaults = PromptDefaults()
+        self.completes_tools = False
         added = self._tokenizer.get_added_tokens_decoder().values()
         known = [re.escape(token.content) for token in added if not token.special]
         self._added = "|".join(known).replace("\u2581", "[ \u2581]")  # U+2581 represents a space

@@ -5,7 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 from chat_models import TEMPLATES, chat_tokenizer, family
+from lib.alignment_jobs import files, run_task, task_of, write_rows
 
+from tokenmill.alignment.examples import Examples
 from tokenmill.evaluation.evaluate_config import GenerativeConfig
 from tokenmill.evaluation.generation import local_generator, score_problems
 from tokenmill.evaluation.grading.answers import grade_calls
@@ -17,6 +19,7 @@ from tokenmill.tokens.chat.dialect import PROBE_CALLS, PROBE_TOOLS
 from tokenmill.tokens.chat.messages import Chat, ChatError, Message, ToolCall
 from tokenmill.tokens.chat.parsing import probe_text
 from tokenmill.tokens.chat.template import chat_encoder
+from tokenmill.tokens.tokenizer import train
 
 PROPERTIES = {"n": {"type": "integer", "default": 1}, "unit": {"default": "m"}, "x": True}
 TOOLS = [{"function": {"name": "f", "parameters": {"properties": PROPERTIES, "required": ["n"]}}}]
@@ -89,7 +92,7 @@ def test_evaluate_and_the_checker_read_the_calls_of_every_family(name):
     assert score_locally(tokenizer, text, PROBE_CALLS[:1]) == [""]
     assert score_locally(tokenizer, text, PROBE_CALLS[1:]) == ["wrong_name: no call of probe_two"]
     checker = choose_checker(["No.", text], tokenizer)
-    replies = (text, text.replace("value_one", "other"), "No.")
+    replies = (text, text.replace("value_one", "value/one"), "No.")  # BFCL ignores these signs
     assert [checker.grade(reply, text).right for reply in replies] == [True, False, False]
 
 
@@ -118,3 +121,15 @@ def test_a_tool_gets_a_description_only_if_the_template_fails_without():
     assert json.dumps(chat.tools) in chat_encoder(family("qwen")).render(chat)
     strict = "{% for tool in tools or [] %}{{ '// ' + tool.function.description }}{% endfor %}"
     assert '"description": ""' in chat_encoder(chat_tokenizer(strict + TEMPLATES["qwen"])).render(chat)
+
+
+@pytest.mark.parametrize("revision", [6, 7])
+def test_a_job_that_a_release_began_still_adds_the_description(revision, tmp_path, monkeypatch):
+    monkeypatch.setattr("tokenmill.run_folder.ledger._REVISION", revision)
+    tokenizer = train(["a b c d"], vocab_size=262)
+    (tmp_path / "tokenizer.json").write_bytes(tokenizer.data)
+    rows = write_rows(tmp_path / "rows.jsonl", [{"prompt": "a", "completion": "b", "tools": [{"name": "f"}]}])
+    task = task_of(tmp_path / "job", {"tokenizer": files(tmp_path / "tokenizer.json"), "rows": rows})
+    written = run_task("prepare", {"chat_template": "plain", "heldout_share": 0}, task)
+    [example] = Examples(written["examples"], "train", ["conversations"], tokenizer.sha256).spread(1)
+    assert ('"description": ""' in tokenizer.decode(example.prompt)) == (revision == 6)

@@ -10,11 +10,11 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 
 from tokenmill.compat.unrecorded.choices import guess_shipped_inputs, keep_begun_trainings
-from tokenmill.config import Override
+from tokenmill.config import Override, Values
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.recipes import begun
 from tokenmill.recipes.editions import EDITION, file_of_edition, has_new_defaults
-from tokenmill.recipes.loading import load_edition, select_understood
+from tokenmill.recipes.loading import load_edition, recipe_of_values, select_understood
 from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.record.fields import RunChoices
@@ -23,6 +23,8 @@ __all__: list[str] = []
 
 _FIRST_RECORDED = 3
 """The first edition in which ``run_recipe`` wrote a record."""
+_LAST_UNRECORDED_EVALUATION = 5
+"""The last edition that ``tokenmill evaluate`` did not record; it gave this one to every folder."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -91,6 +93,20 @@ def guess_current_choices(url: str, overrides: Sequence[Override], run_url: str)
     editions = range(EDITION, _FIRST_RECORDED - 1, -1)
     found = [each for edition in editions if (each := _try_edition(url, overrides, run_url, edition))]
     return max(found, key=lambda each: each.num_begun).choices if found else RunChoices()
+
+
+@_without_warnings()
+def guess_evaluation_edition(values: Values, overrides: Sequence[Override], run_url: str) -> int:
+    """Return the edition with which ``tokenmill evaluate`` continues a run that has not recorded one."""
+
+    def count_begun(edition: int) -> int:
+        try:
+            recipe = recipe_of_values(values, overrides, edition=edition)
+        except (ConfigError, InputError):
+            return 0
+        return sum(is_job(node.folder.url) for node in lay_out(recipe, run_url).values())
+
+    return max(range(EDITION, _LAST_UNRECORDED_EVALUATION - 1, -1), key=count_begun)
 
 
 def _try_edition(url: str, overrides: Sequence[Override], run_url: str, edition: int) -> _Candidate | None:

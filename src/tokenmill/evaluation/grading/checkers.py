@@ -9,7 +9,7 @@ True
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from tokenmill.evaluation.grading.answers import JUDGES, GradedAnswer, grade_calls, last_boxed, read_json
@@ -42,9 +42,11 @@ class Checker:
         if self.kind != "tool_calls":
             return JUDGES[_JUDGE_NAMES[self.kind]](final_answer(reply), [final_answer(expected)])
         assert self.tokenizer is not None
-        return grade_calls(
+        graded = grade_calls(
             parse_local(self.tokenizer, reply), parse_local(self.tokenizer, expected).message.tool_calls
         )
+        # BFCL takes "6*3" for "6/3". Unlike the table of evaluate, these callers show only one score.
+        return replace(graded, right=bool(graded.scores["call_exact_match"]))
 
 
 def choose_checker(expected: Sequence[str], tokenizer: Tokenizer | None = None) -> Checker | None:

@@ -33,7 +33,7 @@ _Messages = list[dict[str, Any]]
 _UNSCORED = ("empty_answer", "undesirable", "tool_call")
 """Reasons for which a well-formed row has no answer to compare with."""
 _METRICS = {REPLY: "exact_match", REWARD: REWARD}
-_CALLS_SUFFIX = "_calls"
+CALLS_SUFFIX = "_calls"
 _VALUE_JUDGES = ("number", "boxed", "letter", "json")
 _KNOWN_UNUSED = ("column answer", "column rejected", "column label", "column id")
 _SUFFIXES = re.compile(r"(\.\w+)?\.(gz|zstd?|bz2|xz|lz4)$|\.\w+$")
@@ -91,7 +91,7 @@ def task_name(piece: Piece) -> str:
 def list_metrics(piece: Piece, config: ConversationsConfig) -> dict[str, str]:
     """Return the primary metric of each task that a file of conversations may give."""
     name = task_name(piece)
-    return {name: config.metric} | ({name + _CALLS_SUFFIX: "call_match"} if config.tool_calls else {})
+    return {name: config.metric} | ({name + CALLS_SUFFIX: "call_match"} if config.tool_calls else {})
 
 
 def holds_conversations(piece: Piece, config: ConversationsConfig) -> bool:
@@ -272,7 +272,7 @@ def _separate_calls(problem: Problem, text: str, calls: list[ToolCall]) -> list[
     answer = dump_calls(calls)
     of_calls = dataclasses.replace(
         problem,
-        task=problem.task + _CALLS_SUFFIX,
+        task=problem.task + CALLS_SUFFIX,
         prompt_version=f"conversations, judge {TOOL_CALLS}",
         answers=(answer,),
         judge=TOOL_CALLS,

@@ -21,7 +21,7 @@ from tokenmill.evaluation.grading.answers import check_judge
 from tokenmill.evaluation.grading.sandbox import Sandbox
 from tokenmill.evaluation.grading.tool_calls import load_calls
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
-from tokenmill.evaluation.tasks.conversations import ConversationsConfig, task_name
+from tokenmill.evaluation.tasks.conversations import CALLS_SUFFIX, ConversationsConfig, task_name
 from tokenmill.evaluation.tasks.definitions import read_definition
 from tokenmill.evaluation.tasks.items import PREPARED, REPLY, REWARD, Item, Problem, whole_file
 from tokenmill.evaluation.tasks.manager import TaskManager
@@ -140,11 +140,24 @@ def check_task_files(
         kinds.has_calls |= any(load_calls(one.answers[0]) for one in problems if one.checks_calls)
         kinds.with_choices += dict.fromkeys(item.task for item in items if isinstance(item, Item))
     kinds.with_choices += [name for name in names if manager.options_of(name).formulation != "generative"]
+    if kinds.has_calls:
+        _check_names_of_calls(task_urls)
     _warn_of_texts(files.texts, config)
     _check_judges(judges, kinds, config, option)
     for warning in manager.warnings:
         _log.warning("%s", warning)
     return kinds
+
+
+def _check_names_of_calls(task_urls: Mapping[str, str]) -> None:
+    """Raise ConfigError if the answers of one file and the tool calls of another would be one task."""
+    for name, url in task_urls.items():
+        if other := task_urls.get(name + CALLS_SUFFIX):
+            raise ConfigError(
+                f"the task {name}{CALLS_SUFFIX} is for the tool calls of {url}, but a file has that name too",
+                where=other,
+                fix="rename one of the two files",
+            )
 
 
 def _warn_of_same_name(piece: Piece, task_urls: dict[str, str]) -> None:

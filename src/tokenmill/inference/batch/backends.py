@@ -36,6 +36,7 @@ from tokenmill.inference.trained_prompt import read_job_defaults, warn_of_unused
 from tokenmill.parallel.collectives import World
 from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
 from tokenmill.telemetry import Counters
+from tokenmill.tokens.chat.begun import keep_begun_prompts
 from tokenmill.tokens.chat.defaults import PromptDefaults
 from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.files import load_tokenizer
@@ -73,9 +74,8 @@ def open_backend(config: BatchConfig, task: Task) -> Iterator[BatchBackend]:
             ranks.batcher(max_rows=config.max_rows) as batcher,
         ):
             check = functools.partial(_check_running, task)
-            yield EngineBackend(
-                ranks.model.engine, _choose_prompt(ranks.model, config, task), config, check, batcher
-            )
+            tokenizer = keep_begun_prompts(_choose_prompt(ranks.model, config, task), task)
+            yield EngineBackend(ranks.model.engine, tokenizer, config, check, batcher)
         return
     # Every user of the node reaches the port of a server that this task starts, so it always gets a key.
     key = ""

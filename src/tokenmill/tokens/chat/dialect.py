@@ -57,8 +57,11 @@ class _CallForm:
 class Dialect:
     """Converts conversations for one template, given as its source and a function that renders variables."""
 
-    def __init__(self, source: str, render: Callable[[Mapping[str, Any]], str]) -> None:
+    def __init__(
+        self, source: str, render: Callable[[Mapping[str, Any]], str], *, completes_tools: bool = False
+    ) -> None:
         self._source, self._render = source, render
+        self._completes_tools = completes_tools
 
     def variables(self, chat: Chat) -> dict[str, Any]:
         """The template's variables; raises ChatError if it would leave out a part of the conversation."""
@@ -77,7 +80,7 @@ class Dialect:
     def _fit_tools(self, chat: Chat, completed: list[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
         """Return the tools as given, which transformers renders; the completed ones if the template fails."""
         given = [_drop_nulls(tool) for tool in chat.tools]
-        if not completed or given == completed:
+        if self._completes_tools or not completed or given == completed:
             return completed
         try:
             self._render({"messages": [_USER.as_dict()], "tools": given, "add_generation_prompt": False})
