@@ -38,7 +38,11 @@ _SHRINKING = (
         "fewer and shorter completions",
     ),
     (r"tokenmill evaluate .*--limit", ["--limit 2"], "fewer items"),
-    (r"tokenmill evaluate .*(gsm8k|\.csv)", ["--max-new-tokens 8"], "the small model never ends an answer"),
+    (
+        r"tokenmill evaluate .*(gsm8k|\.csv|test\.jsonl)",
+        ["--max-new-tokens 8"],
+        "the small model never ends an answer",
+    ),
     (r"tokenmill chat ", ["--max-new-tokens 8"], "a shorter answer, to one message from a pipe"),
     (r"tokenmill (serve|ui)\b(?!.*--dry-run)", ["--port 0"], "the usual port may be taken"),
     (r"tools/quickstart\b", ["--help"], "it only starts, since it has a check of its own"),
