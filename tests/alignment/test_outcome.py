@@ -1,5 +1,6 @@
 """A verdict says "Better" only of a model that does its task better."""
 
+import operator
 import random
 from dataclasses import replace
 from unittest import mock
@@ -15,9 +16,9 @@ from lib.ranks import pool, succeeded
 from tokenmill import checkpoint
 from tokenmill.alignment.examples import Answer, Example, Examples
 from tokenmill.alignment.reinforcement.reward_samples import RewardSample
-from tokenmill.alignment.reinforcement.rewards import CheckerReward, LengthReward, ModelReward
+from tokenmill.alignment.reinforcement.rewards import CheckerReward, FunctionReward, LengthReward, ModelReward
 from tokenmill.alignment.reinforcement.task_terms import find_task_terms
-from tokenmill.alignment.verdict import probes
+from tokenmill.alignment.verdict import answers, probes
 from tokenmill.alignment.verdict.answers import choose_scored, grade_replies
 from tokenmill.alignment.verdict.assessor import Assessor
 from tokenmill.alignment.verdict.chance import Chance, compare_with_chance
@@ -60,9 +61,10 @@ def ended(tokenizer, text):
     return [*tokenizer.encode(text), tokenizer.special.stop_ids[0]]
 
 
-def answered(tokenizer, expected, before, after):
+def answered(tokenizer, expected, before, after, questions=None):
     """Return the evidence of a training whose loss has fallen, whatever its answers are."""
-    rows = [Example([1, n], [Answer(ended(tokenizer, text))]) for n, text in enumerate(expected)]
+    pairs = zip(questions or range(len(expected)), expected, strict=True)
+    rows = [Example([1, n], [Answer(ended(tokenizer, text))]) for n, text in pairs]
     turns, checker = choose_scored(rows, tokenizer, 128)
     first, final = (
         grade_replies(turns, [ended(tokenizer, text) for text in texts], checker, tokenizer)
@@ -92,6 +94,21 @@ def test_the_answers_decide_and_not_the_loss(expected, before, after, outcome, t
     assert decide(evidence)[0] == outcome
     assert describe_outcome(evidence)[0].startswith("Better") == (outcome == "better")
     assert is_start_best(evidence) == (outcome == "worse")
+
+
+def test_the_shown_count_must_beat_guessing_also_if_questions_repeat(tokenizer):
+    questions = [*range(24), *[24, 25, 26] * 16]
+    evidence = answered(tokenizer, LABELS * 3, ["?"] * 72, LABELS + ["?"] * 48, questions)
+    headline, gain = describe_outcome(evidence)
+    assert headline.startswith("Format only: right answers went from 0 to 24 of 72")
+    assert "about 24 right" in gain
+
+
+def test_cut_answers_are_named_if_they_can_explain_the_change(tokenizer):
+    evidence = answered(tokenizer, LABELS, ["?"] * 10 + LABELS[10:], LABELS)
+    for count in (0, 1, 10):
+        cut = replace(evidence, first=replace(evidence.first, num_cut_off=count))
+        assert ("cut_off" in list_doubts(cut)) == (count == 10)
 
 
 def test_a_collapse_or_leaked_rows_take_the_claim_away(tokenizer):
@@ -150,6 +167,16 @@ def test_a_certain_but_tiny_change_is_no_gain():
     assert "too little to matter" in sentence
 
 
+def test_equal_rewards_give_no_interval_that_looks_certain():
+    [sentence] = describe_outcome(evidence_of({"reward": [1] * 9}, {"reward": [1] * 9}))
+    assert sentence == "No clear gain: the held-out reward went from 1 to 1 on 9 rows."
+
+
+def test_a_training_is_not_discarded_without_a_measurement():
+    assert not is_start_best(evidence_of({"reward": [None] * 9}, {"reward": [None] * 9}))
+    assert is_start_best(evidence_of({"loss": [1] * 9}, {"loss": [None] * 9}))
+
+
 def test_a_tie_goes_to_step_0():
     assert is_start_best(evidence_of({"reward": [1] * 9}, {"reward": [1] * 9}))
 
@@ -175,18 +202,67 @@ def test_the_best_of_ten_steps_without_a_gain_is_rarely_better():
         (ModelReward(), "model", LABELS, "proxy_gain"),
     ],
 )
-def test_a_reward_must_check_the_task_and_rise_above_chance(reward, name, replies, outcome):
-    pairs = list(zip(LABELS, replies, strict=True))
-    samples = [RewardSample({"prompt": "?", "answer": label}, [1], text, True) for label, text in pairs]
-    after = {key: [float(label == text) for label, text in pairs] for key in ("reward", f"reward/{name}")}
-    terms = find_task_terms(
-        mock.Mock(rewards=[reward], environment=None),
-        mock.MagicMock(world=mock.Mock(everyone=alone(torch.device("cpu")))),
-        mock.Mock(score_unlogged=CheckerReward.scores),
-        scores_of(after | {"reward/environment": [None] * 24}),
+def test_a_reward_must_check_the_task_and_rise_above_chance(reward, name, replies, outcome, tmp_path):
+    values = [float(label == text) for label, text in zip(LABELS, replies, strict=True)]
+    assert decide(rewarded(task_of(tmp_path, {}), [reward], {name: values}, replies))[0] == outcome
+
+
+def rewarded(task, rewards, terms, replies, *, score=None, num_scored_answers=128):
+    """Return the evidence of a training whose terms have gone from 0 to some values."""
+    rows = [{"prompt": "?", "answer": LABELS[n % 3]} for n in range(len(replies))]
+    samples = [RewardSample(row, [1], text, True) for row, text in zip(rows, replies, strict=True)]
+    after = {"reward": np.sum(list(terms.values()), axis=0).tolist()}
+    after |= {f"reward/{name}": values for name, values in terms.items()}
+    found = find_task_terms(
+        mock.Mock(rewards=rewards, environment=None, num_scored_answers=num_scored_answers),
+        mock.Mock(task=task, world=mock.Mock(everyone=alone(torch.device("cpu"))), on_first=operator.call),
+        mock.Mock(score_unlogged=score or score_plainly),
+        scores_of(after | {"reward/environment": [None] * len(rows)}),
         lambda: samples,
     )
-    assert decide(evidence_of({key: [0.0] * 24 for key in after}, after, task_terms=terms))[0] == outcome
+    return evidence_of({key: [0.0] * len(rows) for key in after}, after, task_terms=found)
+
+
+def score_plainly(reward, samples):
+    return reward.scores(samples)
+
+
+def correct(completions, **columns):
+    return [float(text == label) for text, label in zip(completions, columns["answer"], strict=True)]
+
+
+def rewarded_for_labels(task, replies=LABELS, **options):
+    reward = FunctionReward(function=f"{__name__}.correct")
+    return rewarded(task, [reward], {"correct": [1.0] * len(replies)}, replies, **options)
+
+
+def test_a_function_that_no_answer_satisfies_may_be_the_task(tmp_path):
+    rewards = [FunctionReward(function=f"{__name__}.correct"), LengthReward()]
+    terms = {"correct": [0.0] * 24, "length": [1.0] * 24}
+    assert decide(rewarded(task_of(tmp_path, {}), rewards, terms, ["?"] * 24))[0] == "format_only"
+
+
+@pytest.mark.parametrize(("count", "outcome"), [(128, "better"), (24, "better"), (0, "proxy_gain")])
+def test_a_function_scores_a_bounded_number_of_pairs_in_few_calls(count, outcome, tmp_path):
+    score = mock.Mock(wraps=score_plainly)
+    evidence = rewarded_for_labels(task_of(tmp_path, {}), LABELS * 20, score=score, num_scored_answers=count)
+    assert sum(len(each.args[1]) for each in score.call_args_list) == 4 * count
+    assert score.call_count <= 4
+    assert decide(evidence)[0] == outcome
+
+
+def test_shuffling_gives_way_to_an_error_a_stop_and_an_earlier_crash(tmp_path):
+    task = task_of(tmp_path, {})
+    found = {
+        "it failed": rewarded_for_labels(task, score=mock.Mock(side_effect=OverflowError)),
+        "asked to stop": rewarded_for_labels(replace(task, stop_requested=lambda: True)),
+    }
+    with pytest.raises(SystemExit):
+        rewarded_for_labels(task, score=mock.Mock(side_effect=SystemExit))
+    found["earlier attempt"] = rewarded_for_labels(task)
+    for words, evidence in found.items():
+        assert decide(evidence)[0] == "proxy_gain"
+        assert words in list_doubts(evidence)["not_scored"]
 
 
 def test_a_reward_for_format_does_not_hide_fewer_right_answers():
@@ -228,12 +304,28 @@ def test_a_learned_task_is_better_and_its_answers_come_in_bounded_batches(learne
     assert sizes == [8, 4, 8, 4]
     tuning = checkpoint.open_pieces(inputs["checkpoint"]).state.extra["tuning"]
     assert tuning["verdict"].startswith("Better: right answers went from 0 to 12 of 12 ")
-    assert tuning["outcome"] == "better"
+    assert (tuning["outcome"], tuning["heldout"]["metric"]) == ("better", "loss")
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("name", ["choose_scored", "grade_replies"])
+def test_a_failing_checker_does_not_cost_the_result(name, labelled, tmp_path):
+    with mock.patch.object(answers, name, side_effect=RecursionError):
+        outputs = run_job("sft", {"num_steps": 1, "batch_size": 4}, tmp_path, **labelled)
+    assert "held-out loss" in checkpoint.open_pieces(outputs["checkpoint"]).state.extra["tuning"]["verdict"]
+
+
+@pytest.mark.not_quick
+def test_a_job_of_an_earlier_release_keeps_its_best_step(learned, tmp_path, monkeypatch):
+    monkeypatch.setattr("tokenmill.run_folder.ledger._REVISION", 6)
+    config = {"num_steps": 1, "batch_size": 4, "learning_rate": 30.0, "keep_best": True}
+    state = checkpoint.open_pieces(run_job("sft", config, tmp_path, **learned[0])["checkpoint"]).state
+    assert (state.step, state.extra["tuning"]["outcome"]) == (1, "worse")
 
 
 @pytest.mark.not_quick
 @pytest.mark.parametrize("options", [{}, {"lora": {"rank": 4}}, {"dtype": "bfloat16"}], ids=str)
-def test_step_0_is_kept_also_after_a_checkpoint_of_an_earlier_release(options, learned, tmp_path):
+def test_step_0_is_kept_also_after_a_checkpoint_without_scored_answers(options, learned, tmp_path):
     inputs, _ = learned
     config = options | {"num_steps": 2, "batch_size": 4, "learning_rate": 30.0, "keep_best": True}
     task = task_of(tmp_path, inputs)
@@ -251,6 +343,7 @@ def test_step_0_is_kept_also_after_a_checkpoint_of_an_earlier_release(options, l
     checkpoint.remove(f"{task.progress_url}/best-000000")
     result = checkpoint.open_pieces(run_task("sft", config, replace(task, attempt="b"))["checkpoint"])
     assert (result.state.step, result.state.extra["tuning"]["outcome"]) == (0, "unchanged")
+    assert "interval" not in result.state.extra["tuning"]["heldout"]
     torch.testing.assert_close(
         result.tensors(), checkpoint.open_pieces(inputs["checkpoint"]).tensors(), rtol=0, atol=0
     )

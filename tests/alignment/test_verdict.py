@@ -240,7 +240,7 @@ def test_figures_and_answers_are_those_of_the_plain_models(small, tmp_path, caps
         greedy = tokenizer.decode(ids[len(heldout[0].prompt) :], skip_special=True).strip()
         assert tuning["examples"][0][when].removesuffix(" …") == greedy
         assert greedy or when == "after"
-        assert tuning["changes"]["loss"][when] == pytest.approx(-sum(logprobs) / len(logprobs), rel=1e-5)
+        assert tuning["heldout"][when] == pytest.approx(-sum(logprobs) / len(logprobs), rel=1e-5)
     assert (tuning["method"], tuning["data"], tuning["system_prompt"]) == ("SFT", ["r.jsonl"], "Be <b>.")
     assert tuning["examples"][0]["prompt_ids"] == list(heldout[0].prompt)
     assert {each["prompt"] for each in tuning["examples"]} < {row["prompt"] for row in rows}
@@ -284,8 +284,8 @@ def test_every_method_has_a_verdict_and_measuring_changes_no_weight(method, metr
     torch.testing.assert_close(opened(outputs).tensors(), opened(blind).tensors(), rtol=0, atol=0)
     tuning = opened(outputs).state.extra["tuning"]
     first, last = metrics_of(outputs)
-    headline = "right answers" if method == "dpo" else metric
-    assert (tuning["heldout"]["metric"], tuning["data"]) == (headline, ["rows.jsonl"])
+    stored = "preference" if method == "dpo" else metric
+    assert (tuning["heldout"]["metric"], tuning["data"]) == (stored, ["rows.jsonl"])
     assert tuning["changes"][metric]["before"] == pytest.approx(first["before"][f"heldout_{metric}"])
     assert tuning["changes"][metric]["after"] == pytest.approx(last[f"heldout_{metric}"])
     assert len(tuning.get("examples", ())) == (0 if method == "reward model" else 3)

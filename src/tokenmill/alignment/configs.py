@@ -151,7 +151,8 @@ class TuningConfig(ModelOptions):
     num_scored_answers: int = added(128)
     """Most held-out rows whose greedy answers the verdict of SFT or DPO scores, if they are labels, numbers,
     JSON or tool calls of at most 256 tokens. It scores the first turns, or else the last ones. An answer is
-    cut, and is then wrong, at twice the longest expected one, but not before 24 tokens. 0: none."""
+    cut, and is then wrong, at twice the longest expected one, but not before 24 tokens. In reinforcement
+    learning, each checker and reward function scores up to four times as many shuffled answers. 0: none."""
     check_general_ability: bool = added(True)
     """Measure the loss on a few built-in texts before and after the training."""
     checkpoint_every_steps: int = 50

@@ -147,7 +147,7 @@ class FunctionReward:
     """Factor in the sum of rewards."""
     function: str
     """Its dotted name. It returns a number for each answer, or None where it does not apply. The verdict
-    also calls it with about 1,000 pairs of a held-out answer and another row, to measure chance."""
+    also calls it with shuffled held-out answers, to measure chance; see ``num_scored_answers``."""
 
     def __post_init__(self) -> None:
         import_custom(self.function, "function", "function")

@@ -3,17 +3,21 @@
 import math
 from collections.abc import Callable, Sequence
 
+from tokenmill import storage
 from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
 from tokenmill.alignment.reinforcement.reward_samples import RewardSample
 from tokenmill.alignment.reinforcement.rewards import CheckerReward, FunctionReward, Rewards, name_terms
 from tokenmill.alignment.session import Session
-from tokenmill.alignment.verdict.chance import Chance, compare_with_chance, draw_blocks
+from tokenmill.alignment.verdict.chance import MIN_BLOCK_ROWS, Chance, compare_with_chance, draw_blocks
 from tokenmill.alignment.verdict.scores import Scores
-from tokenmill.errors import TrainingError
 from tokenmill.evaluation.grading.answers import PYTHON
 from tokenmill.parallel.collectives import gather_objects
+from tokenmill.run_folder.jobs.job import Task, TaskStopped
 
 __all__: list[str] = []
+
+_Table = list[list[float]]
+"""The score of a block's answer i under its row j."""
 
 
 def find_task_terms(
@@ -30,6 +34,7 @@ def find_task_terms(
     can learn to please.
     """
     found: dict[str, Chance | None] = {}
+    unmet: dict[str, Chance | None] = {}
     if scores.mean("reward/environment") is not None:
         found["reward/environment"] = None
     for name, reward in zip(name_terms(config.rewards), config.rewards, strict=True):
@@ -42,40 +47,82 @@ def find_task_terms(
             if reward.needed_columns():
                 found[metric] = None
             continue
+        if not (count := config.num_scored_answers):
+            found[metric] = Chance.untested("num_scored_answers is 0")
+            continue
         samples = read_samples()
-        blocks = draw_blocks([scores.questions[place] for place in places])
-        tables = _score_pairs(
-            session, rewards, reward, [[samples[places[at]] for at in own] for own in blocks]
+        blocks = draw_blocks([scores.questions[place] for place in places], MIN_BLOCK_ROWS * count, count)
+        tables, obstacle = _try_pairs(
+            session, rewards, reward, name, [[samples[places[at]] for at in own] for own in blocks]
         )
-        if tables is None:
-            return {}
-        if reward.needed_columns() or any(len(set(line)) > 1 for table in tables for line in table):
+        lines = [line for table in tables for line in table]
+        if obstacle:
+            found[metric] = Chance.untested(obstacle)
+        elif reward.needed_columns() or any(len(set(line)) > 1 for line in lines):
             found[metric] = compare_with_chance(tables)
+        elif min(map(min, lines)) == max(map(max, lines)) <= 0:
+            unmet[metric] = None  # if all answers are wrong, nothing shows that a function reads the row
     if not found and all(each.kind in ("function", "length") for each in config.rewards):
-        return {"reward": None}
+        return unmet or {"reward": None}
     return found
 
 
-def _score_pairs(
+def _try_pairs(
     session: Session,
     rewards: Rewards,
     reward: CheckerReward | FunctionReward,
+    name: str,
     blocks: Sequence[Sequence[RewardSample]],
-) -> list[list[list[float]]] | None:
-    """Return for each block the score of answer i under row j; None if the reward fails on any rank."""
-
-    def score(answer: RewardSample, rows: Sequence[RewardSample]) -> list[float]:
-        with session.task.doing("shuffled rewards", "the rewards of shuffled answers", math.inf):
-            values = rewards.score_unlogged(reward, [answer._replace(columns=row.columns) for row in rows])
-        return [each if each is not None and math.isfinite(each) else 0.0 for each in values]
-
-    everyone = session.world.everyone
+) -> tuple[list[_Table], str]:
+    """Return each block's table, or the reason why a rank has none; that must not cost the result."""
+    task, everyone = session.task, session.world.everyone
+    # A function that crashes or hangs on another row's answer would do so again after every resume.
+    mark = storage.join(task.progress_url, f"shuffling-{name}")
+    if not session.on_first(lambda: storage.publish_once(mark, task.attempt.encode())):
+        return [], "an earlier attempt of the job ended during that comparison"
+    mine: list[_Table] = []
+    obstacle = ""
     try:
-        mine = [[score(answer, own) for answer in own] for own in blocks[everyone.rank :: everyone.size]]
-    except TrainingError:  # that must not cost the result
-        session.task.log.warning("the verdict cannot compare the reward with chance", exc_info=True)
-        mine = None
-    parts = gather_objects(mine, everyone)
-    if None in parts:
-        return None
-    return [parts[number % everyone.size][number // everyone.size] for number in range(len(blocks))]
+        mine = _score_pairs(task, rewards, reward, blocks[everyone.rank :: everyone.size])
+    except TaskStopped:
+        obstacle = "the job was asked to stop"
+    except Exception:
+        task.log.warning("the verdict cannot compare the reward with chance", exc_info=True)
+        obstacle = "it failed on another row's answer, as the log shows"
+    with task.doing("shuffled rewards", "the wait for the rewards of shuffled answers", math.inf):
+        parts, obstacles = zip(*gather_objects((mine, obstacle), everyone), strict=True)
+    if task.rank == 0:
+        storage.remove(mark)
+    if any(obstacles):
+        return [], next(filter(None, obstacles))
+    return [parts[number % everyone.size][number // everyone.size] for number in range(len(blocks))], ""
+
+
+def _score_pairs(
+    task: Task,
+    rewards: Rewards,
+    reward: CheckerReward | FunctionReward,
+    blocks: Sequence[Sequence[RewardSample]],
+) -> list[_Table]:
+    """Return each block's table; raises TaskStopped if the end of the job is announced.
+
+    A call has each answer and each row once, as in a measurement, since a function may score its batch in
+    parallel or compare the answers in it.
+    """
+    tables = [[[0.0] * len(block) for _ in block] for block in blocks]
+    for shift in range(max(map(len, blocks), default=0)):
+        if task.stop_requested():
+            raise TaskStopped
+        cells = [
+            (number, i, (i + shift) % len(block))
+            for number, block in enumerate(blocks)
+            if shift < len(block)
+            for i in range(len(block))
+        ]
+        pairs = [blocks[number][i]._replace(columns=blocks[number][j].columns) for number, i, j in cells]
+        with task.doing("shuffled rewards", "the rewards of shuffled answers", math.inf):
+            values = rewards.score_unlogged(reward, pairs)
+        for (number, i, j), value in zip(cells, values, strict=True):
+            if value is not None and math.isfinite(value):
+                tables[number][i][j] = value
+    return tables

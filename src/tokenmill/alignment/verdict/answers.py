@@ -30,6 +30,8 @@ _MIN_ANSWER_TOKENS = 24
 """Room for a sentence of the old model, even if the expected answer is one word."""
 _MAX_EXPECTED_TOKENS = 256
 """Rows with a longer answer are not scored, which bounds the time of a verdict."""
+_MAX_PAIRS = 1024
+"""Gradings of an answer against a row."""
 _MIN_LEAD_ERRORS = 1.645
 """Standard errors of a one-sided 95 % bound."""
 
@@ -39,7 +41,10 @@ def probe_answers(session: Session, model: ExampleModel, heldout: Examples, conf
     tokenizer = session.tokenizer
     batch = heldout.spread(config.heldout_examples)
     shown = [_cut_turn(each, 0) for each in probes.choose_questions(batch, config.num_shown_answers)]
-    scored, checker = choose_scored(batch, tokenizer, config.num_scored_answers)
+    try:
+        scored, checker = choose_scored(batch, tokenizer, config.num_scored_answers)
+    except Exception as error:  # all ranks read the same rows, and so fail alike
+        return _report_failure(session, "the expected answers cannot be read", error)
     shown_limit = min(_MAX_SHOWN_TOKENS, _find_limit(shown))
     limits = {tuple(each.prompt): shown_limit for each in shown}
     # One limit for all rows, or the cut would tell the expected answer's length.
@@ -54,18 +59,24 @@ def probe_answers(session: Session, model: ExampleModel, heldout: Examples, conf
         is_divided = model.layout.model.size > 1 or session.options.parallel.sharding == "parameters"
         if is_divided and model.layout.everyone.size > 1 and not isinstance(error, ConfigError):
             raise  # other ranks may wait for this one
-        session.task.log.warning("the verdict shows no answers", exc_info=True)
-        cause = error.what if isinstance(error, TokenmillError) else type(error).__name__
-        return Probes(remark=f"No answers are shown or scored, since the model cannot sample: {cause}.")
-    found = Probes()
-    if checker:
-        found = grade_replies(scored, [replies[tuple(each.prompt)] for each in scored], checker, tokenizer)
+        return _report_failure(session, "the model cannot sample", error)
+    written = [replies[tuple(each.prompt)] for each in scored]
+    try:
+        found = grade_replies(scored, written, checker, tokenizer) if checker else Probes()
+    except Exception as error:  # a ruined model may write anything
+        return _report_failure(session, "the checker failed", error)
     system_prompt = heldout.origin.get("system_prompt", "")
     answers = [
         _describe_answer(each, replies[tuple(each.prompt)][:shown_limit], tokenizer, system_prompt)
         for each in shown
     ]
     return replace(found, answers=answers)
+
+
+def _report_failure(session: Session, reason: str, error: Exception) -> Probes:
+    session.task.log.warning("the verdict shows no answers", exc_info=error)
+    cause = error.what if isinstance(error, TokenmillError) else type(error).__name__
+    return Probes(remark=f"No answers are shown or scored, since {reason}: {cause}.")
 
 
 def choose_scored(
@@ -103,18 +114,21 @@ def grade_replies(
         return float(text is not None and checker.grade(text, wanted).right)
 
     questions = number_questions(turns)
-    blocks = draw_blocks(questions)
+    blocks = draw_blocks(questions, _MAX_PAIRS)
     chance = compare_with_chance(
-        [[[score(texts[i], expected[j]) for j in own] for i in own] for own in blocks]
+        [[[score(texts[i], expected[j]) for j in block] for i in block] for block in blocks]
     )
-    tested = [expected[place] for block in blocks for place in block]
-    [(commonest, _)] = Counter(tested).most_common(1)
-    constant = sum(score(commonest, each) for each in tested) / len(tested)
-    stderr = math.sqrt(chance.own * (1 - chance.own) / len(tested))
-    values: list[float | None] = list(map(score, texts, expected))
+    # The shuffles read one row of each question, but the lead must hold for the count that is shown.
+    values = list(map(score, texts, expected))
+    own = sum(values) / len(values)
+    [(commonest, _)] = Counter(expected).most_common(1)
+    constant = sum(score(commonest, each) for each in expected) / len(expected)
+    min_lead = _MIN_LEAD_ERRORS * math.sqrt(own * (1 - own) / len(set(questions)))
     return Probes(
-        right=Scores(values={RIGHT: values}, metric=RIGHT, weights=[1.0] * len(turns), questions=questions),
-        chance=replace(chance, blind=max(chance.blind, constant), min_lead=_MIN_LEAD_ERRORS * stderr),
+        right=Scores(
+            values={RIGHT: [*values]}, metric=RIGHT, weights=[1.0] * len(turns), questions=questions
+        ),
+        chance=replace(chance, own=own, blind=max(chance.blind, constant), min_lead=min_lead),
         num_cut_off=texts.count(None),
     )
 

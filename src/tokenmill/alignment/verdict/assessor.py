@@ -20,9 +20,12 @@ from tokenmill.alignment.verdict.probes import list_general_examples, score_like
 from tokenmill.alignment.verdict.scores import LOWER_IS_BETTER, Scores
 from tokenmill.errors import ConfigError
 from tokenmill.kernels.cpu.memory import release_freed_memory
+from tokenmill.run_folder.reading import find_output_revision
 
 __all__: list[str] = []
 
+_START_REVISION = 7
+"""The revision of a job's outputs from which the choice of the best step looks at step 0."""
 _NUM_CHECKPOINTS = 2
 """A resume begins at one of so many newest checkpoints, and needs the best weights as of that one."""
 
@@ -96,8 +99,11 @@ class Assessor:
         self._num_since_best = 0
         self._saved_best_steps: list[int] = []
         self._check_options()
-        # No checkpoint is loaded yet, so this also serves a training that an earlier release began.
-        if self._config.keep_best and not session.on_first(lambda: best.is_saved(session.task, 0)):
+        # A job that an earlier release began, and its repetition, end with the weights of that release.
+        self._reads_start = find_output_revision(session.task) >= _START_REVISION
+        self._may_keep_start = self._config.keep_best and self._reads_start
+        # No checkpoint is loaded yet, so these are the first weights.
+        if self._may_keep_start and not session.on_first(lambda: best.is_saved(session.task, 0)):
             self._save_best(0)
 
     def _save_best(self, step: int) -> None:
@@ -145,7 +151,7 @@ class Assessor:
         """Step 0 competes only at the end, so that a slow start does not use up the patience."""
         if not self._best_step:
             return True
-        start = self._measurements.get(0)
+        start = self._measurements.get(0) if self._reads_start else None
         return rank_step(scores, start) < rank_step(self._measurements[self._best_step], start)
 
     def conclude(self, last_step: int, records: Sequence[Mapping[str, Any]]) -> TuningEvidence:
@@ -157,7 +163,7 @@ class Assessor:
             with self._open_base_model() as base:
                 self._first = self._probe(base, self._measurements.get(0))
         evidence = self._collect(result_step, last_step, records)
-        if self._config.keep_best and self._session.on_first(lambda: is_start_best(evidence)):
+        if self._may_keep_start and self._session.on_first(lambda: is_start_best(evidence)):
             best.load_best(self._session.task, self._updater, 0)
             return replace(evidence, result_step=0, final=self._first or Probes(), discarded=evidence)
         return evidence

@@ -9,15 +9,14 @@ import math
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Self
 
 import numpy as np
 
 __all__: list[str] = []
 
 _NUM_PERMUTATIONS = 10_000
-_MAX_PAIRS = 1024
-"""Gradings of an answer against a row, unless that leaves blocks below the least size."""
-_MIN_BLOCK_ROWS = 4
+MIN_BLOCK_ROWS = 4
 _MAX_BLOCK_ROWS = 16
 
 
@@ -32,6 +31,13 @@ class Chance:
     """The share of the shuffles that score at least as well as the true order."""
     min_lead: float = 0.0
     """By which ``own`` must exceed ``blind``; the shuffles do not test the lead over one constant answer."""
+    obstacle: str = ""
+    """The reason why the test was not made; empty if it was."""
+
+    @classmethod
+    def untested(cls, obstacle: str) -> Self:
+        """Return a chance that is unknown, and so is never beaten."""
+        return cls(own=0.0, blind=0.0, p_value=1.0, obstacle=obstacle)
 
     def is_beaten(self, confidence: float) -> bool:
         """Return whether the answers are clearly above chance; ``confidence`` is two-sided."""
@@ -39,14 +45,16 @@ class Chance:
         return self.p_value <= level and self.own > self.blind + self.min_lead
 
 
-def draw_blocks(questions: Sequence[int]) -> list[list[int]]:
+def draw_blocks(questions: Sequence[int], max_pairs: int, max_rows: int | None = None) -> list[list[int]]:
     """Return the places of one row for each question, in random blocks within which answers are shuffled.
 
-    Blocks spare the grading of all pairs. They are random because a file may be sorted by its answers.
+    Together they hold at most ``max_pairs`` pairs of an answer and a row, unless that leaves them below the
+    least size. They are random because a file may be sorted by its answers.
     """
     places = list({question: place for place, question in enumerate(questions)}.values())
     random.Random(0).shuffle(places)
-    size = min(_MAX_BLOCK_ROWS, max(_MIN_BLOCK_ROWS, _MAX_PAIRS // max(1, len(places))))
+    places = places[:max_rows]
+    size = min(_MAX_BLOCK_ROWS, max(MIN_BLOCK_ROWS, max_pairs // max(1, len(places))))
     count = math.ceil(len(places) / size)
     return [places[first::count] for first in range(count)]
 

@@ -1,7 +1,7 @@
 """All measurements that a verdict rests on."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Self
 
 from tokenmill.alignment.verdict.chance import Chance
@@ -78,8 +78,8 @@ class TuningEvidence:
         """
         return 1 - (1 - CONFIDENCE) / self.num_candidates
 
-    def change(self, metric: str) -> Change | None:
-        """Return the change on the held-out rows from step 0 to the result."""
+    def change(self, metric: str = "") -> Change | None:
+        """Return the change on the held-out rows from step 0 to the result; by default the method's own."""
         if metric == RIGHT:
             before = self.first.right if self.first else None
             after = self.final.right
@@ -88,7 +88,9 @@ class TuningEvidence:
             after = self.measurements.get(self.result_step)
         if before is None or after is None:
             return None
-        return compare(before, after, metric, self.confidence)
+        change = compare(before, after, metric, self.confidence)
+        # Step 0 is then compared with itself, which leaves nothing to estimate.
+        return replace(change, interval=None) if change and self.discarded else change
 
     def main_change(self) -> Change | None:
         """Return the change of the metric that is nearest to the task."""

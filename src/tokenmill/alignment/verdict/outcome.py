@@ -59,9 +59,14 @@ def _classify_gain(evidence: TuningEvidence, change: Change) -> Outcome:
         return "better" if evidence.final.chance.is_beaten(evidence.confidence) else "format_only"
     if change.metric in (PREFERENCE, "accuracy"):
         return "better" if _beats_coin(evidence, change.metric) else "proxy_gain"
-    if evidence.task_terms:
-        return "better" if find_learned_term(evidence) else "format_only"
-    return "proxy_gain"
+    if find_learned_term(evidence):
+        return "better"
+    return "format_only" if evidence.task_terms and not list_untested_terms(evidence) else "proxy_gain"
+
+
+def list_untested_terms(evidence: TuningEvidence) -> dict[str, str]:
+    """Return the reason for each term of the reward that could not be compared with chance."""
+    return {name: each.obstacle for name, each in evidence.task_terms.items() if each and each.obstacle}
 
 
 def _beats_coin(evidence: TuningEvidence, metric: str) -> bool:
@@ -129,4 +134,5 @@ def is_start_best(evidence: TuningEvidence) -> bool:
     outcome, _ = decide(replace(evidence, num_candidates=1))  # a choice is no claim, and needs no correction
     if outcome in ("better", "worse"):
         return outcome == "worse"
-    return evidence.measurements[0].rank() <= evidence.measurements[evidence.result_step].rank()
+    start = evidence.measurements[0].rank()
+    return math.isfinite(start[0]) and start <= evidence.measurements[evidence.result_step].rank()

@@ -77,6 +77,11 @@ class Change:
     """The size below which a change does not matter, however certain it is."""
 
     @property
+    def shown_interval(self) -> tuple[float, float] | None:
+        """The interval, unless it is a point at zero: equal rows do not prove that no other row differs."""
+        return None if self.interval == (0, 0) else self.interval
+
+    @property
     def effect(self) -> int:
         """The ``direction`` of a change that is large enough to matter, else 0."""
         return self.direction if abs(self.after - self.before) >= self.min_effect else 0

@@ -6,7 +6,7 @@ from tokenmill.alignment.examples import PROMPT_SETTINGS
 from tokenmill.alignment.verdict.assessor import Subject
 from tokenmill.alignment.verdict.evidence import TuningEvidence
 from tokenmill.alignment.verdict.outcome import decide
-from tokenmill.alignment.verdict.scores import CHOSEN_LOSS, Change
+from tokenmill.alignment.verdict.scores import CHOSEN_LOSS, PREFERENCE, Change
 from tokenmill.alignment.verdict.wording import (
     describe_details,
     describe_outcome,
@@ -15,9 +15,9 @@ from tokenmill.alignment.verdict.wording import (
     list_doubts,
 )
 from tokenmill.checkpoint import State
+from tokenmill.models.tuning import Tuning
 from tokenmill.operations.results import ANSWERS_TITLE, CHANGES_TITLE, VERDICT_TITLE
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.training.checkpointing.model_card import read_tuning
 from tokenmill.values import plain
 
 __all__: list[str] = []
@@ -30,8 +30,8 @@ def describe_start(subject: Subject, source: State) -> dict[str, Any]:
     origin = subject.heldout.origin
     tuning: dict[str, Any] = {"method": subject.method, "num_rows": len(subject.train)}
     # A tuned checkpoint is no import, but it knows the model that its own tuning began with.
-    if base := read_tuning(source.extra).get("base"):
-        tuning["base"] = {key: base[key] for key in ("name", "revision") if key in base}
+    if base := Tuning.from_extra(source.extra).to_record().get("base"):
+        tuning["base"] = base
     if origin.get("files"):
         tuning["data"] = origin["files"]
     return tuning | {name: origin[name] for name in PROMPT_SETTINGS if name in origin}
@@ -45,8 +45,10 @@ def describe_tuning(subject: Subject, evidence: TuningEvidence, source: State) -
     tuning["outcome"], change = decide(evidence)
     tuning["doubts"] = [{"kind": kind, "text": text} for kind, text in list_doubts(evidence).items()]
     if change:
-        tuning["heldout"] = _record_change(change)
         tuning["changes"] = {name: _record_change(each) for name, each in evidence.list_changes().items()}
+    # Scripts compare this between runs, so its metric depends on the method, and never on the outcome.
+    if heldout := evidence.change(PREFERENCE) or evidence.change():
+        tuning["heldout"] = _record_change(heldout)
     if examples := _pair_answers(evidence):
         tuning["examples"] = examples
     return tuning
@@ -54,7 +56,7 @@ def describe_tuning(subject: Subject, evidence: TuningEvidence, source: State) -
 
 def _record_change(change: Change) -> dict[str, Any]:
     record = {name: getattr(change, name) for name in ("metric", "before", "after", "num_rows")}
-    return record | ({"interval": list(change.interval)} if change.interval else {})
+    return record | ({"interval": list(change.shown_interval)} if change.shown_interval else {})
 
 
 def _list_options(subject: Subject, evidence: TuningEvidence) -> dict[str, Any]:

@@ -9,6 +9,7 @@ from tokenmill.alignment.verdict.outcome import (
     find_fallen_term,
     find_learned_term,
     has_costly_rise,
+    list_untested_terms,
 )
 from tokenmill.alignment.verdict.scores import (
     CHOSEN_LOSS,
@@ -126,7 +127,8 @@ def _advise_more_rows(evidence: TuningEvidence) -> str:
 
 def format_interval(change: Change) -> str:
     """Return the interval of a change, or a dash."""
-    return "-" if change.interval is None else f"{change.interval[0]:+.3g} to {change.interval[1]:+.3g}"
+    interval = change.shown_interval
+    return "-" if interval is None else f"{interval[0]:+.3g} to {interval[1]:+.3g}"
 
 
 def _describe_choice(evidence: TuningEvidence) -> str:
@@ -178,6 +180,8 @@ def _describe_change(outcome: Outcome, change: Change) -> str:
         heading = f"Lower {name}" if change.metric in LOWER_IS_BETTER else f"Higher {name}"
     else:
         heading = _HEADINGS[outcome]
+    if change.shown_interval is None:
+        return f"{heading}: {figures}."
     interval = format_interval(change)
     if change.metric == RIGHT:
         interval = " to ".join(f"{each * change.num_rows:+.1f}" for each in change.interval)
@@ -197,7 +201,7 @@ def _describe_gain(evidence: TuningEvidence, outcome: Outcome, change: Change) -
         term, chance = evidence.change(name), evidence.task_terms.get(name)
         if outcome == "format_only" and term and term.effect <= 0:
             return f"The term that checks the task has not clearly risen: {_format_figures(term)}."
-        if chance is None:
+        if chance is None or outcome == "proxy_gain":
             return ""
         figures = (
             f"{name} is {chance.own:.3g}, and {chance.blind:.3g} if the answers are shuffled among the rows"
@@ -226,7 +230,9 @@ def _list_objections(evidence: TuningEvidence, outcome: Outcome, change: Change)
         )
     if change.metric == RIGHT and evidence.first:
         before, after = evidence.first.num_cut_off, evidence.final.num_cut_off
-        if 2 * max(before, after) > change.num_rows:
+        num_changed = abs(change.after - change.before) * change.num_rows
+        explains_half = change.effect * 2 * (before - after) >= num_changed > 0
+        if explains_half or 2 * max(before, after) > change.num_rows:
             found["cut_off"] = (
                 "Answers that ran past twice the expected length count as wrong: "
                 f"{before:,} before the training, and {after:,} after it."
@@ -237,6 +243,11 @@ def _list_objections(evidence: TuningEvidence, outcome: Outcome, change: Change)
 def _explain_proxy(evidence: TuningEvidence, change: Change) -> str:
     if change.metric in (PREFERENCE, "accuracy"):
         return "That is not clearly above the 0.5 of guessing."
+    if untested := list_untested_terms(evidence):
+        return " ".join(
+            f"The term {name} was not compared with chance, since {reason}."
+            for name, reason in untested.items()
+        )
     if evidence.final.right:
         return "The answers cannot be compared, since they were not scored when the training began."
     return "No checker has scored the answers, so this does not show that more of them are right."

@@ -12,7 +12,7 @@ from pathlib import PurePath
 from typing import Any
 
 from tokenmill import __version__, storage
-from tokenmill.checkpoint_index import ORIGIN_KEY, TUNING_KEY, State
+from tokenmill.checkpoint_index import State
 from tokenmill.errors import TokenmillError
 from tokenmill.html.markdown import escape_markdown, read_front_matter, write_front_matter
 from tokenmill.models.transformer_config import TransformerConfig
@@ -33,13 +33,6 @@ _CITATION = f"""Made with tokenmill {__version__}.
   version = {{{__version__}}}
 }}
 ```"""
-
-
-def read_tuning(extra: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return what a checkpoint's ``extra`` records of its fine-tuning; of an import only the ``base``."""
-    if ORIGIN_KEY in extra:
-        return {"base": extra[ORIGIN_KEY]}
-    return extra.get(TUNING_KEY) or {}
 
 
 def build_card(summary: str, usage: str, metadata: Mapping[str, Any], tuning: Tuning) -> bytes:
