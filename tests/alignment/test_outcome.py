@@ -97,7 +97,7 @@ def test_the_answers_decide_and_not_the_loss(expected, before, after, outcome, t
 
 
 def test_the_shown_count_must_beat_guessing_also_if_questions_repeat(tokenizer):
-    questions = [*range(24), *[24, 25, 26] * 16]
+    questions = [*range(24), *[*range(24, 36)] * 4]
     evidence = answered(tokenizer, LABELS * 3, ["?"] * 72, LABELS + ["?"] * 48, questions)
     headline, gain = describe_outcome(evidence)
     assert headline.startswith("Format only: right answers went from 0 to 24 of 72")
