@@ -9,8 +9,10 @@ import huggingface_hub
 import pytest
 import torch
 import transformers
+from alignment_ranks import gradients
 from compare.families import options_of
 from lib.alignment_jobs import files, run_job, write_model
+from lib.ranks import pool, succeeded
 
 from tokenmill.alignment.adapter_base import compare_fingerprints, take_fingerprint
 from tokenmill.alignment.adapter_export import add_descriptions, collect_adapter
@@ -20,7 +22,11 @@ from tokenmill.errors import FormatError, IdentityError
 from tokenmill.models.huggingface.families import read_config
 from tokenmill.models.presets import preset
 from tokenmill.models.tuning import Tuning
+from tokenmill.tokens.chat.defaults import PromptDefaults
+from tokenmill.tokens.files import load_tokenizer
+from tokenmill.training.checkpointing.exported_prompt import build_tokenizer_files
 from tokenmill.training.checkpointing.model_card import build_card
+from tokenmill.training.parallel_config import ParallelConfig
 
 SHORT = {"num_steps": 2, "batch_size": 2, "learning_rate": 0.01, "heldout_examples": 0, "lora": {"rank": 2}}
 JOBS = "tokenmill.training.checkpointing"
@@ -96,6 +102,33 @@ def test_the_fingerprint_shows_a_slight_tuning_of_one_layer(chain, tmp_path):
     assert compare(chain[0], tuned) == "other"
 
 
+@pytest.mark.not_quick
+@pytest.mark.parametrize("layout", [{"tp": 2}, {"sharding": "parameters"}])
+def test_two_ranks_in_bfloat16_record_their_base(chain, layout, tmp_path, caplog):
+    def train(model, name, **config):
+        config = SHORT | {"parallel": layout, "dtype": "bfloat16"} | config
+        mesh = ParallelConfig(**layout).mesh(2)
+        return (
+            model | succeeded(pool(2).run(gradients, "sft", config, tmp_path / name, model, mesh=mesh))[0][1]
+        )
+
+    full = train(chain[0], "full", lora=None)
+    exported = reimport(full, tmp_path)
+    for name, is_nf4 in (("lora", False), ("qlora", True)):
+        tuned = train(full, name, nf4=is_nf4)
+        assert compare(merge(exported, tuned["adapter"], tmp_path / f"merged-{name}"), tuned) == "same"
+    assert "WARNING" not in caplog.text
+
+
+def test_an_adapter_from_peft_keeps_the_defaults_of_its_template(chain, tmp_path):
+    folder = shutil.copytree(parent(chain[2]["adapter"]), tmp_path / "adapter")
+    (folder / "tuning.json").unlink()
+    tokenizer = load_tokenizer(chain[2]["tokenizer"])
+    for name, data in build_tokenizer_files(tokenizer, PromptDefaults(system_prompt="Sort.")).items():
+        (folder / name).write_bytes(data)
+    assert history(merge(chain[1], files(folder), tmp_path / "merge")).system_prompt == "Sort."
+
+
 def test_another_base_is_refused_unless_it_is_allowed(chain, tmp_path, caplog):
     base, _, second = chain
     with pytest.raises(IdentityError, match=r"(?s)other weights.*model after SFT.*allow_other_base=true"):
@@ -126,7 +159,8 @@ def test_an_exported_adapter_merges_into_its_exported_base_as_in_peft(chain, tmp
     peft = pytest.importorskip("peft")
     _, first, second = chain
     url = str(parent(second["adapter"]))
-    for name, data in add_descriptions(*collect_adapter(url, url), url, is_upload=True).items():
+    exported = add_descriptions(*collect_adapter(url, url), url, is_upload=True, has_defaults=True)
+    for name, data in exported.items():
         assert str(tmp_path.parent).encode() not in data
         (tmp_path / name).write_bytes(data)
     assert "That is model after SFT" in (tmp_path / "README.md").read_text()
@@ -169,6 +203,9 @@ def test_new_tokens_keep_the_stages_and_the_fingerprint(chain, tmp_path):
         {"nf4_dtype": "load"},
         {"earlier": [3]},
         {"doubts": ["a"]},
+        {"heldout": {"before": "1,5", "after": 1}},
+        {"heldout": {"interval": [1]}},
+        {"trained_on": {"sample": [float("nan")], "implementation": ""}},
     ],
 )
 def test_a_damaged_record_is_refused(chain, tmp_path, record):
@@ -178,7 +215,7 @@ def test_a_damaged_record_is_refused(chain, tmp_path, record):
         merge(chain[1], files(folder), tmp_path / "merge")
 
 
-def test_the_card_has_all_stages_their_doubts_and_the_last_prompt():
+def test_the_card_has_all_stages_and_their_doubts_but_no_prompt():
     record = {"method": "SFT", "base": {"name": "team/small"}, "system_prompt": "Old.", "verdict": "Better."}
     doubts = [{"kind": "a", "text": "It overfits."}, {"kind": "b", "text": "It forgot."}]
     for stage in (
@@ -189,12 +226,6 @@ def test_the_card_has_all_stages_their_doubts_and_the_last_prompt():
     card = huggingface_hub.ModelCard(build_card("", "", {}, Tuning.from_record(record)).decode())
     assert card.data.base_model == "team/small"
     assert "SFT, then DPO, then GRPO; any stages before these were not recorded" in card.text
-    for text in (
-        "Better.",
-        "It overfits.",
-        "It forgot.",
-        "````text\nUse\n```\nblocks.\n````",
-        '"think": false',
-    ):
+    for text in ("Better.", "It overfits.", "It forgot."):
         assert card.text.count(text) == 1
-    assert "Old." not in card.text
+    assert not any(text in card.text for text in ("Old.", "blocks", "think"))

@@ -58,7 +58,7 @@ def publish_gemma():
     )
     transformers.Gemma3ForConditionalGeneration(config).save_pretrained("gemma")
     Path("gemma/LICENSE").write_bytes(b"\xa9 Authors")
-    Path("gemma/notes.json").write_text("{}")
+    Path("gemma/wandb_config.json").write_text("{}")
 
 
 def encode_image(folder):
@@ -101,7 +101,7 @@ def test_a_vision_language_model_comes_back_with_its_processor(has_old_template)
     model = transformers.AutoModelForImageTextToText.from_pretrained("out")
     assert model(**encode_image("out")).logits.isfinite().all()
     assert Path("out/LICENSE").read_bytes() == b"\xa9 Authors"
-    assert not Path("out/notes.json").exists()
+    assert not Path("out/wandb_config.json").exists()
 
 
 @pytest.mark.not_quick

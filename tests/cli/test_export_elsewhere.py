@@ -107,8 +107,8 @@ def test_the_card_has_the_origin_and_nothing_private(tuned, tmp_path, monkeypatc
     for text in (r"Data: \<b\>rows.csv", "1,200", "| learning_rate | 0.0001 |", "got better", "@software"):
         assert text in card.text
     assert "2.5 before, 1.25 after; rows: 40; interval of the change: -1.5 to -1." in card.text
-    assert "Private question" not in card.content
-    assert "```text\nPrivate prompt.\n```" in card.text
+    assert "Private" not in card.content
+    assert "a system prompt, which its chat template applies by default" in card.text
     assert "/home" not in card.content
 
 
@@ -262,6 +262,24 @@ def test_only_a_public_upload_goes_to_a_public_repository(tuned, tmp_path, writa
 def test_a_system_prompt_is_never_uploaded_in_silence(tuned, writable, flags, is_published, said):
     assert said in invoke("export", tuned, "hf://me/mine", *flags.split())
     assert any(b"Private prompt" in data for data in writable.files("me/mine").values()) == is_published
+    card = writable.files("me/mine")["README.md"]
+    assert b"Private" not in card
+    assert (b"which this export leaves out" in card) != is_published
+
+
+@pytest.mark.parametrize("kind", ["folder", "gguf"])
+def test_the_prompt_of_an_export_is_withheld_even_if_its_template_was_edited(tuned, writable, tmp_path, kind):
+    said = invoke("export", tuned, tmp_path / "out", "--quiet")
+    words = ("export", tmp_path / "out", "--format", kind)
+    invoke(*words, "hf://me/plain", "--public")
+    assert not any(b"Private" in data for data in writable.files("me/plain").values())
+    template = json.loads((tmp_path / "out/tokenizer_config.json").read_text())["chat_template"]
+    (tmp_path / "out/chat_template.jinja").write_text("{# My note. #}\n" + template)
+    for more in (("hf://me/open", "--public"), (tmp_path / "again", "--no-trained-prompt")):
+        assert "cannot be left out" in invoke(*words, *more, code=1)
+    assert not any(b"Private" in data for data in writable.files("me/open").values())
+    assert "can read the repository" in invoke(*words, "hf://me/open", "--public", "--trained-prompt")
+    assert "Private prompt" in said
 
 
 def test_an_upload_has_the_files_that_ollama_reads_from_the_hub(tuned, writable):

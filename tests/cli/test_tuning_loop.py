@@ -135,7 +135,10 @@ def test_the_prompt_of_the_training_reaches_chat_and_ollama_by_every_way(monkeyp
     invoke("run", "merge-adapter", "--run-dir", "runs/merged", "--executor", "local", "--set", inputs)
     invoke("export", "runs/a", "adapter", "--format", "adapter")
     assert "rows.jsonl" in Path("adapter/README.md").read_text()
-    assert "Be brief." in Path("adapter/README.md").read_text()
+    quoting = {path.name for path in Path("adapter").iterdir() if b"Be brief." in path.read_bytes()}
+    assert quoting == {"tokenizer_config.json", "tuning.json"}
+    invoke("export", "runs/a", "bare", "--format", "adapter", "--no-trained-prompt")
+    assert not any(b"Be brief." in path.read_bytes() for path in Path("bare").iterdir())
     (Path(folders_of("runs/a")["sft"].url) / "manifest.json").unlink()
     for name in ("a", "merged"):
         assert "not recorded" not in invoke("export", f"runs/{name}", name, "--format", "ollama")

@@ -36,10 +36,12 @@ def build_card(
     tuning: Mapping[str, Any] | None = None,
     *,
     is_upload: bool = False,
+    has_defaults: bool = False,
 ) -> bytes:
     """Return the ``README.md`` for an adapter's files, given by name; raises FormatError if it is damaged.
 
-    The card of an upload names no folder of this machine.
+    The card of an upload names no folder of this machine. ``has_defaults`` says that the chat template
+    applies the training's system prompt and options.
     """
     options = parse_companion(CONFIG_NAME, files[CONFIG_NAME], where)
     name = str(options.get(_BASE_KEY) or "")
@@ -70,7 +72,10 @@ model = {loader}.from_pretrained({arguments})
         metadata["base_model"] = None  # or the Hub would offer it as an adapter of the published model
     else:
         history = replace(history, base_name=name, base_revision=str(revision or ""))
-    return model_card.build_card(summary, usage + _QLORA if history.nf4_dtype else usage, metadata, history)
+    if history.nf4_dtype:
+        usage += _QLORA
+    usage += model_card.describe_prompt(history, has_defaults=has_defaults)
+    return model_card.build_card(summary, usage, metadata, history)
 
 
 def drop_local_base(config: bytes, where: str) -> bytes:

@@ -55,11 +55,17 @@ def collect_adapter(url: str, place: str) -> tuple[dict[str, bytes], Tuning]:
 
 
 def add_descriptions(
-    files: dict[str, bytes], tuning: Tuning, url: str, *, is_upload: bool
+    files: dict[str, bytes], tuning: Tuning, url: str, *, is_upload: bool, has_defaults: bool
 ) -> dict[str, bytes]:
-    """Return the files of the adapter at ``url`` with its card, and with the record that a merge reads."""
+    """Return the files of the adapter at ``url`` with its card, and with the record that a merge reads.
+
+    Without ``has_defaults`` the record lacks the training's system prompt and template options.
+    """
     where = storage.join(url, CONFIG_NAME)
-    added = {"README.md": build_card(files, where, tuning.to_record(), is_upload=is_upload)}
+    card = build_card(files, where, tuning.to_record(), is_upload=is_upload, has_defaults=has_defaults)
+    added = {"README.md": card}
+    if not has_defaults:
+        tuning = replace(tuning, system_prompt=None, chat_template_kwargs=None)
     if tuning.stages:
         added[TUNING_NAME] = storage.dump_json(tuning.without_private().to_record(), indent=2)
     if is_upload:

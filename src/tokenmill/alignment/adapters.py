@@ -55,6 +55,7 @@ from tokenmill.parallel.collectives import alone
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.reading import find_output_revision
+from tokenmill.tokens.chat.defaults import PromptDefaults
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX, show_tokens
 from tokenmill.tokens.special import TOKENIZER_NAME, parse_companion
@@ -417,6 +418,7 @@ def run_merge(config: AdapterMergeConfig, task: Task) -> None:
     tokenizer = load_tokenizer(task.inputs("tokenizer"))
     grown_folder = storage.join(task.progress_url, "grown")
     urls = _find_files(task.inputs("adapter"))
+    defaults = PromptDefaults()
     warnings = []
     if TOKENS_NAME in urls:
         source, tokenizer = with_tokens_of_adapter(source, tokenizer, urls[TOKENS_NAME], grown_folder)
@@ -429,11 +431,12 @@ def run_merge(config: AdapterMergeConfig, task: Task) -> None:
                 "so the merged model may not stop; give the model that the adapter was trained on"
             )
         tokenizer = with_chat_format_of_adapter(tokenizer, own)
+        defaults = own.special.prompt_defaults
     sizes = TransformerConfig(**source.state.model)
     factors = read_adapter(task.inputs("adapter"), sizes)
     folder = storage.join(task.progress_url, "result")
     saved = read_saved(task.inputs("adapter"), sizes)
-    plan = _plan_merge(config, task, given, urls)
+    plan = _plan_merge(config, task, given, _read_history(urls, defaults))
     _warn(task, [*plan.warnings, *warnings])
     rounded = {f"{name}.weight": plan.nf4_dtype for name in _layer_names(sizes) if plan.nf4_dtype}
     dropped = ("gptq", MULTIMODAL_KEY, ORIGIN_KEY, *([NEW_TOKENS_KEY] if saved else []))
@@ -465,11 +468,8 @@ class _MergePlan:
     warnings: list[str]
 
 
-def _plan_merge(
-    config: AdapterMergeConfig, task: Task, source: Checkpoint, urls: Mapping[str, str]
-) -> _MergePlan:
+def _plan_merge(config: AdapterMergeConfig, task: Task, source: Checkpoint, adapter: Tuning) -> _MergePlan:
     """Compare the model and the config with the adapter's record; raises what ``check_base`` raises."""
-    adapter = _read_history(urls)
     checked = check_base(adapter, source, job=task.job.name, allows_other=config.allow_other_base)
     likeness = checked.likeness
     warnings = [checked.warning] if checked.warning else []
@@ -490,11 +490,17 @@ def _plan_merge(
     )
 
 
-def _read_history(urls: Mapping[str, str]) -> Tuning:
-    """Return an adapter's history, which has at least its own stage."""
+def _read_history(urls: Mapping[str, str], defaults: PromptDefaults) -> Tuning:
+    """Return an adapter's history, which has at least its own stage, given its template's defaults."""
     url = urls.get(TUNING_NAME, "")
     tuning = Tuning.from_record(read_adapter_tuning(url) if url else None, url)
-    tuning = replace(tuning, stages=tuning.stages or (UNRECORDED,))
+    tuning = replace(
+        tuning,
+        stages=tuning.stages or (UNRECORDED,),
+        # PEFT saves no record, and a user may have edited the template's values since the export.
+        system_prompt=defaults.system_prompt or tuning.system_prompt,
+        chat_template_kwargs=defaults.options or tuning.chat_template_kwargs,
+    )
     if tuning.trained_on is not None:
         return tuning
     # An earlier release's record names the base of the first stage, which need not be the adapter's.

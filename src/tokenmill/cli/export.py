@@ -29,6 +29,7 @@ from tokenmill.tokens.special import TOKENIZER_NAME
 
 if TYPE_CHECKING:  # --help works without the extras, so functions import what needs one
     from tokenmill.inference.resolving import ResolvedModel
+    from tokenmill.tokens.tokenizer import Tokenizer
     from tokenmill.training.checkpointing.pretrained import ExportedModel, ModelExportConfig
 
 __all__ = ["export"]
@@ -155,6 +156,8 @@ def export(
     lines += [*_list_notes(done), *warnings, *_advise(done, kind, model, folder)]
     value = {"source": source.url, "url": url, "format": kind, "num_bytes": num_bytes, **asdict(done)}
     output.show(value, lambda: print("\n".join(lines)), quiet=url)
+    if output.quiet and done.prompt_note:  # a script may publish the files next
+        typer.echo(done.prompt_note, err=True)
     if output.quiet and warnings:
         typer.echo("\n".join(warnings), err=True)
 
@@ -204,13 +207,18 @@ def _choose_writer(request: _Request, output: Output) -> _Writer:
     return lambda folder, name: _convert(options, request, folder, name, meter)
 
 
-def _decide_on_prompt(request: _Request, tuning: Tuning) -> Literal["template", "none"]:
+def _decide_on_prompt(
+    request: _Request, tuning: Tuning, tokenizer: "Tokenizer"
+) -> Literal["template", "none"]:
     """Return where the training's prompt goes, and warn before an upload, which can still be stopped."""
+    from tokenmill.training.checkpointing.exported_prompt import has_edited_defaults
+
     wish = request.permissions.trained_prompt
     if wish is False:
         return "none"
     values = [tuning.system_prompt, *(tuning.chat_template_kwargs or {}).values()]
-    if not request.is_upload or not any(each and not isinstance(each, int | float) for each in values):
+    has_text = any(each and not isinstance(each, int | float) for each in values)
+    if not request.is_upload or not (has_text or has_edited_defaults(tokenizer)):
         return "template"
     # Scripts may rely on earlier releases, which published these texts only in a Modelfile.
     is_withheld = wish is None and request.permissions.public and request.kind != "ollama"
@@ -343,7 +351,7 @@ def _convert(
     if source.state is not None:
         own = source.load_tokenizer()
         opened = checkpoint.open_folder(source.url)
-        options = replace(options, prompt_defaults=_decide_on_prompt(request, source.tuning))
+        options = replace(options, prompt_defaults=_decide_on_prompt(request, source.tuning, own))
         done = export_model(options, opened, own, folder, gguf_name=gguf_name, meter=meter)
         if done.dtype not in PACKED + K_QUANTS:
             return done
@@ -366,7 +374,7 @@ def _convert(
                 fix="name it: --tokenizer FILE",
             )
         options = replace(
-            options, prompt_defaults=_decide_on_prompt(request, Tuning.from_extra(opened.state.extra))
+            options, prompt_defaults=_decide_on_prompt(request, Tuning.from_extra(opened.state.extra), found)
         )
         return export_model(options, opened, found, folder, gguf_name=gguf_name, meter=meter)
 
@@ -383,15 +391,18 @@ def _copy_adapter(request: _Request, folder: str) -> "ExportedModel":
         )
     files, tuning = collect_adapter(request.model.url, request.model.place)
     tokenizer = request.model.load_tokenizer()
-    if _decide_on_prompt(request, tuning) == "none":
-        tuning = exported_prompt.without_prompt(tuning)
-        prompt = exported_prompt.ExportedPrompt()
-    else:
+    has_defaults = _decide_on_prompt(request, tuning, tokenizer) == "template"
+    if has_defaults:
         prompt = exported_prompt.choose_prompt(tokenizer, tuning, is_tuned=True)
+    else:
+        exported_prompt.refuse_edited_defaults(tokenizer)
+        prompt = exported_prompt.ExportedPrompt()
     files = exported_prompt.build_tokenizer_files(tokenizer, prompt.defaults) | files
     if processor.is_multimodal(tokenizer):  # the adapter fits the published model with its encoders
         files |= processor.build_processor_files(tokenizer, prompt.defaults)
-    files = add_descriptions(files, tuning, request.model.url, is_upload=request.is_upload)
+    files = add_descriptions(
+        files, tuning, request.model.url, is_upload=request.is_upload, has_defaults=has_defaults
+    )
     for name, data in files.items():
         storage.write_atomic(storage.join(folder, name), data)
     note = exported_prompt.describe_defaults(tokenizer, prompt.defaults)

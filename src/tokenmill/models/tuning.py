@@ -7,6 +7,7 @@ A checkpoint stores it under ``extra["tuning"]``, an adapter as ``tuning.json``.
 level, where all releases read it. Any key may be missing, which means that its fact is unknown.
 """
 
+import math
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import PurePath
@@ -38,6 +39,12 @@ _TUNING_TYPES: dict[str, Any] = {
     "has_all_stages": bool,
     "trained_on": Mapping,
     "nf4_dtype": str,
+}
+_HELDOUT_TYPES: dict[str, Any] = {
+    "before": int | float,
+    "after": int | float,
+    "num_rows": int,
+    "interval": list | tuple,
 }
 _FINGERPRINT_TYPES: dict[str, Any] = {"sample": list | tuple, "implementation": str}
 
@@ -118,7 +125,7 @@ class Tuning:
         values.setdefault("has_all_stages", not stages)
         if "trained_on" in values:
             known = _read_keys(values["trained_on"], _FINGERPRINT_TYPES, where, is_required=True)
-            if not all(isinstance(each, int | float) for each in known["sample"]):
+            if not all(isinstance(each, int | float) and math.isfinite(each) for each in known["sample"]):
                 raise _damaged_error(f"{where}, sample", known["sample"])
             values["trained_on"] = Fingerprint(**known)
         if values.get("nf4_dtype") not in (None, "", *STORED_DTYPES):
@@ -172,6 +179,9 @@ def _read_stage(record: Any, where: str) -> TuningStage:
     stage = TuningStage(**_read_keys(record, _STAGE_TYPES, where))
     for doubt in stage.doubts:
         _read_keys(doubt, {"text": str}, f"{where}, doubts", is_required=True)
+    interval = _read_keys(stage.heldout, _HELDOUT_TYPES, f"{where}, heldout").get("interval", ())
+    if len(interval) not in (0, 2) or not all(isinstance(each, int | float | None) for each in interval):
+        raise _damaged_error(f"{where}, heldout, interval", interval)
     return stage
 
 

@@ -15,9 +15,9 @@ from tokenmill.alignment.verdict.wording import (
     list_doubts,
 )
 from tokenmill.checkpoint import State
+from tokenmill.models.tuning import Tuning
 from tokenmill.operations.results import ANSWERS_TITLE, CHANGES_TITLE, VERDICT_TITLE
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.training.checkpointing.model_card import read_tuning
 from tokenmill.values import plain
 
 __all__: list[str] = []
@@ -30,8 +30,8 @@ def describe_start(subject: Subject, source: State) -> dict[str, Any]:
     origin = subject.heldout.origin
     tuning: dict[str, Any] = {"method": subject.method, "num_rows": len(subject.train)}
     # A tuned checkpoint is no import, but it knows the model that its own tuning began with.
-    if base := read_tuning(source.extra).get("base"):
-        tuning["base"] = {key: base[key] for key in ("name", "revision") if key in base}
+    if base := Tuning.from_extra(source.extra).to_record().get("base"):
+        tuning["base"] = base
     if origin.get("files"):
         tuning["data"] = origin["files"]
     return tuning | {name: origin[name] for name in PROMPT_SETTINGS if name in origin}

@@ -91,6 +91,12 @@ def split_prelude(template: str) -> tuple[str, PromptDefaults]:
     return rest.partition("\n")[2], PromptDefaults(system_prompt=system_prompt, options=options)
 
 
+def has_edited_prelude(template: str) -> bool:
+    """Return whether a template has defaults of ``add_prelude`` that ``split_prelude`` cannot take off."""
+    rest = split_prelude(template)[0]
+    return any(mark in rest for mark in (_BEGIN.rstrip(), _END, _SET_SYSTEM[0]))
+
+
 def _write_literal(value: Any) -> str:
     """Return a JSON value in the notation that Python, Jinja and llama.cpp's Jinja have in common."""
     if isinstance(value, str):

@@ -5,13 +5,15 @@ import re
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from tokenmill.errors import FormatError
 from tokenmill.models.tuning import Tuning
 from tokenmill.tokens.chat.defaults import PromptDefaults
 from tokenmill.tokens.chat.modelfile import render_turns
-from tokenmill.tokens.chat.prelude import DATE, THINKING, add_prelude, split_prelude
+from tokenmill.tokens.chat.prelude import DATE, THINKING, add_prelude, has_edited_prelude, split_prelude
 from tokenmill.tokens.special import CONFIG_NAME, MULTIMODAL_NAME, dump_config
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.checkpointing.pretrained_config import files_of
+from tokenmill.training.checkpointing.processor import list_processor_templates
 
 __all__: list[str] = []
 
@@ -56,9 +58,24 @@ def choose_prompt(tokenizer: Tokenizer | None, tuning: Tuning, *, is_tuned: bool
     return ExportedPrompt(defaults=defaults, warnings=tuple(warnings))
 
 
-def without_prompt(tuning: Tuning) -> Tuning:
-    """Return the record for an export that must not show the training's system prompt and options."""
-    return replace(tuning, system_prompt=None, chat_template_kwargs=None)
+def has_edited_defaults(tokenizer: Tokenizer) -> bool:
+    """Return whether an earlier export's defaults have become a part of a chat template, by a user's edit."""
+    special = tokenizer.special
+    templates = [special.chat_template, special.tool_template, *list_processor_templates(tokenizer)]
+    return any(map(has_edited_prelude, templates))
+
+
+def refuse_edited_defaults(tokenizer: Tokenizer) -> None:
+    """Raise FormatError if an export that is to have no defaults would still contain some."""
+    if has_edited_defaults(tokenizer):
+        raise FormatError(
+            "the training's system prompt and template options cannot be left out",
+            where="the model's chat template",
+            expected="its first lines as tokenmill exported them",
+            got="an edited template",
+            fix="delete the lines from 'tokenmill: defaults' to 'tokenmill: end of the defaults'; or export "
+            "them too: --trained-prompt, or prompt_defaults: template in a job",
+        )
 
 
 def _find_implied_options(tokenizer: Tokenizer, defaults: PromptDefaults) -> dict[str, Any]:

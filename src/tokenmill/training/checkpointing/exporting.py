@@ -46,13 +46,14 @@ from tokenmill.training.checkpointing.exported_prompt import (
     build_tokenizer_files,
     choose_prompt,
     describe_defaults,
-    without_prompt,
+    refuse_edited_defaults,
 )
 from tokenmill.training.checkpointing.gguf_export import GgufExport
 from tokenmill.training.checkpointing.masters import exact_name
 from tokenmill.training.checkpointing.model_card import (
     CARD_NAME,
     build_card,
+    describe_prompt,
     describe_size,
     describe_use,
 )
@@ -132,10 +133,8 @@ def export_model(
     dtype = _exact_dtype(opened, sizes) if config.dtype == "auto" else config.dtype
     prompt = _choose_prompt(config, opened, tokenizer)
     if config.format != "folder":
-        gguf = GgufExport(
-            opened, tokenizer, storage.join(folder, gguf_name), seq_len, _tuning_for_card(config, opened)
-        )
-        done = _export_gguf(config, gguf, read, dtype, prompt.defaults)
+        gguf = GgufExport(opened, tokenizer, storage.join(folder, gguf_name), seq_len)
+        done = _export_gguf(config, gguf, read, dtype, prompt.defaults, _prompt_for_card(config, opened))
     else:
         names = []
         for name, data in _build_folder(config, opened, tokenizer, read, dtype, prompt.defaults):
@@ -162,15 +161,19 @@ _FLOAT32_NOTE = (
 def _choose_prompt(
     config: ModelExportConfig, opened: Checkpoint, tokenizer: Tokenizer | None
 ) -> ExportedPrompt:
+    if config.prompt_defaults == "none" and tokenizer is not None:
+        refuse_edited_defaults(tokenizer)
     is_in_modelfile = config.prompt_defaults == "modelfile" and config.format == "ollama"
     if config.prompt_defaults != "template" and not is_in_modelfile:
         return ExportedPrompt()
     return choose_prompt(tokenizer, Tuning.from_extra(opened.state.extra), is_tuned=_is_tuned(opened))
 
 
-def _tuning_for_card(config: ModelExportConfig, opened: Checkpoint) -> Tuning:
+def _prompt_for_card(config: ModelExportConfig, opened: Checkpoint) -> str:
+    if config.prompt_defaults == "modelfile":  # the cards of runs before edition 6 keep their bytes
+        return ""
     tuning = Tuning.from_extra(opened.state.extra)
-    return tuning if config.prompt_defaults == "template" else without_prompt(tuning)
+    return describe_prompt(tuning, has_defaults=config.prompt_defaults == "template")
 
 
 def _build_folder(
@@ -285,6 +288,7 @@ def _export_gguf(
     read: Callable[[str], Tensor],
     dtype: str,
     defaults: PromptDefaults,
+    prompt_paragraph: str,
 ) -> ExportedModel:
     is_ollama = config.format == "ollama"
     beside: dict[str, bytes] = {}
@@ -299,7 +303,7 @@ def _export_gguf(
         warnings = gguf.compare_begin(defaults)
     warnings += gguf.compare_reasoning(defaults)
     if is_ollama or config.gguf_card:
-        beside[CARD_NAME] = gguf.build_card(dtype, is_ollama=is_ollama)
+        beside[CARD_NAME] = gguf.build_card(dtype, prompt_paragraph, is_ollama=is_ollama)
     gguf.write(read, dtype, defaults if are_in_template else None)
     for name, data in beside.items():
         storage.write_atomic(storage.join(gguf.folder, name), data)
@@ -324,5 +328,6 @@ def _card(config: ModelExportConfig, opened: Checkpoint, tokenizer: Tokenizer | 
     if is_multimodal(tokenizer) and not keeps_encoders(TransformerConfig(**opened.state.model)):
         summary += " It reads only text: the image or audio encoders of its base model are left out."
     usage = describe_use(is_chat=tokenizer is not None and bool(tokenizer.special.chat_template))
+    usage += _prompt_for_card(config, opened)
     metadata = {"library_name": "transformers", "pipeline_tag": "text-generation"}
-    return build_card(summary, usage, metadata, _tuning_for_card(config, opened))
+    return build_card(summary, usage, metadata, Tuning.from_extra(opened.state.extra))

@@ -52,9 +52,7 @@ def _for_llama_cpp(template: str) -> str:
 class GgufExport:
     """The export of a checkpoint to the GGUF file ``url``; raises InputError without a tokenizer."""
 
-    def __init__(
-        self, opened: Checkpoint, tokenizer: Tokenizer | None, url: str, seq_len: int, tuning: Tuning
-    ) -> None:
+    def __init__(self, opened: Checkpoint, tokenizer: Tokenizer | None, url: str, seq_len: int) -> None:
         if tokenizer is None:
             raise InputError(
                 "a GGUF file needs the tokenizer", where="inputs.tokenizer", expected="tokenizer.json"
@@ -62,7 +60,7 @@ class GgufExport:
         self.folder, _, self.name = url.rpartition("/")
         self._url = url
         self._state = opened.state
-        self._tuning = tuning
+        self._tuning = Tuning.from_extra(opened.state.extra)
         self._tokenizer = tokenizer
         self._seq_len = seq_len
 
@@ -135,14 +133,14 @@ class GgufExport:
             return ()
         return (f"llama.cpp begins every prompt with {begin!r}, unlike the chat template.",)
 
-    def build_card(self, dtype: str, *, is_ollama: bool) -> bytes:
-        """Return the model card."""
+    def build_card(self, dtype: str, prompt_paragraph: str, *, is_ollama: bool) -> bytes:
+        """Return the model card, with the paragraph of ``describe_prompt``."""
         summary = f"{describe_size(self._state, self._seq_len)} It is a GGUF file in {dtype}."
         commands = f"llama-cli -m {shlex.quote(self.name)}"
         if is_ollama:
             commands = f"ollama create my-model -f {MODELFILE_NAME}\nollama run my-model"
         metadata = {"pipeline_tag": "text-generation", "tags": ["gguf"]}
-        return build_card(summary, f"```sh\n{commands}\n```", metadata, self._tuning)
+        return build_card(summary, f"```sh\n{commands}\n```{prompt_paragraph}", metadata, self._tuning)
 
     def _choose_title(self) -> str:
         """Return the file's own name if the user has chosen one, else a name after the base model."""

@@ -1,7 +1,7 @@
 """The card of an exported model, as the Hugging Face Hub shows it (huggingface.co/docs/hub/model-cards).
 
-It is made of what the checkpoint records of its fine-tuning. The rows, the held-out answers and local
-folders stay out of it, because a card gets published.
+It is made of what the checkpoint records of its fine-tuning. The rows, the held-out answers, the system
+prompt and local folders stay out of it, because a card gets published.
 """
 
 import contextlib
@@ -12,7 +12,7 @@ from pathlib import PurePath
 from typing import Any
 
 from tokenmill import __version__, storage
-from tokenmill.checkpoint_index import ORIGIN_KEY, TUNING_KEY, State
+from tokenmill.checkpoint_index import State
 from tokenmill.errors import TokenmillError
 from tokenmill.html.markdown import escape_markdown, read_front_matter, write_front_matter
 from tokenmill.models.transformer_config import TransformerConfig
@@ -35,13 +35,6 @@ _CITATION = f"""Made with tokenmill {__version__}.
 ```"""
 
 
-def read_tuning(extra: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return what a checkpoint's ``extra`` records of its fine-tuning; of an import only the ``base``."""
-    if ORIGIN_KEY in extra:
-        return {"base": extra[ORIGIN_KEY]}
-    return extra.get(TUNING_KEY) or {}
-
-
 def build_card(summary: str, usage: str, metadata: Mapping[str, Any], tuning: Tuning) -> bytes:
     """Return a ``README.md``.
 
@@ -58,7 +51,6 @@ def build_card(summary: str, usage: str, metadata: Mapping[str, Any], tuning: Tu
     front = {key: value for key, value in front.items() if value is not None}
     sections = {
         "Use": usage,
-        "Prompt": _describe_prompt(tuning),
         **_describe_history(tuning.without_private(), licence),
         "Citation": _CITATION,
     }
@@ -84,6 +76,19 @@ print(write({prompt})[0]["generated_text"])
 ```"""
 
 
+def describe_prompt(tuning: Tuning, *, has_defaults: bool) -> str:
+    """Return the paragraph to append to a card's usage: that the training had a prompt, but not its text."""
+    parts = ["a system prompt"] if tuning.system_prompt else []
+    if tuning.chat_template_kwargs:
+        parts.append("template options")
+    if not parts:
+        return ""
+    trained = f"\n\nThe model was trained with {' and '.join(parts)}"
+    if has_defaults:
+        return f"{trained}, which its chat template applies by default."
+    return f"{trained}, which this export leaves out, so it may answer worse."
+
+
 def _read_licence(name: str, revision: str) -> dict[str, str]:
     """Return the licence's keys in the card of a base model that is on this machine; no request is sent."""
     card = b""
@@ -106,23 +111,6 @@ def _read_licence(name: str, revision: str) -> dict[str, str]:
         if is_on_hub:
             licence["license_link"] = f"https://huggingface.co/{name}/blob/{revision}/{link}"
     return licence
-
-
-def _describe_prompt(tuning: Tuning) -> str:
-    parts = []
-    if tuning.system_prompt:
-        parts.append("The model was trained with this system prompt, and may answer worse without it:")
-        parts.append(_quote(tuning.system_prompt, "text"))
-    if tuning.chat_template_kwargs:
-        parts.append("The training gave these options to the chat template:")
-        parts.append(_quote(json.dumps(tuning.chat_template_kwargs, ensure_ascii=False), "json"))
-    return "\n\n".join(parts)
-
-
-def _quote(text: str, language: str) -> str:
-    """Return a block of code that no backticks in the text can end."""
-    fence = max(["``", *re.findall("`+", text)], key=len) + "`"
-    return f"{fence}{language}\n{text}\n{fence}"
 
 
 def _describe_history(tuning: Tuning, licence: Mapping[str, str]) -> dict[str, str]:

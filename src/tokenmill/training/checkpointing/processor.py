@@ -22,10 +22,10 @@ __all__: list[str] = []
 _OLD_TEMPLATE_NAME = "chat_template.json"
 """A processor reads its template from this file or from ``TEMPLATE_NAME``, never from the tokenizer's."""
 CARRIED_NAMES = (
-    r"(?!tokenizer_|generation_|adapter_|train|\w*quant)\w+_config\.json|chat_template\.json"
+    r"(\w*processor|audio_tokenizer)_config\.json|chat_template\.json"
     r"|(LICEN[CS]E|NOTICE|USE_POLICY)[\w-]*(\.md|\.txt)?"
 )
-"""Configs and terms of use, except those that an export writes anew or that describe the former weights.
+"""The configs that a processor of transformers reads, and terms of use.
 Other files may be a user's private notes or data, which must not reach the Hub."""
 _LOST_ENCODERS = (
     "The export is a text model, without the image or audio encoders of the published model. To keep them, "
@@ -79,6 +79,11 @@ def build_processor_files(tokenizer: Tokenizer, defaults: PromptDefaults) -> dic
     return files | {TEMPLATE_NAME: add_prelude(template, defaults).encode()}
 
 
+def list_processor_templates(tokenizer: Tokenizer) -> list[str]:
+    """Return the chat templates within the carried files."""
+    return list(_find_templates(_unpack(tokenizer)).values())
+
+
 def list_losses(sizes: TransformerConfig, tokenizer: Tokenizer | None) -> tuple[str, ...]:
     """Return warnings of what the export of a multimodal model lacks."""
     if not keeps_encoders(sizes):
@@ -86,7 +91,7 @@ def list_losses(sizes: TransformerConfig, tokenizer: Tokenizer | None) -> tuple[
     files = _unpack(tokenizer) if tokenizer else {}
     if tokenizer is None or not any("processor" in name for name in files):
         return (_LOST_PROCESSOR,)
-    for template in _find_templates(files).values() if tokenizer.special.chat_template else ():
+    for template in list_processor_templates(tokenizer) if tokenizer.special.chat_template else ():
         companions = {**tokenizer.companions(), TEMPLATE_NAME: template.encode()}
         other = Tokenizer(tokenizer.data, files=companions, is_lazy=True)
         if render_turns(other, {}, ["Hello."], "") != render_turns(tokenizer, {}, ["Hello."], ""):
