@@ -156,10 +156,9 @@ def export(
     lines += [*_list_notes(done), *warnings, *_advise(done, kind, model, folder)]
     value = {"source": source.url, "url": url, "format": kind, "num_bytes": num_bytes, **asdict(done)}
     output.show(value, lambda: print("\n".join(lines)), quiet=url)
-    if output.quiet and done.prompt_note:  # a script may publish the files next
-        typer.echo(done.prompt_note, err=True)
-    if output.quiet and warnings:
-        typer.echo("\n".join(warnings), err=True)
+    if output.quiet:  # a script may publish the files next, so the note on the prompt is shown too
+        for line in filter(None, [done.prompt_note, *warnings]):
+            typer.echo(line, err=True)
 
 
 def _advise(done: "ExportedModel", kind: str, model: str, folder: str) -> list[str]:
