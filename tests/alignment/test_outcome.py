@@ -136,6 +136,11 @@ def test_a_greeting_is_not_the_task_and_an_endless_answer_is_wrong(tokenizer):
     assert (found.chance.own, found.num_cut_off) == (7 / 8, 1)
 
 
+def test_guessing_counts_all_spellings_of_the_commonest_answer(tokenizer):
+    expected = ["[2]", "[2]", "[3]", "[4]", "[1]", "[ 1]", "[1 ]", "[ 1 ]"]
+    assert answered(tokenizer, expected, ["?"] * 8, expected).final.chance.blind == 4 / 8
+
+
 def test_the_permutation_test_is_that_of_fisher_for_two_labels():
     expected, replies = [0] * 7 + [1] * 7, [0] * 5 + [1] * 8 + [0]
     found = compare_with_chance([np.equal.outer(replies, expected).tolist()])

@@ -121,7 +121,10 @@ def grade_replies(
     # The shuffles read one row of each question, but the lead must hold for the count that is shown.
     values = list(map(score, texts, expected))
     own = sum(values) / len(values)
-    [(commonest, _)] = Counter(expected).most_common(1)
+    # Different texts can be one answer to the checker: beside tool calls, all answers in words are.
+    forms = [checker.grade(each, each).extracted for each in expected]
+    [(commonest_form, _)] = Counter(forms).most_common(1)
+    commonest = expected[forms.index(commonest_form)]
     constant = sum(score(commonest, each) for each in expected) / len(expected)
     min_lead = _MIN_LEAD_ERRORS * math.sqrt(own * (1 - own) / len(set(questions)))
     return Probes(
