@@ -7,7 +7,17 @@ from dataclasses import replace
 from unittest import mock
 
 import pytest
-from compare.prompts_consumers import ANNOUNCED, CONSUMERS, SAME, WRONG, ask_command, judge, watch_prompt
+from compare.prompts_consumers import (
+    ANNOUNCED,
+    CONSUMERS,
+    ELSEWHERE,
+    SAME,
+    WRONG,
+    ask_command,
+    judge,
+    judge_refusal,
+    watch_prompt,
+)
 from compare.prompts_models import ASKED, QUESTION, CommandError, make_model, tokenmill, tune, write_chats
 
 from tokenmill.api.model import load_model
@@ -29,6 +39,18 @@ def models(tmp_path_factory):
 def test_a_consumer_builds_the_prompt_of_the_training_or_says_how_to(models, state, name, tmp_path):
     expected = ANNOUNCED if name in ("evaluate", "serve", "batch file", "training") else SAME
     assert judge(name, CONSUMERS[name], models[state], tmp_path) == expected
+
+
+@pytest.mark.parametrize(("state", "names"), [("finished", CONSUMERS), ("gguf", ("chat", "batch"))])
+def test_a_consumer_says_that_the_training_had_tools(state, names, tmp_path):
+    model = make_model(tmp_path, "family", state, "tools")
+    for name in names:
+        expected = ELSEWHERE if name in ("chat", "generate", "batch") else ANNOUNCED
+        assert judge(name, CONSUMERS[name], model, tmp_path / name) == expected, name
+
+
+def test_a_refusal_for_another_reason_is_wrong():
+    assert judge_refusal(CommandError("no space fix: free some"), "family", "stopped", "batch") == WRONG
 
 
 @pytest.mark.parametrize("name", ["generate", "serve"])

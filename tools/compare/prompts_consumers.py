@@ -3,7 +3,9 @@
 import contextlib
 import functools
 import importlib
+import io
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -33,10 +35,11 @@ from tokenmill.inference.generation.batching import Batcher
 Prompted = tuple[list[int], str]
 """The ids of a prompt, and what the user has been shown."""
 Consumer = Callable[..., Prompted]
-SAME, ANNOUNCED, REFUSED, NO_TOOLS, WRONG = "same", "announced", "refused", "no tools", "WRONG"
+SAME, ANNOUNCED, REFUSED, ELSEWHERE, WRONG = "same", "announced", "refused", "elsewhere", "WRONG"
 _WITHOUT_TOOLS = ("chat", "generate", "batch", "Ollama")
 _WITH_OPTION = ("evaluate", "serve", "batch file", "training")
 """Consumers that take prompts as they are given, unless the user follows their note."""
+_TOOLS_NOTE = "The model was trained with tools"
 _SHORT = ("--max-new-tokens", 1)
 
 
@@ -58,9 +61,13 @@ def ask_command(*words: object, stdin: str = "") -> Prompted:
 
 
 def _ask_python(model: Tuned, _: Path) -> Prompted:
-    with watch_prompt() as ids, load_model(model.place, quiet=True) as loaded:
+    with (
+        watch_prompt() as ids,
+        contextlib.redirect_stderr(io.StringIO()) as shown,
+        load_model(model.place) as loaded,
+    ):
         loaded.chat(QUESTION, max_new_tokens=1, **model.setting.request)
-    return ids, ""
+    return ids, shown.getvalue()
 
 
 def _ask_evaluate(model: Tuned, work: Path, *, follows_note: bool = False) -> Prompted:
@@ -141,14 +148,18 @@ def judge(name: str, consumer: Consumer, model: Tuned, work: Path) -> str:
     Raises:
         CommandError: the consumer refuses the model.
     """
-    if model.setting.tools and name in _WITHOUT_TOOLS:
-        return NO_TOOLS
-    for folder in ("plain", "followed"):
+    for folder in ("bare", "plain", "followed"):
         (work / folder).mkdir(parents=True)
+    if model.setting.tools:
+        _, text = consumer(replace(model, setting=replace(model.setting, tools=())), work / "bare")
+        if _TOOLS_NOTE not in text:
+            return WRONG
+        if name in _WITHOUT_TOOLS:
+            return ELSEWHERE
     ids, text = consumer(model, work / "plain")
     if ids == model.ids:
-        return SAME
-    if name not in _WITH_OPTION or "The model was trained with" not in text:
+        return ANNOUNCED if model.setting.tools else SAME
+    if name not in _WITH_OPTION or "The model was trained with the" not in text:
         return WRONG
     return ANNOUNCED if consumer(model, work / "followed", follows_note=True)[0] == model.ids else WRONG
 
@@ -157,7 +168,8 @@ def judge_refusal(error: CommandError, kind: str, state: str, consumer: str = ""
     """Return a cell for a failed command; only the documented refusals are right, and they need a fix."""
     lacks_gguf = kind == "transformers" and (state == "gguf" or consumer in ("llama.cpp", "Ollama"))
     needs_result = state == "stopped" and consumer in ("batch", "batch file", "training")
-    if (lacks_gguf or needs_result) and " fix: " in str(error):
+    reason = "cannot be written as GGUF" if lacks_gguf else "is not complete yet"
+    if (lacks_gguf or needs_result) and reason in str(error) and " fix: " in str(error):
         return REFUSED
     print(f"{kind}, {state}, {consumer}: {str(error)[-600:]}")
     return WRONG

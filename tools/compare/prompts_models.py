@@ -21,7 +21,7 @@ from tokenmill.run_folder.reading import folders_of
 from tokenmill.tokens.tokenizer import train
 
 KINDS = ("family", "transformers", "gguf")
-STATES = ("finished", "stopped", "lora", "unmerged", "qlora", "folder", "gguf", "second")
+STATES = ("finished", "stopped", "lora", "merged-later", "qlora", "folder", "gguf", "second")
 QUESTION = "Where is my box?"
 ASKED = [{"role": "user", "content": QUESTION}]
 _THINKING = "{% if enable_thinking is defined and not enable_thinking %}Do not think. {% endif %}"
@@ -35,7 +35,7 @@ _TOOL = {
 }
 _TRAININGS: Mapping[str, Mapping[str, Any]] = {
     "lora": {"lora": {"rank": 2}},
-    "unmerged": {"lora": {"rank": 2, "merge": False}},
+    "merged-later": {"lora": {"rank": 2, "merge": False}},
     "qlora": {"lora": {"rank": 2}, "nf4": True},
     "stopped": {"lora": {"rank": 2}, "num_steps": 2, "checkpoint_every_steps": 1},
 }
@@ -61,7 +61,8 @@ SETTINGS = {
     "system": Setting(system=_SYSTEM),
     "options": Setting(options=_OPTIONS),
     "template": Setting(template=_OWN_TEMPLATE),
-    "tools": Setting(system=_SYSTEM, tools=(_TOOL,)),
+    "tools": Setting(tools=(_TOOL,)),
+    "system+tools": Setting(system=_SYSTEM, tools=(_TOOL,)),
 }
 
 
@@ -171,7 +172,7 @@ def make_model(work: Path, kind: str, state: str, setting_name: str) -> Tuned:
     ids = read_stored_ids(place)
     if state == "stopped":  # as if it were killed before its last write
         Path(folders_of(str(place))["sft"].url, "manifest.json").unlink()
-    if state == "unmerged":  # no command runs an adapter, and each prints this way to a model
+    if state == "merged-later":  # no command runs an adapter, and each prints this way to a model
         inputs = {
             "model": base,
             "adapter": f"{place}:sft.adapter",

@@ -33,7 +33,7 @@ __all__ = [
     "tokenizer_sha256_of",
 ]
 
-PROMPT_SETTINGS = ("system_prompt", "chat_template_kwargs")
+PROMPT_SETTINGS = ("system_prompt", "chat_template_kwargs", "has_tools")
 """The settings that decide a prompt, beside the template and the question."""
 FORMAT_VERSION = 1
 Kind = Literal["conversations", "preferences", "labelled", "prompts"]

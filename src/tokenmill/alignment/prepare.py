@@ -39,10 +39,12 @@ from tokenmill.alignment.rows import (
 from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.readers import Account, ReaderConfig, account_of, report_reading
 from tokenmill.errors import ConfigError, FormatError, InputError
+from tokenmill.models.tuning import HISTORY_REVISION
 from tokenmill.run_folder.jobs.job import Piece, Shard, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.run_folder.ledger import open_job_folder
+from tokenmill.run_folder.reading import find_output_revision
 from tokenmill.tokens.chat.row_formats import NAMES, Row, has_column, renamed, renaming
 from tokenmill.tokens.chat.turns import find_unstopped_ending
 from tokenmill.tokens.files import load_tokenizer
@@ -205,6 +207,8 @@ def run(config: PrepareConfig, task: Task) -> None:
             task.counters.add("heldout_examples" if is_heldout else "train_examples")
             if not is_heldout and len(shown) < _NUM_SHOWN:
                 shown.append(example)
+        if origin.get("has_tools") is False or find_output_revision(task) < HISTORY_REVISION:
+            origin.pop("has_tools", None)  # such files keep the bytes of earlier releases
         with open_output(task, "heldout", config.kind, tokenizer.sha256, config.max_tokens, origin) as file:
             file.writelines(heldout_lines)
     if task.shard.index < _NUM_SHOWN:
@@ -392,7 +396,11 @@ def _encode_rows(
             break
         try:
             with renaming(published, config.columns) as row:
-                encoder.prompt_settings = {"system_prompt": "", "chat_template_kwargs": {}}
+                encoder.prompt_settings = {
+                    "system_prompt": "",
+                    "chat_template_kwargs": {},
+                    "has_tools": False,
+                }
                 found = encode(_without_learned_label(config, row))
                 question = _find_question(config, row, is_given=is_given)
         except RowError as error:

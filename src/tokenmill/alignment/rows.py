@@ -82,7 +82,7 @@ class RowEncoder:
     Attributes:
         unused: column, key of a message or option of the template -> rows with examples that left it unused.
         notes: remark -> rows with examples to which it applies.
-        prompt_settings: the last row's ``system_prompt`` and ``chat_template_kwargs``, which may be empty.
+        prompt_settings: the last row's ``PROMPT_SETTINGS``, which may be empty.
     """
 
     def __init__(
@@ -258,6 +258,7 @@ class RowEncoder:
         self.prompt_settings = {
             "system_prompt": plain[0]["content"] if plain[0]["role"] == "system" else "",
             "chat_template_kwargs": dict(chat.options),
+            "has_tools": bool(chat.tools),
         }
         for name in sorted(chat.options.keys() - self._template_words):
             self._row_unused[f"option {name}, which the template does not read"] = None

@@ -29,7 +29,7 @@ from tokenmill.evaluation.tasks.texts import read_texts
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.endpoint.fields import identify_endpoint
 from tokenmill.inference.engine import task_engine
-from tokenmill.inference.trained_prompt import warn_of_unused
+from tokenmill.inference.trained_prompt import warn_of_missing_tools, warn_of_unused
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.tokens.chat.defaults import PromptDefaults
 from tokenmill.tokens.chat.messages import Chat
@@ -91,12 +91,14 @@ def _warn_of_template(backend: ModelBackend, questions: Sequence[Question], task
     for name in backend.writing.chat_template_kwargs or ():
         if name not in tokenizer.special.chat_template:
             task.log.warning("writing.chat_template_kwargs: the model's chat template does not read %s", name)
-    if backend.engine is not None and not backend.writing.trained_prompt:
+    if backend.engine is not None:
         given = PromptDefaults(options=backend.writing.chat_template_kwargs or {})
         chats = [one.chat for one in questions if isinstance(one, Problem) and one.chat]
         if backend.writing.as_chat and len(chats) < len(questions):
             chats.append(Chat(()))  # a benchmark's question has no system message
-        warn_of_unused(task, backend.engine.state, map(given.apply, chats), "writing.trained_prompt")
+        warn_of_missing_tools(task, backend.engine.state, chats)
+        if not backend.writing.trained_prompt:
+            warn_of_unused(task, backend.engine.state, map(given.apply, chats), "writing.trained_prompt")
     has_choices = backend.as_chat and any(isinstance(one, Item) for one in questions)
     if has_choices and opened_reasoning(tokenizer.decode(question_ids(tokenizer, "?", as_chat=True))):
         task.log.warning(

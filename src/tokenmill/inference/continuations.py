@@ -9,7 +9,7 @@ from tokenmill.inference.configs import GenerateConfig
 from tokenmill.inference.engine import load_engine, task_engine, threads
 from tokenmill.inference.generation.decoding import Prompt, StoppingCriteria
 from tokenmill.inference.generation.detokenise import cut_at, new_text, stop_condition
-from tokenmill.inference.trained_prompt import read_job_defaults, warn_of_unused
+from tokenmill.inference.trained_prompt import read_job_defaults, warn_of_missing_tools, warn_of_unused
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.files import load_tokenizer
@@ -30,10 +30,11 @@ def write(config: GenerateConfig, task: Task) -> None:
     task.report_phase("generating")
     engine.check_tokenizer(tokenizer)
     engine.first_step.task = task
+    chats = [Chat.read(each, any_role=True) for each in config.prompts if not isinstance(each, str)]
+    warn_of_missing_tools(task, engine.state, chats)
     if config.trained_prompt:
         tokenizer = tokenizer.with_prompt_defaults(read_job_defaults(engine.state))
     else:
-        chats = (Chat.read(each, any_role=True) for each in config.prompts if not isinstance(each, str))
         warn_of_unused(task, engine.state, chats)
     indices = range(task.shard.index, len(config.prompts), task.num_shards)
     prompts = [Prompt(name=str(index), ids=prompt_ids(tokenizer, config.prompts[index])) for index in indices]

@@ -11,7 +11,7 @@ from typing import Any
 from tokenmill.checkpoint_index import State
 from tokenmill.models.tuning import Tuning
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.tokens.chat.defaults import PromptDefaults
+from tokenmill.tokens.chat.defaults import TOOLS_WARNING, PromptDefaults
 from tokenmill.tokens.chat.messages import Chat, template_options
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -26,7 +26,9 @@ def read_defaults(tuning: Tuning, tokenizer: Tokenizer | None = None) -> PromptD
     if tokenizer is not None and tuning == Tuning():
         return tokenizer.special.prompt_defaults
     options = template_options(tuning.chat_template_kwargs)
-    return PromptDefaults(system_prompt=tuning.system_prompt or "", options=options)
+    return PromptDefaults(
+        system_prompt=tuning.system_prompt or "", options=options, expects_tools=tuning.has_tools
+    )
 
 
 def describe_unused(unused: PromptDefaults, fix: str) -> str:
@@ -65,7 +67,7 @@ class PromptChoice:
         """Return the chosen defaults, and the lines of ``apply``."""
         system = PromptDefaults(system_prompt=trained.system_prompt if self.system_prompt is None else "")
         options = PromptDefaults(options=trained.options if self.options is None else {})
-        notes = []
+        notes = [TOOLS_WARNING] if trained.expects_tools else []
         if system and self.opt_in:
             notes.append(describe_unused(system, self.opt_in))
             system = PromptDefaults()
@@ -92,8 +94,14 @@ def warn_of_unused(
         _warn(task, describe_unused(trained, f"--set jobs.{task.job.name}.config.{option}=true"))
 
 
+def warn_of_missing_tools(task: Task, state: State | None, chats: Iterable[Chat]) -> None:
+    """Warn if some conversations have no tools, though all of the training's had."""
+    if read_job_defaults(state).expects_tools and task.rank == 0 and not all(chat.tools for chat in chats):
+        _warn(task, TOOLS_WARNING, "tools")
+
+
 def warn_of_other_prompt(task: Task, earlier: Tuning, rows: Tuning) -> None:
-    """Warn if all rows of a further training lack a part of the prompt that its model was trained with."""
+    """Warn if the rows of a further training lack a part of the prompt that its model was trained with."""
     trained = read_defaults(earlier)
     given = trained.options if rows.chat_template_kwargs is None else rows.chat_template_kwargs
     lost = PromptDefaults(
@@ -104,8 +112,10 @@ def warn_of_other_prompt(task: Task, earlier: Tuning, rows: Tuning) -> None:
     if lost and task.rank == 0:
         named = " and ".join(f"a column {name}" for name, value in columns.items() if value)
         _warn(task, describe_unused(lost, f"give the rows {named}"))
+    if earlier.has_tools and not rows.has_tools and task.rank == 0:
+        _warn(task, TOOLS_WARNING, "tools")
 
 
-def _warn(task: Task, text: str) -> None:
+def _warn(task: Task, text: str, subject: str = "prompts") -> None:
     task.log.warning("%s", text)
-    task.report.note(f"Warnings of {task.job.name} about its prompts", text, kind="warning")
+    task.report.note(f"Warnings of {task.job.name} about its {subject}", text, kind="warning")

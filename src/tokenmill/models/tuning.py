@@ -34,6 +34,7 @@ _TUNING_TYPES: dict[str, Any] = {
     "earlier": list | tuple,
     "system_prompt": str,
     "chat_template_kwargs": Mapping,
+    "has_tools": bool,
     "examples": list | tuple,
     "has_all_stages": bool,
     "trained_on": Mapping,
@@ -87,6 +88,8 @@ class Tuning:
     """That of the last stage. Empty: it had none. None: it is unknown, or differs among the rows."""
     chat_template_kwargs: Mapping[str, Any] | None = None
     """The options of the chat template in the last stage; empty and None as for ``system_prompt``."""
+    has_tools: bool = False
+    """Whether all rows of the last stage are known to have had tools."""
     examples: tuple[Mapping[str, Any], ...] = ()
     """Held-out questions of the last stage, with the answers before and after it."""
     has_all_stages: bool = True
@@ -136,6 +139,7 @@ class Tuning:
             "has_all_stages": self.has_all_stages,
             "system_prompt": self.system_prompt,
             "chat_template_kwargs": self.chat_template_kwargs,
+            "has_tools": self.has_tools or None,
             "examples": self.examples or None,
             "trained_on": asdict(self.trained_on) if self.trained_on else None,
             "nf4_dtype": self.nf4_dtype,

@@ -51,6 +51,7 @@ from tokenmill.run_folder.graph import source_of
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.ledger import input_files
 from tokenmill.run_folder.record.fields import EDITION
+from tokenmill.tokens.chat.defaults import TOOLS_WARNING
 from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__ = ["add_benchmark_jobs"]
@@ -504,6 +505,8 @@ class Benchmarking:
         has_chats = self._is_chat or (self._kinds.has_conversations and options.chat is None)
         if unused and has_chats and not options.trained_prompt:
             _log.warning("%s: %s", name, describe_unused(unused, self._option("trained_prompt")))
+        if unused.expects_tools and has_chats and not self._kinds.has_calls:
+            _log.warning("%s: %s", name, TOOLS_WARNING)
 
     def _tokens_needed(self, recipe: Recipe, name: str, tokenizer: Tokenizer) -> dict[str, int]:
         [job] = [job for job in recipe.jobs if job.name == f"evaluate-{job_name(name)}"]

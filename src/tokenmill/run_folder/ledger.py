@@ -104,7 +104,7 @@ _REVISION = 7
 5: the tags and headers of three more crawlers are opt-outs. 6: readers find nested ids and URLs.
 7: a tuned model records all its stages, an adapter its base, and a multimodal import its processor;
 amounts of money in workbooks keep their currency; a verdict scores answers, and keep_best may keep step 0;
-examples record that validation rows were given."""
+examples record that validation rows were given, and that all rows have tools."""
 
 
 class JobFolder:

@@ -32,7 +32,7 @@ from tokenmill.inference.generation.batching import Batcher, SequenceState
 from tokenmill.inference.loading import LoadedModel, checkpoint_engine
 from tokenmill.inference.ranks.lockstep import LeadingBatcher
 from tokenmill.inference.ranks.model_ranks import ModelRanks, open_ranks
-from tokenmill.inference.trained_prompt import read_job_defaults, warn_of_unused
+from tokenmill.inference.trained_prompt import read_job_defaults, warn_of_missing_tools, warn_of_unused
 from tokenmill.parallel.collectives import World
 from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
 from tokenmill.telemetry import Counters
@@ -100,9 +100,12 @@ def open_backend(config: BatchConfig, task: Task) -> Iterator[BatchBackend]:
 
 def _choose_prompt(model: LoadedModel, config: BatchConfig, task: Task) -> Tokenizer:
     """Return the tokenizer with the training's prompt, or warn that conversations may lack it."""
+    has_chats = config.as_chat or config.format == "openai"
+    if has_chats:
+        warn_of_missing_tools(task, model.engine.state, [Chat(())])
     if config.trained_prompt:
         return model.tokenizer.with_prompt_defaults(read_job_defaults(model.engine.state))
-    if config.as_chat or config.format == "openai":
+    if has_chats:
         given = PromptDefaults(system_prompt=config.system, options=config.chat_template_kwargs or {})
         warn_of_unused(task, model.engine.state, [given.apply(Chat(()))])
     return model.tokenizer

@@ -9,6 +9,11 @@ from tokenmill.tokens.chat.messages import Chat, Message
 
 __all__: list[str] = []
 
+TOOLS_WARNING = (
+    "The model was trained with tools in every prompt. They are not added to prompts which lack them, so "
+    "its calls may be wrong or missing. Give them as `tools` in a request to a server or of a batch file, in "
+    "the rows of an evaluation or a training, or to Model.chat."
+)
 _MAX_SHOWN_CHARACTERS = 200
 
 
@@ -19,6 +24,8 @@ class PromptDefaults:
     system_prompt: str = ""
     options: Mapping[str, Any] = field(default_factory=dict)
     """Variables of the chat template, such as ``enable_thinking``."""
+    expects_tools: bool = False
+    """Whether all rows had tools. Those are never a default, since only a client can run them."""
 
     def __bool__(self) -> bool:
         return bool(self.system_prompt or self.options)

@@ -24,6 +24,8 @@ THINKING = "enable_thinking"
 DATE = "date_string"
 _BEGIN = "{#- tokenmill: defaults of the fine-tuning -#}\n"
 _END = "{#- tokenmill: end of the defaults "
+_EXPECTS_TOOLS = "{#- Every prompt of the fine-tuning listed functions to call. -#}"
+"""It avoids the word "tools", which Ollama takes for a capability of the template."""
 _SET_SYSTEM = (
     '{%- if messages and messages[0]["role"] not in ["system", "developer"] %}'
     '{%- set messages = [{"role": "system", "content": ',
@@ -43,10 +45,10 @@ def add_prelude(template: str, defaults: PromptDefaults) -> str:
     """Return a template that applies the defaults as ``PromptDefaults.apply`` does, in place of earlier ones.
 
     >>> split_prelude(add_prelude("{{ messages }}", PromptDefaults(system_prompt='Say "Hi".')))
-    ('{{ messages }}', PromptDefaults(system_prompt='Say "Hi".', options={}))
+    ('{{ messages }}', PromptDefaults(system_prompt='Say "Hi".', options={}, expects_tools=False))
     """
     template = split_prelude(template)[0]
-    lines = []
+    lines = [_EXPECTS_TOOLS] if defaults.expects_tools else []
     if defaults.system_prompt:
         lines.append(_write_literal(defaults.system_prompt).join(_SET_SYSTEM))
     # By the alphabet, enable_thinking is decided before reasoning_effort gets a default.
@@ -76,19 +78,23 @@ def split_prelude(template: str) -> tuple[str, PromptDefaults]:
     prelude, found, rest = template.partition(f"\n{_END}")
     system_prompt = ""
     options = {}
+    lines = prelude.replace("\r", "").split("\n")[1:]
     try:
-        for line in prelude.replace("\r", "").split("\n")[1:]:
+        for line in lines:
             if match := re.fullmatch('(".*")'.join(map(re.escape, _SET_SYSTEM)), line):
                 system_prompt = str(_read_literal(match[1]))
             elif match := re.fullmatch(_SET_OPTION, line):
                 options[match[1]] = _read_literal(match[2])
-            else:
+            elif line != _EXPECTS_TOOLS:
                 return unchanged
     except (ValueError, TypeError, SyntaxError, RecursionError, MemoryError):  # those of literal_eval
         return unchanged
     if not found:
         return unchanged
-    return rest.partition("\n")[2], PromptDefaults(system_prompt=system_prompt, options=options)
+    defaults = PromptDefaults(
+        system_prompt=system_prompt, options=options, expects_tools=_EXPECTS_TOOLS in lines
+    )
+    return rest.partition("\n")[2], defaults
 
 
 def _write_literal(value: Any) -> str:

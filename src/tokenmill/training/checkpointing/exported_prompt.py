@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tokenmill.models.tuning import Tuning
-from tokenmill.tokens.chat.defaults import PromptDefaults
+from tokenmill.tokens.chat.defaults import TOOLS_WARNING, PromptDefaults
 from tokenmill.tokens.chat.modelfile import render_turns
 from tokenmill.tokens.chat.prelude import DATE, THINKING, add_prelude, split_prelude
 from tokenmill.tokens.special import CONFIG_NAME, MULTIMODAL_NAME, dump_config
@@ -40,7 +40,9 @@ def choose_prompt(tokenizer: Tokenizer | None, tuning: Tuning, *, is_tuned: bool
     if tokenizer is None or not tokenizer.special.chat_template or not is_tuned:
         return ExportedPrompt()
     defaults = PromptDefaults(
-        system_prompt=tuning.system_prompt or "", options=tuning.chat_template_kwargs or {}
+        system_prompt=tuning.system_prompt or "",
+        options=tuning.chat_template_kwargs or {},
+        expects_tools=tuning.has_tools,
     )
     warnings = [_UNKNOWN_SYSTEM] if tuning.system_prompt is None else []
     if tuning.chat_template_kwargs is None:
@@ -53,6 +55,8 @@ def choose_prompt(tokenizer: Tokenizer | None, tuning: Tuning, *, is_tuned: bool
         each.special and each.content in defaults.system_prompt for each in tokenizer.added_tokens().values()
     ):
         warnings.append(_SPELLS_SPECIAL)
+    if tuning.has_tools:
+        warnings.append(TOOLS_WARNING)
     return ExportedPrompt(defaults=defaults, warnings=tuple(warnings))
 
 

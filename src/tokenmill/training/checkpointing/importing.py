@@ -141,10 +141,12 @@ class _Importer:
         if tokenizer is not None:
             extra["tokenizer_sha256"] = tokenizer.sha256
             extra["vocabulary_sha256"] = tokenizer.vocabulary_sha256
-            if defaults := tokenizer.special.prompt_defaults:  # the model is an export of a fine-tuning
+            defaults = tokenizer.special.prompt_defaults
+            if defaults or defaults.expects_tools:  # the model is an export of a fine-tuning
                 extra[TUNING_KEY] = {
                     "system_prompt": defaults.system_prompt,
                     "chat_template_kwargs": dict(defaults.options),
+                    **({"has_tools": True} if defaults.expects_tools else {}),
                 }
         if isinstance(model, HfModel) and model.is_multimodal:
             extra[MULTIMODAL_KEY] = True
