@@ -3,9 +3,12 @@
 import json
 
 import pytest
+from compare.prompts_models import write_base
 
 import tokenmill
+from tokenmill.api.evaluation_run import _name_inputs
 from tokenmill.errors import ConfigError, InputError
+from tokenmill.inference.resolving import resolve_model
 from tokenmill.recipes import load_recipe
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.graph import lay_out, write_run
@@ -126,3 +129,17 @@ def test_a_run_without_one_finished_result_is_refused(name, reader, message, tmp
 def test_a_run_without_a_model_is_refused():
     with pytest.raises(InputError, match="name a run that has written a model"):
         load("export model=data")
+
+
+def test_commands_and_recipes_take_the_trained_model_and_its_tokenizer_before_a_later_import(runs):
+    rival = write_base(runs, "family")
+    entry = "tokenmill.training.checkpointing.pretrained.run_import"
+    text = TRAINING.replace("heldout: null", f"heldout: null, rival: {rival}")
+    (runs / "both.yaml").write_text(f"{text}  other: {{entry: {entry}, inputs: {{model: rival}}}}\n")
+    tokenmill.run("both.yaml", "both", ["tokens=data"], executor="local", quiet=True)
+    model = resolve_model(f"{runs}/both")
+    inputs = load("export model=both").inputs
+    assert _name_inputs(model, "") == (*inputs["model"], *inputs["tokenizer"])
+    assert model.job == "learn"
+    assert model.load_tokenizer().vocab_size == 280
+    assert resolve_model("both:other").load_tokenizer().vocab_size > 280

@@ -33,6 +33,7 @@ from tokenmill.inference.endpoint.sender import check_endpoint
 from tokenmill.inference.resolving import ResolvedModel, resolve_model
 from tokenmill.inputs.model_names import hub_name
 from tokenmill.inputs.other_runs import results_of
+from tokenmill.inputs.run_results import ends_in_imported_tokenizer, find_tokenizer
 from tokenmill.inputs.weights_origin import WeightsOrigin
 from tokenmill.operations.tables import print_table, print_wrapped
 from tokenmill.recipes.benchmarks_config import COMMAND, RANKING_JOB, job_name
@@ -407,6 +408,8 @@ def _served_recipe(
 def _name_inputs(model: ResolvedModel, tokenizer: str) -> tuple[str, str]:
     """Recipe inputs of a model and of its tokenizer; the latter is empty if the model brings its own."""
     if model.run:
+        if not tokenizer and ends_in_imported_tokenizer(model.run):
+            tokenizer = find_tokenizer(f"{model.run}:{model.job}")
         if not tokenizer and not has_tokenizer(find_run_with_tokenizer(model.run)):
             tokenizer = find_inherited_tokenizer(folders_of(model.run)[model.job])
         return model.result or model.url, tokenizer or _last_tokenizer(find_run_with_tokenizer(model.run))

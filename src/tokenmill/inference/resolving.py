@@ -19,6 +19,7 @@ from tokenmill.checkpoint_index import INDEX_NAME, State, list_steps, read_index
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inputs.model_names import hub_name, open_hub_model, path_or_hub
 from tokenmill.inputs.other_runs import results_of
+from tokenmill.inputs.run_results import ends_in_imported_tokenizer, find_model_jobs
 from tokenmill.inputs.weights_origin import WeightsOrigin, find_origin, refuse_adapter
 from tokenmill.listing.options import InputOptions, split_options
 from tokenmill.models.by_name import fetch_model
@@ -206,15 +207,19 @@ def _find_in_run(run: str, port: str, place: str, job: str = "", *, must_stay: b
     run_url = storage.absolute(run)
     model = ResolvedModel(place=place, url="", run=run)
     unfinished: list[JobFolder] = []
-    for name, folder in folders_of(run_url, job).items():
+    folders = folders_of(run_url, job)
+    model_jobs = list(find_model_jobs(folders, (port, "adapter"))) if port == "checkpoint" else []
+    is_past_model = False
+    for name, folder in folders.items():
         manifest = folder.manifest()
         outputs: Sequence[Mapping[str, str]] = (manifest or {}).get("outputs", ())
         paths = {item["path"].rpartition("/")[0] for item in outputs if item["name"].startswith(f"{port}/")}
-        if paths:
+        if paths and not is_past_model:
             model = replace(model, url=folder.at(max(paths)), job=name, result=f"{run}:{name}.{port}")
             unfinished = []
         elif manifest is None and port in ("checkpoint", "adapter") and is_training(folder):
             unfinished.append(folder)
+        is_past_model |= name in model_jobs[-1:]
     if not job:
         refuse_swept(run_url, model.job, port)
     if unfinished and (model.url or not must_stay):
@@ -304,7 +309,8 @@ def _tokenizer_of_training(url: str, place: str) -> Tokenizer:
     if TOKENIZER_NAME in storage.list_names(beside):
         return _tokenizer_at(beside)
     if (match := _RUN.fullmatch(url)) and is_run(match[1]):
-        writer = None if has_tokenizer(match[1]) else find_writer(url)
+        has_own = has_tokenizer(match[1]) and not ends_in_imported_tokenizer(match[1])
+        writer = None if has_own else find_writer(url)
         if writer and (inherited := find_inherited_tokenizer(JobFolder(writer.job_url))):
             return _tokenizer_at(folder_of(inherited, "tokenizer"))
         if has_tokenizer(find_run_with_tokenizer(match[1])):

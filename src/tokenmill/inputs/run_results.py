@@ -65,9 +65,18 @@ def find_weights(run: str, ports: Sequence[str], where: str) -> str:
     folders = folders_of(run)
     if "checkpoint" in ports and merge_command_of_run(run, results_of(folders.values())):
         return ""
+    return _choose_last(run, find_model_jobs(folders, ports), "models", where)
+
+
+def find_model_jobs(folders: Mapping[str, JobFolder], ports: Sequence[str]) -> dict[str, str]:
+    """Return the port of each job whose weights a run may stand for, in order of the graph.
+
+    The last one has the run's model, for recipes and commands alike. An import counts only if the run makes
+    no weights itself, since it may be a teacher or a rival in a benchmark.
+    """
     found = _find_writers(folders, ports, "weights")
     trained = {name: port for name, port in found.items() if folders[name].job.kind.role != "import"}
-    return _choose_last(run, trained or found, "models", where)
+    return trained or found
 
 
 def find_shards(run: str, where: str) -> str:
@@ -118,6 +127,14 @@ def find_tokenizer(model: str) -> str:
     if writer is None or not is_job(writer.job_url):
         return path
     return _name_result(JobFolder(writer.job_url), writer.port) or path
+
+
+def ends_in_imported_tokenizer(run: str) -> bool:
+    """Return whether a run's last tokenizer came with an import, and so may belong to another model."""
+    for name, folder in reversed(folders_of(run).items()):
+        if f"{name}.tokenizer" in results_of([folder]):
+            return folder.job.kind.role == "import"
+    return False
 
 
 def _name_result(folder: JobFolder, port: str) -> str:
