@@ -62,7 +62,7 @@ SETTINGS = {
     "options": Setting(options=_OPTIONS),
     "template": Setting(template=_OWN_TEMPLATE),
     "tools": Setting(tools=(_TOOL,)),
-    "system+tools": Setting(system=_SYSTEM, tools=(_TOOL,)),
+    "system-tools": Setting(system=_SYSTEM, tools=(_TOOL,)),
 }
 
 
