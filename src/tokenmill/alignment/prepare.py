@@ -37,6 +37,7 @@ from tokenmill.alignment.rows import (
     read_question,
 )
 from tokenmill.data.chat_rows import read_chat_rows
+from tokenmill.data.document import Document
 from tokenmill.data.readers import Account, ReaderConfig, account_of, report_reading
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.models.tuning import HISTORY_REVISION
@@ -45,6 +46,7 @@ from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.run_folder.ledger import open_job_folder
 from tokenmill.run_folder.reading import find_output_revision
+from tokenmill.tokens.chat.begun import keep_begun_prompts
 from tokenmill.tokens.chat.row_formats import NAMES, Row, has_column, renamed, renaming
 from tokenmill.tokens.chat.turns import find_unstopped_ending
 from tokenmill.tokens.files import load_tokenizer
@@ -139,8 +141,8 @@ class PrepareConfig:
     heldout_column: str = added("")
     """Column by whose value rows are held out, for tasks that differ in more than their question."""
     heldout_by: Literal["first_question", "near_copies"] = added("first_question")
-    """Rows that stay on one side of the split. New runs have ``near_copies``: questions that differ in case,
-    punctuation or white space, or in a word if they have ten different ones beside a shared template. Neither
+    """Rows that stay on one side of the split. New runs have ``near_copies``: questions that are nearly equal
+    beside a shared template, or that have one answer and differ by a greeting, a typo or some words. Neither
     side is then left empty. ``first_question``: rows whose first question is exactly the same."""
     min_heldout_questions: int = added(0)
     """Groups of near-copies that are held out even if ``heldout_share`` chooses fewer: at most a sixth of
@@ -195,7 +197,7 @@ def run(config: PrepareConfig, task: Task) -> None:
         ConfigError: the model has no chat template.
         InputError: more rows are malformed than the job tolerates.
     """
-    tokenizer, shown = _tokenizer(config, task), list[Example]()
+    tokenizer, shown = keep_begun_prompts(_tokenizer(config, task), task), list[Example]()
     origin: dict[str, Any] = dict.fromkeys(PROMPT_SETTINGS)
     examples = _examples(config, task, tokenizer, origin)
     if config.kind == "labelled":
@@ -342,6 +344,9 @@ def _split_rows(
     elif task.num_shards == 1 and num_bytes <= _MAX_BUFFERED_BYTES and not config.max_total_tokens:
         rows, given = list(rows), list(given)
         questions = [(row.question, False) for row in rows] + [(row.question, True) for row in given]
+        if is_removed := account_of(task, progress="none").is_removed:
+            # Removed rows keep their places, or a repair would move other rows across the split.
+            questions += _survey_shard(config, task, files, task.shard, lambda each: not is_removed(each))
         sides = split_questions(questions, amount)
     else:
         sides = split_job(task, functools.partial(_survey_shard, config, task, files), amount)
@@ -356,18 +361,26 @@ def _split_rows(
         yield row, side._replace(is_heldout=True)
 
 
-def _survey_shard(config: PrepareConfig, task: Task, files: RowFiles, shard: Shard) -> Questions:
+def _survey_shard(
+    config: PrepareConfig,
+    task: Task,
+    files: RowFiles,
+    shard: Shard,
+    is_skipped: Callable[[Document], bool] | None = None,
+) -> Questions:
     """Yield the questions of any shard. Its own task reports its bad rows and files, and fails for them."""
     for is_given, pieces in ((False, files.list_training(shard)), (True, files.list_given(shard))):
         with contextlib.suppress(FormatError, InputError):
-            yield from _read_questions(config, task, pieces, is_given=is_given)
+            yield from _read_questions(
+                config, task, pieces, Account(is_removed=is_skipped), is_given=is_given
+            )
 
 
 def _read_questions(
-    config: PrepareConfig, task: Task, pieces: tuple[Piece, ...], *, is_given: bool
+    config: PrepareConfig, task: Task, pieces: tuple[Piece, ...], account: Account, *, is_given: bool
 ) -> Questions:
     room = _SURVEYED_CHARACTERS * config.max_total_tokens / task.num_shards
-    for _, row in read_chat_rows(pieces, config.reader, config.columns, Account()):
+    for _, row in read_chat_rows(pieces, config.reader, config.columns, account):
         task.signs += 1
         with contextlib.suppress(RowError):
             yield _find_question(config, renamed(row, config.columns), is_given=is_given), is_given

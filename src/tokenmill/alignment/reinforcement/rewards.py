@@ -147,7 +147,7 @@ class FunctionReward:
     """Factor in the sum of rewards."""
     function: str
     """Its dotted name. It returns a number for each answer, or None where it does not apply. The verdict
-    also calls it with about 1,000 pairs of a held-out answer and another row, to measure chance."""
+    also calls it with shuffled held-out answers, to measure chance; see ``num_scored_answers``."""
 
     def __post_init__(self) -> None:
         import_custom(self.function, "function", "function")
@@ -291,7 +291,7 @@ class JudgeReward:
     """Options for the judge's chat template, such as ``{enable_thinking: false}``."""
     max_refused_share: float = added(MAX_JUDGE_REFUSED_SHARE)
     """Share of the answers so far that the server may refuse, as a content filter does, before the job fails.
-    A refused answer has no reward."""
+    A refused answer has no reward, and a step that is left without rewards makes no update."""
 
     def __post_init__(self) -> None:
         check_range(self, "max_refused_share", at_least=0, at_most=1)
