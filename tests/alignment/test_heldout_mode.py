@@ -22,7 +22,12 @@ def test_dpo_and_its_reference_run_each_split_in_the_same_mode(tmp_path, monkeyp
     inputs |= run_job("reference", {"dtype": "float64"}, tmp_path / "reference", **inputs)
     modes.clear()
     config = {"dtype": "float64", "num_steps": 2, "heldout_every_steps": 1, "learning_rate": 1e-30}
-    config |= {"batch_size": 4, "num_shown_answers": 0, "check_general_ability": False}
+    config |= {
+        "batch_size": 4,
+        "num_shown_answers": 0,
+        "num_scored_answers": 0,
+        "check_general_ability": False,
+    }
     for record in metrics_of(run_job("dpo", config, tmp_path / "dpo", **inputs)):
         assert (record["margin"], record["heldout_margin"]) == pytest.approx((0, 0), abs=1e-9)
     assert modes == [False, True, False, True, False]

@@ -44,7 +44,6 @@ from tokenmill.models.tuning import HISTORY_REVISION
 from tokenmill.run_folder.jobs.job import Piece, Shard, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
-from tokenmill.run_folder.ledger import open_job_folder
 from tokenmill.run_folder.reading import find_output_revision
 from tokenmill.tokens.chat.begun import keep_begun_prompts
 from tokenmill.tokens.chat.row_formats import NAMES, Row, has_column, renamed, renaming
@@ -308,7 +307,7 @@ def _examples(
         files.report()
     pieces = files.list_training(task.shard)
     origin["files"] = sorted({piece.name for piece in pieces if not paths.is_description(piece.name)})
-    if files.has_given and open_job_folder(task).revision > 6:
+    if files.has_given and find_output_revision(task) >= HISTORY_REVISION:
         origin["has_eval_data"] = True
     if files.validation:
         config = replace(config, heldout_share=0.0)

@@ -131,7 +131,7 @@ OPTION_ADVICE = {
     ("serve", "--parallel -np --max-num-seqs"): Advice(
         "You can limit the open requests.", "--max-requests {}"
     ),
-    ("serve", "--max-tokens --max-new-tokens --temperature --top-p --top-k --seed --system"): Advice(
+    ("serve", "--max-tokens --max-new-tokens --temperature --top-p --top-k --seed"): Advice(
         "Clients choose this in each request."
     ),
     ("serve", "--detach"): Advice("With --site, the command returns once the server answers.", is_flag=True),
