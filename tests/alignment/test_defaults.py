@@ -72,6 +72,7 @@ def test_the_choice_and_too_few_steps_are_reported(small, tmp_path):
     count, found = notes("sft", {"batch_size": 64})
     assert f"batch_size 64, num_epochs 3.0, {count} steps, learning_rate 0.00016" in found["Options"]
     assert f"only {count} steps" in found["Warnings"]
+    assert "repeat the rows: --steps 40" in found["Warnings"]
     assert found["Warnings"].endswith("--set jobs.sft.config.num_steps=40")
     assert notes("set", SHORT | {"num_epochs": 1}) == (2, {})
 

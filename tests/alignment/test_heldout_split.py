@@ -295,3 +295,22 @@ def test_a_repair_after_a_removal_keeps_the_split(tmp_path):
     invoke("verify", run, "--repair")
     invoke("resume", run)
     assert next(run.glob("latest/examples/examples/heldout-*")).read_bytes() == before
+
+
+@pytest.mark.parametrize(
+    ("trained", "given", "subject"),
+    [
+        ([{}], {"system": "A"}, "system prompt"),
+        ([{"system": "A"}], {}, "system prompt"),
+        ([{}], {"chat_template_kwargs": {"think": True}}, "template options"),
+        ([{"system": "A"}], {"system": "A"}, ""),
+        ([{"system": "A"}, {"system": "B"}], {"system": "C"}, ""),
+    ],
+)
+def test_validation_rows_with_another_prompt_are_reported(tmp_path, trained, given, subject):
+    rows = write_rows(tmp_path / "a.jsonl", [chat("a b") | each for each in trained])
+    task = make_task(tmp_path, rows=rows, heldout_rows=write_rows(tmp_path / "b.jsonl", [chat("c") | given]))
+    options = PrepareConfig(chat_template="plain", heldout_share=0)
+    try_rows(options, task, TOKENIZER)
+    assert [subject in each for each in list_warnings(options, task, TOKENIZER)] == [True] * bool(subject)
+    assert ("validation rows differ" in str(task.report.figures)) == bool(subject)

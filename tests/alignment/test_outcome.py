@@ -109,6 +109,7 @@ def test_cut_answers_are_named_if_they_can_explain_the_change(tokenizer):
     for count in (0, 1, 10):
         cut = replace(evidence, first=replace(evidence.first, num_cut_off=count))
         assert ("cut_off" in list_doubts(cut)) == (count == 10)
+        assert "twice" not in str(list_doubts(cut)), "the limit has a minimum, and is one for all rows"
 
 
 def test_a_collapse_or_leaked_rows_take_the_claim_away(tokenizer):

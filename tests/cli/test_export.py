@@ -11,6 +11,7 @@ from lib.alignment_jobs import ROWS, write_model, write_rows
 from typer.testing import CliRunner
 
 from tokenmill import checkpoint
+from tokenmill.api.tuning.row_checks import check_rows
 from tokenmill.cli import app
 from tokenmill.inference.quantization import kept_answers
 from tokenmill.models.gguf.reader import GgufModel
@@ -215,3 +216,28 @@ def test_a_long_export_shows_its_progress(made, tmp_path, monkeypatch, name):
     printed = invoke("export", made / "full", tmp_path / name)
     assert re.search(r"[1-9][\d,]* of [\d,]+ parameters exported, .* left", printed)
     assert re.findall(r"(\w+) [\d,]+ parameters exported", printed)[-1] == "all"
+
+
+@pytest.mark.not_quick
+def test_the_next_commands_mind_the_system_prompt_of_a_training(made, tmp_path, capsys):
+    rows = [{"system": "Sort.\nNow.", "prompt": row["prompt"], "completion": "a"} for row in ROWS]
+    write_rows(tmp_path / "rows.jsonl", rows)
+    shutil.copytree(made / "published", tmp_path / "published")
+    tune(tmp_path, "one", "")
+    assert "--trained-prompt --tasks" in invoke(
+        "export", tmp_path / "one", tmp_path / "a", "--dtype=bfloat16"
+    )
+    assert "--trained-prompt" not in invoke("export", made / "full", tmp_path / "b", "--dtype=bfloat16")
+    warning = r'trained with the system prompt "Sort.\nNow."'
+    for model, data in (("one", made), ("a", made), ("one", tmp_path)):
+        settings = [f"inputs.model={tmp_path / model}", f"inputs.conversations={data}/rows.jsonl"]
+        assert (warning in plan_sft(data, settings[0], code=0)) == (data == made)
+        check_rows(load_recipe("sft", settings), str(tmp_path / "two"))
+        assert (warning in " ".join(capsys.readouterr().err.split())) == (data == made)
+
+
+@pytest.mark.not_quick
+def test_a_merged_chat_model_is_offered_for_chat_and_export(made, tmp_path):
+    inputs = [f"inputs.model={made}/published", f"inputs.adapter={made}/lora:sft.adapter"]
+    said = run("merge-adapter", tmp_path / "m", *inputs, f"inputs.tokenizer={made}/lora:examples.tokenizer")
+    assert f"tokenmill chat {tmp_path}/m export it:" in said

@@ -310,3 +310,12 @@ def test_what_llama_cpp_adds_to_a_prompt_is_announced(tmp_path):
     said = invoke("export", model, tmp_path / "a.gguf")
     for text in ("llama.cpp begins every prompt", "--no-reasoning-preserve", "spells a special token"):
         assert text in said
+
+
+@pytest.mark.parametrize(
+    ("figures", "is_other"), [("2.5 to 1.25 on", False), ("100 to 50 of", False), ("3 to 9 of", True)]
+)
+def test_the_card_states_a_result_once(tmp_path, figures, is_other):
+    tuning = TUNING | {"outcome": "better", "verdict": f"It went from {figures} 40 rows."}
+    invoke("export", write_tuned(tmp_path, tuning), tmp_path / "out")
+    assert ("2.5 before" in (tmp_path / "out/README.md").read_text()) == is_other

@@ -332,8 +332,8 @@ def _describe_adapter(
 def _warn_of_few_steps(task: Task, num_steps: int) -> None:
     text = (
         f"The examples last for only {num_steps} step{'s' * (num_steps > 1)}, so the model may learn little. "
-        f"Add rows, lower batch_size, or repeat the rows: --set jobs.{task.job.name}.config.num_steps="
-        f"{2 * MIN_STEPS}"
+        f"Add rows, lower batch_size, or repeat the rows: --steps {2 * MIN_STEPS}, or in a recipe with "
+        f"several trainings --set jobs.{task.job.name}.config.num_steps={2 * MIN_STEPS}"
     )
     task.log.warning("%s", text)
     task.report.note(f"Warnings of {task.job.name}", text)

@@ -40,7 +40,7 @@ from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.document import Document
 from tokenmill.data.readers import Account, ReaderConfig, account_of, report_reading
 from tokenmill.errors import ConfigError, FormatError, InputError
-from tokenmill.models.tuning import HISTORY_REVISION
+from tokenmill.models.tuning import HISTORY_REVISION, Tuning
 from tokenmill.run_folder.jobs.job import Piece, Shard, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
@@ -101,7 +101,15 @@ OVERLAP_WARNING = (
     "Some training rows are near-copies of a row of --eval-data or the validation split, so the validation "
     "may look better than the model is. Remove them from one of the two, or use --validation-share instead"
 )
+_OTHER_PROMPT_WARNINGS = {
+    "system_prompt": "Some validation rows differ from the training rows in their system prompt, so the "
+    "verdict measures a prompt that chat and exports do not use. Give both the same column system",
+    "chat_template_kwargs": "Some validation rows differ from the training rows in their template options, "
+    "so the verdict measures a prompt that chat and exports do not use. Give both the same "
+    "chat_template_kwargs",
+}
 ROW_WARNINGS = {
+    **{f"heldout_rows_with_other_{name}": text for name, text in _OTHER_PROMPT_WARNINGS.items()},
     OVERLAP_COUNTER: OVERLAP_WARNING,
     "rows_with_unused_label": UNUSED_LABEL_WARNING,
     "rows_with_empty_question": EMPTY_QUESTION_WARNING,
@@ -222,10 +230,15 @@ def run(config: PrepareConfig, task: Task) -> None:
             task.report.note(f"Warnings of {task.job.name}", warning)
 
 
-def try_rows(config: PrepareConfig, task: Task, tokenizer: Tokenizer) -> int:
-    """Return the number of different held-out questions, or raise what ``run`` would; nothing is written."""
-    examples = _examples(config, task, _tokenizer(config, task, tokenizer), {})
-    return len({example.question_key for is_heldout, example in examples if is_heldout})
+def try_rows(config: PrepareConfig, task: Task, tokenizer: Tokenizer) -> tuple[int, Tuning]:
+    """Return the number of different held-out questions, and the prompt that the training rows share.
+
+    It raises what ``run`` would, and writes nothing.
+    """
+    origin: dict[str, Any] = dict.fromkeys(PROMPT_SETTINGS)
+    examples = _examples(config, task, _tokenizer(config, task, tokenizer), origin)
+    questions = {example.question_key for is_heldout, example in examples if is_heldout}
+    return len(questions), Tuning.from_record(origin)
 
 
 def list_warnings(config: PrepareConfig, task: Task, tokenizer: Tokenizer) -> list[str]:
@@ -312,19 +325,24 @@ def _examples(
         origin["has_eval_data"] = True
     if files.validation:
         config = replace(config, heldout_share=0.0)
-    num_copies = 0
+    notes = Counter[str]()
+    heldout_settings = []
     for row, side in _split_rows(config, task, tokenizer, files):
         if not side.is_heldout:
             _keep_shared(origin, row.prompt_settings)
-            num_copies += side.is_copied
+            notes[OVERLAP_WARNING] += side.is_copied
             yield from ((False, example) for example in row.examples)
             continue
+        if files.has_given:
+            heldout_settings.append(row.prompt_settings)
         if side.is_copied:
             origin["num_copied"] = origin.get("num_copied", 0) + len(row.examples)
         for each in row.examples:
             yield True, each if side.group is None else GroupedExample(**vars(each), group=side.group)
-    if num_copies:
-        _report_notes(task, "Notes on the rows", Counter({OVERLAP_WARNING: num_copies}))
+    for name, text in _OTHER_PROMPT_WARNINGS.items():
+        if origin.get(name) is not None:  # only what all training rows share becomes a default
+            notes[text] = sum(each[name] != origin[name] for each in heldout_settings)
+    _report_notes(task, "Notes on the rows", +notes)
 
 
 def _split_rows(

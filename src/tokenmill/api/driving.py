@@ -51,6 +51,7 @@ from tokenmill.api.saved_command import (
     read_moved_command,
     save_command,
 )
+from tokenmill.api.tuning.converted import has_converted_chat_model
 from tokenmill.api.tuning.threads import choose_threads, count_free_cores, describe_excess_threads
 from tokenmill.api.used_weights import print_commits
 from tokenmill.backends.controllers import check_kind, hand_over, leave_gate
@@ -497,6 +498,6 @@ def _show_results(
         print_bill(bill)
         print_results(report)
         print(f"\nreport: {page}")
-        print_next(report, run_dir, is_brief=is_brief)
+        print_next(report, run_dir, is_brief=is_brief, is_chat=has_converted_chat_model(run_dir))
 
     output.show(value, text, quiet=page)

@@ -153,7 +153,7 @@ def export(
             done, num_bytes = _store(write, url, is_file=is_file)
     lines = [f"{source.url} -> {folder}: {kind}, {done.dtype}, {num_bytes / 1e6:,.1f} MB"]
     warnings = _list_warnings(done)
-    lines += [*_list_notes(done), *warnings, *_advise(done, kind, model, folder)]
+    lines += [*_list_notes(done), *warnings, *_advise(done, kind, model, folder, source.tuning)]
     value = {"source": source.url, "url": url, "format": kind, "num_bytes": num_bytes, **asdict(done)}
     output.show(value, lambda: print("\n".join(lines)), quiet=url)
     if output.quiet:  # a script may publish the files next, so the note on the prompt is shown too
@@ -161,11 +161,13 @@ def export(
             typer.echo(line, err=True)
 
 
-def _advise(done: "ExportedModel", kind: str, model: str, folder: str) -> list[str]:
+def _advise(done: "ExportedModel", kind: str, model: str, folder: str, tuning: Tuning) -> list[str]:
     """Return the lines that say how to check and use an export."""
     lines = []
     if done.loses_training and storage.is_local(folder):
         models = shlex.join([f"tuned={model}", f"exported={folder}"])
+        if tuning.system_prompt or tuning.chat_template_kwargs:
+            models += " --trained-prompt"
         lines.append(f"to compare them on your test rows: tokenmill evaluate {models} --tasks FILE")
     if kind == "ollama" and storage.is_local(folder):
         lines.append(f"next: ollama create NAME -f {shlex.quote(storage.join(folder, 'Modelfile'))}")

@@ -102,18 +102,26 @@ def warn_of_missing_tools(task: Task, state: State | None, chats: Iterable[Chat]
 
 def warn_of_other_prompt(task: Task, earlier: Tuning, rows: Tuning) -> None:
     """Warn if the rows of a further training lack a part of the prompt that its model was trained with."""
-    trained = read_defaults(earlier)
+    if task.rank == 0:
+        for subject, text in describe_other_prompt(read_defaults(earlier), rows).items():
+            _warn(task, text, subject)
+
+
+def describe_other_prompt(trained: PromptDefaults, rows: Tuning) -> dict[str, str]:
+    """Return the warnings of ``warn_of_other_prompt`` by their subjects; a plan shows them too."""
     given = trained.options if rows.chat_template_kwargs is None else rows.chat_template_kwargs
     lost = PromptDefaults(
         system_prompt=trained.system_prompt if rows.system_prompt == "" else "",
         options={name: value for name, value in trained.options.items() if name not in given},
     )
     columns = {"system": lost.system_prompt, "chat_template_kwargs": lost.options}
-    if lost and task.rank == 0:
+    warnings = {}
+    if lost:
         named = " and ".join(f"a column {name}" for name, value in columns.items() if value)
-        _warn(task, describe_unused(lost, f"give the rows {named}"))
-    if earlier.has_tools and not rows.has_tools and task.rank == 0:
-        _warn(task, TOOLS_WARNING, "tools")
+        warnings["prompts"] = describe_unused(lost, f"give the rows {named}")
+    if trained.expects_tools and not rows.has_tools:
+        warnings["tools"] = TOOLS_WARNING
+    return warnings
 
 
 def _warn(task: Task, text: str, subject: str = "prompts") -> None:

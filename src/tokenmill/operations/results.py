@@ -166,10 +166,13 @@ def _print_skipped(job: Mapping[str, Any]) -> None:
         print(f"  and {count - _MAX_ROWS:,} more; the logs of the job name all")
 
 
-def print_next(report: Mapping[str, Any], run_dir: str, *, is_brief: bool = False) -> None:
+def print_next(
+    report: Mapping[str, Any], run_dir: str, *, is_brief: bool = False, is_chat: bool = False
+) -> None:
     """Print the outputs of a complete run, and the command to try a model that it trained.
 
     If ``is_brief``, a run with a model names no ports, and any other only those of its last jobs.
+    ``is_chat`` says that its model holds conversations, even if the run has no examples.
     """
     latest = storage.join(run_dir, "latest")
     if report["totals"]["state"] != "complete" or not storage.exists(latest):
@@ -197,7 +200,7 @@ def print_next(report: Mapping[str, Any], run_dir: str, *, is_brief: bool = Fals
         print(f"export the adapter: tokenmill export {shlex.quote(run_dir)} FOLDER --format adapter")
         print(f"to talk to the model, merge it: {merge}")
         print("then: tokenmill chat runs/merged")
-    elif {"checkpoint", "examples"} <= kinds:
+    elif "checkpoint" in kinds and (is_chat or "examples" in kinds):
         sampled = " --temperature 0.7" * ("budget" in report)  # greedy, a small model repeats itself
         print(f"talk to the model: tokenmill chat {model}{sampled}{allowed}")
         if not modules:  # no external format has custom layers

@@ -234,7 +234,7 @@ def _list_objections(evidence: TuningEvidence, outcome: Outcome, change: Change)
         explains_half = change.effect * 2 * (before - after) >= num_changed > 0
         if explains_half or 2 * max(before, after) > change.num_rows:
             found["cut_off"] = (
-                "Answers that ran past twice the expected length count as wrong: "
+                "Answers that were cut off as far too long count as wrong: "
                 f"{before:,} before the training, and {after:,} after it."
             )
     return found

@@ -1,3 +1,6 @@
-"""Steps before a fine-tuning starts: ``row_checks`` reads its rows, and ``threads`` gives it cores."""
+"""Steps around a fine-tuning.
+
+``row_checks`` reads its rows, ``threads`` gives it cores, and ``converted`` recognizes a merged chat model.
+"""
 
 __all__: list[str] = []

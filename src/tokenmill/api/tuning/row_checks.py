@@ -3,7 +3,7 @@
 import contextlib
 import logging
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -20,6 +20,7 @@ from tokenmill.run_folder.ledger import input_files
 
 if TYPE_CHECKING:
     from tokenmill.alignment.prepare import PrepareConfig
+    from tokenmill.models.tuning import Tuning
     from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__: list[str] = []
@@ -35,13 +36,19 @@ _SAMPLE_BROKEN_SHARE = 0.5
 
 
 def check_rows(recipe: Recipe, run_dir: str) -> None:
-    """Raise the error that a job would have for its local rows, if it still waits for a model's import."""
-    for node, importer in _list_readers(recipe, run_dir):
-        if importer is None or has_manifest(importer.folder.url):
+    """Raise the error that a job would have for its local rows, if it still waits for a model's import.
+
+    Any other job soon reports its errors itself. Its rows are read only if they may have the wrong prompt.
+    """
+    for node, importer, earlier in _list_readers(recipe, run_dir):
+        is_waiting = importer is not None and not has_manifest(importer.folder.url)
+        may_differ = bool(earlier.stages) or "heldout_rows" in node.sources
+        if not is_waiting and (not may_differ or has_manifest(node.folder.url)):
             continue
-        with contextlib.suppress(MissingExtraError):  # a login node may lack the packages of the tasks
+        # A login node may lack the packages of the tasks.
+        with contextlib.suppress(MissingExtraError if is_waiting else TokenmillError):
             if tokenizer := _find_tokenizer(node, importer, run_dir):
-                _check_job(node, tokenizer, lambda text: print_warning(f"warning: {text}"))
+                _check_job(node, tokenizer, earlier, lambda text: print_warning(f"warning: {text}"))
 
 
 def find_row_stops(recipe: Recipe, run_dir: str, warn: Callable[[str], None]) -> list[str]:
@@ -49,13 +56,13 @@ def find_row_stops(recipe: Recipe, run_dir: str, warn: Callable[[str], None]) ->
     for warning in _list_disabled_verdicts(recipe):
         warn(warning)
     stops = []
-    for node, importer in _list_readers(recipe, run_dir):
+    for node, importer, earlier in _list_readers(recipe, run_dir):
         if has_manifest(node.folder.url):
             continue
         tokenizer = None
         try:
             if tokenizer := _find_tokenizer(node, importer, run_dir):
-                _check_job(node, tokenizer, warn)
+                _check_job(node, tokenizer, earlier, warn)
         except TokenmillError as error:
             if tokenizer is None or isinstance(error, MissingExtraError):
                 warn(f"the rows of {node.job.name} are not checked: {error.what}")
@@ -66,8 +73,8 @@ def find_row_stops(recipe: Recipe, run_dir: str, warn: Callable[[str], None]) ->
     return stops
 
 
-def _list_readers(recipe: Recipe, run_dir: str) -> Iterator[tuple[Node, Node | None]]:
-    """Yield each job that reads local rows, and the import that gives its tokenizer, if there is one."""
+def _list_readers(recipe: Recipe, run_dir: str) -> Iterator[tuple[Node, Node | None, "Tuning"]]:
+    """Yield each job that reads local rows, the import of its tokenizer if any, and its model's history."""
     if not any(map(_makes_examples, recipe.jobs)):
         return
     nodes = lay_out(recipe, storage.absolute(run_dir))
@@ -75,7 +82,26 @@ def _list_readers(recipe: Recipe, run_dir: str) -> Iterator[tuple[Node, Node | N
         paths = node.sources["rows"].paths if "rows" in node.sources else ()
         if _makes_examples(node.job) and paths and not any(map(needs_pin, paths)):
             parent = nodes.get(node.job.inputs.get("tokenizer", "").partition(".")[0])
-            yield node, parent if parent and role_of_entry(parent.job.entry).name == "import" else None
+            importer = parent if parent and role_of_entry(parent.job.entry).name == "import" else None
+            yield node, importer, _read_earlier_tuning(node, nodes, run_dir)
+
+
+def _read_earlier_tuning(reader: Node, nodes: Mapping[str, Node], run_dir: str) -> "Tuning":
+    """Return the history of the checkpoint that gets a job's examples; empty if it does not exist yet."""
+    from tokenmill.models.stored import find_model, read_model  # deferred: few recipes get here
+    from tokenmill.models.tuning import Tuning
+
+    for node in nodes.values():
+        if node.job.inputs.get("examples") != f"{reader.job.name}.examples":
+            continue
+        source = node.sources.get("checkpoint")
+        if source is None or any(map(needs_pin, source.paths)):
+            continue
+        with contextlib.suppress(TokenmillError):  # the job that reads a damaged model reports it in full
+            files = input_files(source, "checkpoint", storage.absolute(run_dir))
+            if model := find_model({file.name: file.url for file in files}):
+                return read_model(model).tuning
+    return Tuning()
 
 
 def _find_tokenizer(node: Node, importer: Node | None, run_dir: str) -> "Tokenizer | None":
@@ -99,13 +125,14 @@ def _makes_examples(job: Job) -> bool:
     return "rows" in job.inputs and job.kind.is_built_in_for("examples")
 
 
-def _check_job(node: Node, tokenizer: "Tokenizer", warn: Callable[[str], None]) -> None:
+def _check_job(node: Node, tokenizer: "Tokenizer", earlier: "Tuning", warn: Callable[[str], None]) -> None:
     from tokenmill.alignment.prepare import (  # deferred: few recipes get here
         PrepareConfig,
         find_absent_columns,
         list_warnings,
         try_rows,
     )
+    from tokenmill.inference.trained_prompt import describe_other_prompt, read_defaults
 
     job = node.job
     options = config.build(PrepareConfig, job.config, f"jobs.{job.name}.config")
@@ -122,13 +149,14 @@ def _check_job(node: Node, tokenizer: "Tokenizer", warn: Callable[[str], None]) 
     with tempfile.TemporaryDirectory(prefix="tokenmill-rows-") as folder:
         task = Task(job=job, shard=shard, num_shards=1, attempt="check", job_url=folder, log=silent)
         try:
-            num_heldout = try_rows(options, task, tokenizer)
+            num_heldout, of_rows = try_rows(options, task, tokenizer)
         except TokenmillError as error:
             error.scope_fix(FixScope(job=job.name))
             raise
     for name in find_absent_columns(options, task):
         warn(f"No checked row has the column {name}, so a column with a usual name is read instead")
-    for warning in list_warnings(options, task, tokenizer):
+    of_prompt = describe_other_prompt(read_defaults(earlier, tokenizer), of_rows)
+    for warning in (*of_prompt.values(), *list_warnings(options, task, tokenizer)):
         warn(warning)
     if not is_sample and (shard.inputs["heldout_rows"] or "heldout_rows" not in node.sources):
         _check_heldout(options, task, num_heldout, warn)

@@ -33,12 +33,14 @@ class PromptDefaults:
     def describe(self) -> str:
         """Return the defaults in words, with a long system prompt shortened.
 
+        The prompt is a JSON string, so that its line breaks show even in a message that is wrapped.
+
         >>> print(PromptDefaults(system_prompt="Be brief.", options={"think": False}).describe())
         the system prompt "Be brief." and the template options {"think": false}
         """
-        text = " ".join(self.system_prompt.split())
+        text = self.system_prompt
         shown = text[:_MAX_SHOWN_CHARACTERS] + (" …" if text[_MAX_SHOWN_CHARACTERS:] else "")
-        parts = [f'the system prompt "{shown}"'] if self.system_prompt else []
+        parts = [f"the system prompt {json.dumps(shown, ensure_ascii=False)}"] if text else []
         if self.options:
             parts.append(f"the template options {json.dumps(dict(self.options), ensure_ascii=False)}")
         return " and ".join(parts)

@@ -173,5 +173,15 @@ def _describe_result(stage: TuningStage) -> str:
         interval = heldout.get("interval")
         if interval and None not in interval:
             text += f"; interval of the change: {interval[0]:+.3g} to {interval[1]:+.3g}"
-        paragraphs.append(f"{text}. This was measured before the export, and so before any rounding.")
+        # Records of earlier releases have no outcome, and their cards keep their bytes.
+        figures = "" if stage.outcome and _repeats_verdict(stage) else f"{text}. "
+        paragraphs.append(f"{figures}This was measured before the export, and so before any rounding.")
     return "\n\n".join(filter(None, paragraphs))
+
+
+def _repeats_verdict(stage: TuningStage) -> bool:
+    """Return whether the verdict has the held-out figures already, as they are or as numbers of rows."""
+    before, after = stage.heldout["before"], stage.heldout["after"]
+    count = stage.heldout.get("num_rows") or 0
+    forms = (f"{before:.3g} to {after:.3g} on", f"{before * count:,.0f} to {after * count:,.0f} of")
+    return any(f"from {form} " in stage.verdict for form in forms)

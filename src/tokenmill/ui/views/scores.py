@@ -74,6 +74,7 @@ def render_evaluations(catalog: RunCatalog, run: OpenRun) -> Html:
         if rows
         else note("The served folders have none."),
         tag("p", "To make one, with a file of test rows or a benchmark's name: ", command),
+        tag("p", "If the training had a system prompt, add ", tag("code", "--trained-prompt"), "."),
     )
 
 
