@@ -163,6 +163,13 @@ def test_a_question_that_fills_the_data_is_trained_on():
     assert not any(sides_of(rows_of([number] * 50 + list(range(9))))[0].is_heldout for number in range(9))
 
 
+def test_a_rare_class_of_similar_questions_is_trained_on():
+    rare = [{"prompt": each, "completion": str(seed)} for seed in range(9) for each in copies(text(seed, 12))]
+    sides = sides_of(rare + rows_of(text(seed, 12) for seed in range(9, 200)), share=0.3)
+    assert not any(side.is_heldout for side in sides[: len(rare)])
+    assert sum(side.is_heldout for side in sides) >= 50
+
+
 @pytest.mark.parametrize("write", [write_chat, write_preferences])
 def test_the_samples_keep_their_split(tmp_path, write):
     write(tmp_path)

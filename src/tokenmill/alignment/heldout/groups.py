@@ -50,6 +50,10 @@ MIN_USEFUL_GROUPS = 6
 """The fewest that give a verdict, for which ``_LARGE_SHARE`` may be taken. It is not imported from there,
 since the examples must not change with the verdict's rules."""
 _LARGE_SHARE = 0.25
+_MIN_GROUPS_PER_CLASS = 5
+"""Answers are classes if there are so many times as many groups as different answers."""
+_MIN_CLASS_ROWS = 3
+"""Rarer answers are held out like any other, or the verdict would see only the common ones."""
 
 
 class HeldoutAmount(NamedTuple):
@@ -114,7 +118,8 @@ def choose_sides(table: Array, amount: HeldoutAmount) -> Array:
     # The lowest rank of a group would favour large groups, so any one member gives the rank.
     ranks = table[firsts[leaders], RANK]
     ranks = np.where(_count_equal(ranks) > 1, spellings[leaders], ranks)  # many groups open with "Hello"
-    is_heldout = _choose_groups(ranks, sizes, amount)
+    fills_class = _find_class_fillers(table[~is_given, ANSWER], groups[rows[~is_given]], len(leaders))
+    is_heldout = _choose_groups(ranks, sizes, fills_class, amount)
     is_copied = ~is_heldout[groups]
     for side in (is_given, ~is_given):
         is_copied &= np.bincount(copies[rows[side]], minlength=len(copies))[copies] > 0
@@ -123,10 +128,22 @@ def choose_sides(table: Array, amount: HeldoutAmount) -> Array:
     return np.stack([each[is_listed].astype(np.uint64) for each in fields])
 
 
-def _choose_groups(ranks: Array, sizes: Array, amount: HeldoutAmount) -> Array:
+def _find_class_fillers(answers: Array, groups: Array, num_groups: int) -> Array:
+    """Return whether each group has at least half of a class, given the answer and group of each row."""
+    fills_class = np.zeros(num_groups, bool)
+    _, classes, counts = np.unique(answers, return_inverse=True, return_counts=True)
+    if len(counts) > 1 and _MIN_GROUPS_PER_CLASS * len(counts) <= num_groups:
+        sizes = counts[classes]
+        num_in_group = _count_equal(classes * num_groups + groups)
+        fills_class[groups[(sizes >= _MIN_CLASS_ROWS) & (2 * num_in_group >= sizes)]] = True
+    return fills_class
+
+
+def _choose_groups(ranks: Array, sizes: Array, fills_class: Array, amount: HeldoutAmount) -> Array:
     candidates = np.flatnonzero(sizes)
     # A question that fills much of the data would be missed in the training, and would dominate the verdict.
     is_large = sizes[candidates] > max(amount.share, _LARGE_SHARE) * sizes.sum()
+    is_large |= fills_class[candidates]  # a model never gives a label that it was not trained on
     order = candidates[np.lexsort((ranks[candidates], is_large * sizes[candidates]))]
     is_heldout = np.zeros(len(ranks), bool)
     is_heldout[order[: amount.count(ranks[candidates])]] = True
