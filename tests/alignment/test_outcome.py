@@ -321,6 +321,25 @@ def test_a_failing_checker_does_not_cost_the_result(name, labelled, tmp_path):
 
 
 @pytest.mark.not_quick
+@pytest.mark.parametrize(
+    "options", [{}, {"learning_rate": 30.0, "keep_best": True, "early_stopping_patience": 1}], ids=str
+)
+def test_an_end_during_a_long_verdict_costs_no_step(options, labelled, tmp_path, monkeypatch):
+    monkeypatch.setattr(answers, "_MAX_SHOWN_TOKENS", 8)
+    config = options | {"num_steps": 8, "batch_size": 4, "heldout_points": 8, "check_general_ability": False}
+    wanted = checkpoint.open_pieces(run_job("sft", config, tmp_path / "a", **labelled)["checkpoint"])
+    task = task_of(tmp_path / "b", labelled)
+    with mock.patch.object(Assessor, "conclude", side_effect=SystemExit), pytest.raises(SystemExit):
+        run_task("sft", config, task)
+    monkeypatch.setattr("tokenmill.alignment.loop._step", mock.Mock(side_effect=AssertionError))
+    with pytest.raises(TaskStopped):
+        run_task("sft", config, replace(task, attempt="b", stop_requested=lambda: True))
+    result = checkpoint.open_pieces(run_task("sft", config, replace(task, attempt="c"))["checkpoint"])
+    assert result.state.extra["tuning"] == wanted.state.extra["tuning"]
+    torch.testing.assert_close(result.tensors(), wanted.tensors(), rtol=0, atol=0)
+
+
+@pytest.mark.not_quick
 def test_a_job_of_an_earlier_release_keeps_its_best_step(learned, tmp_path, monkeypatch):
     monkeypatch.setattr("tokenmill.run_folder.ledger._REVISION", 6)
     config = {"num_steps": 1, "batch_size": 4, "learning_rate": 30.0, "keep_best": True}

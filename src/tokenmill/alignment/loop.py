@@ -26,7 +26,7 @@ from tokenmill.alignment.session import Session
 from tokenmill.alignment.stages import add_history
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.verdict import probes
-from tokenmill.alignment.verdict.answers import probe_answers
+from tokenmill.alignment.verdict.answers import has_long_answers, probe_answers
 from tokenmill.alignment.verdict.assessor import Assessed, Assessor, Subject
 from tokenmill.alignment.verdict.evidence import Probes
 from tokenmill.alignment.verdict.scores import (
@@ -230,6 +230,7 @@ def train(config: TuningConfig, session: Session, method: Method) -> None:
     try:
         with collecting_together(model.device) as collect_garbage:
             last_step = _run_steps(config, session, method, saver, monitor, collect_garbage)
+        _save_before_long_verdict(session, method, saver, last_step)
         with method.updaters[0].evaluating():
             step, tuning = _conclude(session, method, saver, last_step)
             task.report_phase("writing the trained model")
@@ -253,6 +254,8 @@ def _run_steps(
     collect_garbage: Callable[[int], None],
 ) -> int:
     """Return the last step, which is an earlier one if the training stops early."""
+    if saver.assessor and saver.assessor.should_stop:  # an earlier attempt ended during the verdict
+        return saver.saved_step
     try:
         if saver.saved_step == 0:  # a later checkpoint holds this measurement
             session.task.report_phase("measuring the model before the training")
@@ -287,6 +290,17 @@ def _evaluate(session: Session, method: Method, step: int, saver: "_Saver") -> d
         if saver.assessor:
             saver.assessor.add(step)
     return metrics
+
+
+def _save_before_long_verdict(session: Session, method: Method, saver: "_Saver", last_step: int) -> None:
+    """Scoring cannot be interrupted, and may outlast the notice of a job's end; that must cost no steps."""
+    if not isinstance(method, Offline):
+        return
+    is_policy = method.updaters[0].model.role.head == "tokens"
+    if is_policy and has_long_answers(method.subject.heldout, session.tokenizer, method.subject.config):
+        saver.save(last_step)
+        if session.stop_requested():
+            raise TaskStopped
 
 
 def _conclude(

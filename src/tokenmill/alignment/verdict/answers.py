@@ -73,6 +73,16 @@ def probe_answers(session: Session, model: ExampleModel, heldout: Examples, conf
     return replace(found, answers=answers)
 
 
+def has_long_answers(heldout: Examples, tokenizer: Tokenizer, config: TuningConfig) -> bool:
+    """Return whether ``probe_answers`` scores longer answers than it shows, which can take minutes."""
+    batch = heldout.spread(config.heldout_examples)
+    try:
+        scored, _ = choose_scored(batch, tokenizer, config.num_scored_answers)
+    except Exception:  # probe_answers reports it
+        return False
+    return _find_limit(scored) > _MAX_SHOWN_TOKENS
+
+
 def _report_failure(session: Session, reason: str, error: Exception) -> Probes:
     session.task.log.warning("the verdict shows no answers", exc_info=error)
     cause = error.what if isinstance(error, TokenmillError) else type(error).__name__
