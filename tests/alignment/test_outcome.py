@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import scipy.stats
 import torch
-from alignment_ranks import gradients
+from alignment_ranks import gradients, stop_before_verdict
 from lib.alignment_jobs import METHODS, run_job, run_task, task_of, write_rows
 from lib.ranks import pool, succeeded
 
@@ -404,6 +404,21 @@ def test_two_ranks_return_to_step_0(layout, learned, tmp_path):
     )
     assert "right answers went from" in result.state.extra["tuning"]["verdict"]
     torch.testing.assert_close(result.tensors(), start.tensors(), rtol=0, atol=0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", [{"sharding": "parameters"}, {"pp": 2}], ids=str)
+def test_two_ranks_stop_together_before_a_long_verdict(layout, labelled, tmp_path):
+    config = {"num_steps": 2, "batch_size": 4, "check_general_ability": False, "parallel": layout}
+    mesh = ParallelConfig(**layout).mesh(2)
+    (_, whole), (steps, resumed) = (
+        succeeded(pool(2).run(each, "sft", config, tmp_path / each.__name__, labelled, mesh=mesh))[0]
+        for each in (gradients, stop_before_verdict)
+    )
+    assert steps == [1, 2]
+    wanted, result = (checkpoint.open_pieces(each["checkpoint"]) for each in (whole, resumed))
+    assert result.state.extra["tuning"]["verdict"] == wanted.state.extra["tuning"]["verdict"]
+    torch.testing.assert_close(result.tensors(), wanted.tensors(), rtol=0, atol=0)
 
 
 @pytest.mark.slow

@@ -4,12 +4,15 @@ import contextlib
 from dataclasses import replace
 from unittest import mock
 
+import pytest
 from lib.alignment_jobs import run_task, task_of
 from lib.nccl_semantics import nccl_semantics
 from lib.parity_runs import gpu_paths
 
 from tokenmill.alignment import session
 from tokenmill.alignment.updater import Updater
+from tokenmill.alignment.verdict import answers
+from tokenmill.run_folder.jobs.job import TaskStopped
 
 
 def gradients(world, module, config, folder, inputs):
@@ -32,9 +35,26 @@ def gradients_as_on_gpus(*arguments):
         return gradients(*arguments)
 
 
-def _run(world, module, config, folder, inputs, noted):
+def stop_before_verdict(world, module, config, folder, inputs):
+    """Steps and outputs of two attempts; only rank 1 hears of the first one's end, in the last step."""
+    steps, update = [], Updater.update
+
+    def noted(self, step, metrics):
+        steps.append(step)
+        return update(self, step, metrics)
+
+    def stop_requested():
+        return world.rank == 1 and len(steps) == config["num_steps"]
+
+    with mock.patch.object(answers, "_MAX_SHOWN_TOKENS", 8):
+        with pytest.raises(TaskStopped):
+            _run(world, module, config, folder, inputs, noted, stop_requested=stop_requested)
+        return steps, _run(world, module, config, folder, inputs, noted, attempt="b")
+
+
+def _run(world, module, config, folder, inputs, noted, **task_fields):
     """Run the job with ``noted`` in place of ``Updater.update``."""
-    task = task_of(folder, inputs)
+    task = replace(task_of(folder, inputs), **task_fields)
     with contextlib.ExitStack() as stack:
         stack.enter_context(mock.patch.object(Updater, "update", noted))
         if world is not None:
