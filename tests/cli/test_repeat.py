@@ -12,6 +12,7 @@ import zipfile
 from pathlib import Path
 from types import SimpleNamespace
 
+import openpyxl
 import pytest
 from typer.testing import CliRunner
 
@@ -455,3 +456,23 @@ def test_modules_that_an_earlier_release_did_not_record_have_not_changed():
 def test_a_stored_job_without_a_port_cannot_be_given_a_new_place():
     error = repetition._missing_input("b", "stored:a:", {"stored:a:": "/old/run:a."})
     assert error.fix == "move the original run back to /old/run, or repeat the original itself"
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize(("revision", "text"), [(6, "12.5"), (7, "$12.50")])
+def test_a_repetition_reads_money_as_its_original_did(package, monkeypatch, revision, text):
+    book = openpyxl.Workbook()
+    for row in [["text", "n"], [12.5, 1]]:
+        book.active.append(row)
+    book.active["A2"].number_format = '"$"0.00'
+    book.save("in.xlsx")
+    reading = "next(read_documents(task.inputs('text'), ReaderConfig(), account_of(task))).text.encode()"
+    (package / "entry.py").write_text(
+        "from tokenmill.data.readers import ReaderConfig, account_of, read_documents\n"
+        + ENTRY.replace('Path(task.inputs("text")[0].url).read_bytes()', reading)
+    )
+    with monkeypatch.context() as released:
+        released.setattr("tokenmill.run_folder.ledger._REVISION", revision)
+        mill("run mine.yaml --run-dir run --set inputs.text=in.xlsx")
+    mill("repeat run")
+    assert read_result("run") == read_result("run-repeat") == f"{text}++"

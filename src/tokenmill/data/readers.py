@@ -46,6 +46,7 @@ from tokenmill.data.wiki.reader import read_mediawiki, wiki_worker
 from tokenmill.errors import FormatError, InputError
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.ledger import open_job_folder
+from tokenmill.run_folder.reading import find_output_revision
 
 __all__ = [
     "Account",
@@ -299,7 +300,7 @@ def account_of(task: Task, *, progress: Literal["eta", "count", "none"] = "eta")
     account.records_consent = functools.cache(lambda: open_job_folder(task).revision > 2)
     account.has_first_crawlers = functools.cache(lambda: open_job_folder(task).revision < 5)
     account.reads_nested_names = functools.cache(lambda: open_job_folder(task).revision > 5)
-    account.keeps_currency = functools.cache(lambda: open_job_folder(task).revision > 6)
+    account.keeps_currency = functools.cache(lambda: find_output_revision(task) > 6)
     if rules := read_run_rules(task):
         account.is_removed = rules.is_removed
         task.document_watch.match_removed = rules.match

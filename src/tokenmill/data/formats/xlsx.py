@@ -203,6 +203,7 @@ def _format_money(value: float, number_format: str) -> str:
         return ""
     before, digits, zeros, after = match.groups("")
     whole, _, decimals = format(Decimal(f"{abs(value):.15g}"), ",f" if "," in digits else "f").partition(".")
+    whole = whole.zfill(digits.count("0"))  # the format of a code, such as "INV"0000, looks like a currency
     amount = f"{whole}.{decimals.ljust(len(zeros), '0')}".rstrip(".")
     return f"{'-' if value < 0 else ''}{before.lstrip()}{amount}{after.rstrip()}"
 
