@@ -79,7 +79,7 @@ class Change:
     @property
     def shown_interval(self) -> tuple[float, float] | None:
         """The interval, unless it is a point at zero: equal rows do not prove that no other row differs."""
-        return None if self.interval == (0, 0) else self.interval
+        return None if self.interval == (0.0, 0.0) else self.interval
 
     @property
     def effect(self) -> int:
