@@ -183,6 +183,16 @@ def test_a_training_is_not_discarded_without_a_measurement():
     assert is_start_best(evidence_of({"loss": [1] * 9}, {"loss": [None] * 9}))
 
 
+def test_nine_wins_and_no_loss_in_fourteen_rows_hold_among_ten_steps():
+    before, after = [0] * 9 + [1] * 3 + [0] * 2, [1] * 12 + [0] * 2
+    evidence = evidence_of({"reward": before}, {"reward": after}, task_terms={"reward": None})
+    # The formula of Bonett and Price, whose variance the jackknife multiplies by 16 / 15.
+    wins, losses = 10 / 16, 1 / 16
+    margin = scipy.stats.norm.ppf(0.975) * ((wins + losses - (wins - losses) ** 2) / 15) ** 0.5
+    assert evidence.change().interval == pytest.approx((9 / 16 - margin, 9 / 16 + margin))
+    assert decide(replace(evidence, num_candidates=10))[0] == "better"
+
+
 def test_a_tie_goes_to_step_0():
     assert is_start_best(evidence_of({"reward": [1] * 9}, {"reward": [1] * 9}))
 

@@ -1,6 +1,7 @@
 """The values of held-out rows, and their paired change between two measurements (arXiv:2411.00640, 4.2)."""
 
 import math
+import statistics
 from collections import defaultdict
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
@@ -149,13 +150,13 @@ def _estimate_count_interval(
 ) -> tuple[float, float]:
     """Return the interval with one more question that wins and one that loses (Bonett and Price 2012).
 
-    Without them, a few questions that all win have no variance, and look like certainty.
+    Without them, a few questions that all win have no variance, and look like certainty. They already allow
+    for a small sample, so the quantile is the normal one; Student's would allow for it twice.
     """
     weight = math.fsum(weights) / len(weights)
-    low, high = _estimate_interval(
-        [*sums, win * weight, -win * weight], [*weights, weight, weight], confidence
-    )
-    return max(low, -win), min(high, win)
+    mean, stderr = _estimate_mean([*sums, win * weight, -win * weight], [*weights, weight, weight])
+    margin = statistics.NormalDist().inv_cdf((1 + confidence) / 2) * stderr
+    return max(mean - margin, -win), min(mean + margin, win)
 
 
 def _estimate_interval(
@@ -163,18 +164,26 @@ def _estimate_interval(
 ) -> tuple[float, float]:
     """Return the interval of a weighted mean, given each question's weighted sum and weight.
 
+    The degrees of freedom follow from the effective number of questions, (Σw)² / Σw². With equal weights
+    this is the interval of Student's t-test.
+    """
+    mean, stderr = _estimate_mean(sums, weights)
+    effective_count = math.fsum(weights) ** 2 / math.fsum(weight**2 for weight in weights)
+    margin = t_critical_value(confidence, max(_MIN_FREEDOM, round(effective_count) - 1)) * stderr
+    return mean - margin, mean + margin
+
+
+def _estimate_mean(sums: Sequence[float], weights: Sequence[float]) -> tuple[float, float]:
+    """Return a weighted mean and its standard error.
+
     A long answer pulls the mean towards itself, so its residual understates the error. The jackknife, which
-    leaves out one question at a time, makes up for that. The degrees of freedom follow from the effective
-    number of questions, (Σw)² / Σw². With equal weights this is the interval of Student's t-test.
+    leaves out one question at a time, makes up for that.
     """
     count = len(weights)
     total = math.fsum(weights)
     mean = math.fsum(sums) / total
     shifts = [(own - mean * weight) / (total - weight) for own, weight in zip(sums, weights, strict=True)]
-    stderr = math.sqrt((count - 1) / count * math.fsum(shift**2 for shift in shifts))
-    effective_count = total**2 / math.fsum(weight**2 for weight in weights)
-    margin = t_critical_value(confidence, max(_MIN_FREEDOM, round(effective_count) - 1)) * stderr
-    return mean - margin, mean + margin
+    return mean, math.sqrt((count - 1) / count * math.fsum(shift**2 for shift in shifts))
 
 
 def has_question(example: Example) -> bool:
