@@ -59,6 +59,8 @@ def test_without_extras_every_help_works_and_errors_name_an_extra(tmp_path):
     owners = importlib.metadata.packages_distributions()
     absent = {name for name in owners if base.isdisjoint(map(canonicalize_name, owners[name]))}
     assert {"torch", "numba", "fastapi", "tokenizers"} <= absent
+    (tmp_path / "config.json").write_text("{}")  # an empty folder is refused before any package is needed
+    (tmp_path / "model.safetensors").touch()
     printed = json.loads(output(sys.executable, "-c", EVERY_HELP, *absent, cwd=tmp_path))
     assert {f"{name} --help" for name in [*COMMANDS, "evaluate compare"]} <= printed.keys()
     for line, text in printed.items():

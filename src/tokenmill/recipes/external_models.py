@@ -96,7 +96,8 @@ def import_external_models(draft: RecipeDraft) -> RecipeDraft:
     for name in sorted(sources & given.keys()):
         urls = paths_of(given[name])
         if not any(is_external(storage.absolute(split_options(url)[0])) for url in urls):
-            if chosen := next((url for url in urls if split_options(url)[1].implementation), ""):
+            chosen = next((url for url in urls if split_options(url)[1].implementation), "")
+            if chosen and draft.need_inputs:  # otherwise it may be a name on the Hub that was not looked up
                 what = "#implementation is for a Hugging Face folder; a checkpoint keeps that of its import"
                 raise ConfigError(what, where=f"inputs.{name}", fix=f"give it as {split_options(chosen)[0]}")
             continue
