@@ -8,7 +8,6 @@ import pytest
 import transformers
 from lib.alignment_jobs import write_rows
 from lib.chat_checkpoints import tokenmill, write_model
-from PIL import Image
 
 from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.recipes.editions import write_new_defaults
@@ -62,6 +61,8 @@ def publish_gemma():
 
 
 def encode_image(folder):
+    from PIL import Image  # the environment of the quick tests lacks it
+
     processor = transformers.AutoProcessor.from_pretrained(folder)
     chat = [{"role": "user", "content": [{"type": "image", "image": Image.new("RGB", (9, 9))}]}]
     inputs = processor.apply_chat_template(chat, tokenize=True, return_dict=True, return_tensors="pt")
