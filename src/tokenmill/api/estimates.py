@@ -59,8 +59,8 @@ HardwareOption = Annotated[
         "--hardware",
         metavar="NAME",
         help="Plan trainings for this hardware: a file, a name in configs/hardware, or `this` to "
-        "measure this machine. By default, jobs with GPUs assume the hardware of the run or its "
-        "budget, or else h100. Other jobs assume cpu.",
+        "measure this machine. By default, jobs with GPUs assume the type in --gpu-type or --constraint, "
+        "the hardware of the run or its budget, or else h100. Other jobs assume cpu.",
     ),
 ]
 
