@@ -87,7 +87,7 @@ def _rule(content: Mapping[str, Any], where: str) -> str:
             if (_steps({"type": "Sequence", "pretokenizers": rule.parts}), rule.ignores_merges) == wanted:
                 return name
     raise FormatError(
-        "llama.cpp does not have this tokenizer, so a GGUF file cannot hold it",
+        "the GGUF export does not support this tokenizer",
         where=where,
         expected="byte-level BPE that cuts text as a pre-tokenizer of llama.cpp does, or Gemma 4's",
         got=f"{model['type']}, {json.dumps(content['pre_tokenizer'])[:200]}",

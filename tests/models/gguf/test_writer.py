@@ -244,7 +244,7 @@ def test_tokenizers_come_back(digits: Any, rule: str) -> None:
 
 def test_a_tokenizer_that_llama_cpp_lacks() -> None:
     made = train(TEXTS, options=TrainOptions(vocab_size=290, digits="whole"))
-    with pytest.raises(FormatError, match=r"llama\.cpp does not have[^$]*digits: single"):
+    with pytest.raises(FormatError, match=r"does not support this tokenizer[^$]*digits: single"):
         vocabulary(made, 300, where="tokenizer")
 
 
