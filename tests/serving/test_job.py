@@ -78,6 +78,17 @@ def test_a_dry_run_downloads_and_writes_nothing(tmp_path: Path, monkeypatch: pyt
     assert not list(tmp_path.iterdir())
 
 
+def test_a_job_does_not_ignore_the_address_of_a_local_server(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    submitted = []
+    monkeypatch.setattr("tokenmill.cli.serve.submit", lambda words, *_: submitted.append(words))
+    words = ["serve", "model", "--site", "example", "--dry-run"]
+    assert "--host" not in CliRunner().invoke(app, words).output
+    said = CliRunner().invoke(app, [*words, "--host", "127.0.0.1", "--port", "8000"]).output
+    assert "--host 127.0.0.1 has no effect" in said
+    assert submitted == [["model"], ["model", "--port", "8000"]]
+
+
 def test_options_become_words_again() -> None:
     assert arguments_of(ModelLoadOptions()) == []
     assert arguments_of(ModelLoadOptions(dtype="bfloat16", threads=2)) == [

@@ -37,6 +37,8 @@ if TYPE_CHECKING:  # --help works without the extras, so functions import what n
 
 __all__: list[str] = []
 
+_HOST = "127.0.0.1"
+_PORT = 8000
 _GRACE_SECONDS = 60
 """Time for open requests to finish after SIGTERM."""
 _FAILURE_SECONDS = 20
@@ -47,10 +49,19 @@ _FAILURE_SECONDS = 20
 class ServerOptions:
     """Options of the server."""
 
-    host: Annotated[str, typer.Option("--host", help="Listen on this address.")] = "127.0.0.1"
+    host: Annotated[
+        str | None,
+        typer.Option("--host", help=f"Listen on this address. The default is {_HOST}, and all for a job."),
+    ] = None
     port: Annotated[
-        int, typer.Option("--port", min=0, max=65535, help="Listen on this port. 0 takes any free port.")
-    ] = 8000
+        int | None,
+        typer.Option(
+            "--port",
+            min=0,
+            max=65535,
+            help=f"Listen on this port. 0 takes any free port. The default is {_PORT}, and 0 for a job.",
+        ),
+    ] = None
     api_key_file: Annotated[
         str,
         typer.Option(
@@ -150,10 +161,12 @@ def serve(
         _print_run_origin(model, prompt, output)
         if not job_options.dry_run:
             _download_for_nodes(model, model_options, output)
-        words = [model, *arguments_of(server_options), *arguments_of(model_options)]
+        words = [model, *arguments_of(_drop_loopback(server_options)), *arguments_of(model_options)]
         submit(words, job_options.for_ranks(model_options.tp, model_options.device), output)
         return
-    host, port, key_file = server_options.host, server_options.port, server_options.api_key_file
+    host = _HOST if server_options.host is None else server_options.host
+    port = _PORT if server_options.port is None else server_options.port
+    key_file = server_options.api_key_file
     check_address(host, server_options.api_key or key_file)
     key = _key_of(key_file) if key_file else (server_options.api_key or "").strip()
     listening = _listen(host, port)  # before the model is loaded, which takes longer
@@ -169,7 +182,7 @@ def serve(
             print(line, file=sys.stderr)
         named, options = _split_options(replace(loaded, name=server_options.served_model_name or loaded.name))
         service = Service(named, max_requests=max_requests, batcher=batcher)
-        _announce(service, server_options, listening.getsockname()[1])
+        _announce(service, server_options, host, listening.getsockname()[1])
         app = make_app(
             service,
             key=key,
@@ -209,8 +222,20 @@ def _check_typed_key(options: ServerOptions, *, is_job: bool) -> None:
     )
 
 
-def _announce(service: "Service", options: ServerOptions, port: int) -> None:
-    shown = f"[{options.host}]" if ":" in options.host else options.host
+def _drop_loopback(options: ServerOptions) -> ServerOptions:
+    """Return the options of a job, which the login host could not reach at the loopback address."""
+    if options.host != _HOST:
+        return options
+    print(
+        f"warning: --host {_HOST} has no effect on a job, which must be reachable from other hosts. "
+        "It listens on all addresses, and requires its API key.",
+        file=sys.stderr,
+    )
+    return replace(options, host=None)
+
+
+def _announce(service: "Service", options: ServerOptions, host: str, port: int) -> None:
+    shown = f"[{host}]" if ":" in host else host
     address = f"http://{shown}:{port}"
     print(f"{service.model.name} at {address}; OpenAI's API at {address}/v1", file=sys.stderr)
     if options.port_file:
