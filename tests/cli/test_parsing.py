@@ -75,7 +75,7 @@ ACCEPTED = [
         "chat runs/sft --temperature 0.2 --max-tokens 200",
         "chat runs/sft --temperature 0.2 --max-new-tokens 200",
     ),
-    ("serve --model runs/sft --host 127.0.0.1 --port 8080", "serve runs/sft --port 8080"),
+    ("serve --model runs/sft --host 127.0.0.1 --port 8080", "serve runs/sft --host 127.0.0.1 --port 8080"),
     ("serve runs/sft --max-model-len 4096", "serve runs/sft --context 4096"),
     ("serve runs/sft --tensor-parallel-size 2", "serve runs/sft --tp 2"),
     ("serve runs/sft --quantization int8", "serve runs/sft --weights int8"),

@@ -51,7 +51,10 @@ class ServerOptions:
 
     host: Annotated[
         str | None,
-        typer.Option("--host", help=f"Listen on this address. The default is {_HOST}, and all for a job."),
+        typer.Option(
+            "--host",
+            help=f"Listen on this address, by default {_HOST}. A SLURM job listens on all addresses.",
+        ),
     ] = None
     port: Annotated[
         int | None,
@@ -161,7 +164,7 @@ def serve(
         _print_run_origin(model, prompt, output)
         if not job_options.dry_run:
             _download_for_nodes(model, model_options, output)
-        words = [model, *arguments_of(_drop_loopback(server_options)), *arguments_of(model_options)]
+        words = [model, *arguments_of(_check_job_host(server_options)), *arguments_of(model_options)]
         submit(words, job_options.for_ranks(model_options.tp, model_options.device), output)
         return
     host = _HOST if server_options.host is None else server_options.host
@@ -222,10 +225,18 @@ def _check_typed_key(options: ServerOptions, *, is_job: bool) -> None:
     )
 
 
-def _drop_loopback(options: ServerOptions) -> ServerOptions:
-    """Return the options of a job, which the login host could not reach at the loopback address."""
-    if options.host != _HOST:
+def _check_job_host(options: ServerOptions) -> ServerOptions:
+    """Return the options of a job, whose health check and clients reach it at different addresses."""
+    if options.host in (None, "", "0.0.0.0"):  # noqa: S104 - a job requires a key
         return options
+    if options.host != _HOST:  # releases have accepted this one, and ignored it
+        raise ConfigError(
+            "a server in a SLURM job must listen on all addresses",
+            where="--host",
+            expected="0.0.0.0",  # noqa: S104
+            got=str(options.host),
+            fix="leave out --host; the API key protects the server",
+        )
     print(
         f"warning: --host {_HOST} has no effect on a job, which must be reachable from other hosts. "
         "It listens on all addresses, and requires its API key.",
