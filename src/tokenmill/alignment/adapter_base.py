@@ -63,7 +63,8 @@ def compare_fingerprints(one: Fingerprint, other: Fingerprint) -> Likeness:
 def _is_copy(copy: Tensor, original: Tensor, dtype: torch.dtype) -> bool:
     """Return whether values within the tolerance of ``original`` round to ``copy`` in a dtype."""
     slack = _TOLERANCE * (original.abs() + original.abs().mean())
-    low, high = (original - slack).to(dtype), (original + slack).to(dtype)
+    low = (original - slack).to(dtype)
+    high = (original + slack).to(dtype)
     return bool(((low <= copy) & (copy <= high) & (copy == copy.to(dtype))).all())
 
 

@@ -56,8 +56,8 @@ class ModelOptions:
     """Options of a job that runs a model."""
 
     dtype: Literal["auto", "float32", "bfloat16", "float64"] = changed("auto", was="float32")
-    """Of weights and activations; auto: bfloat16 on a GPU, else float32. Gradients and the optimizer's state
-    are float32 or more."""
+    """Of weights and activations; auto: bfloat16 on a GPU that supports it, else float32. Gradients and the
+    optimizer's state are float32 or more."""
     nf4: bool = False
     """Keep the matrices of the blocks in four bits; with ``lora`` this is QLoRA."""
     microbatch_tokens: int = 0

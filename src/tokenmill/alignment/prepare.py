@@ -204,7 +204,8 @@ def run(config: PrepareConfig, task: Task) -> None:
         ConfigError: the model has no chat template.
         InputError: more rows are malformed than the job tolerates.
     """
-    tokenizer, shown = keep_begun_prompts(_tokenizer(config, task), task), list[Example]()
+    tokenizer = keep_begun_prompts(_tokenizer(config, task), task)
+    shown = list[Example]()
     origin: dict[str, Any] = dict.fromkeys(PROMPT_SETTINGS)
     examples = _examples(config, task, tokenizer, origin)
     if config.kind == "labelled":
@@ -359,7 +360,8 @@ def _split_rows(
     if not (amount.share or files.has_given):
         sides = None
     elif task.num_shards == 1 and num_bytes <= _MAX_BUFFERED_BYTES and not config.max_total_tokens:
-        rows, given = list(rows), list(given)
+        rows = list(rows)
+        given = list(given)
         questions = [(row.question, False) for row in rows] + [(row.question, True) for row in given]
         if is_removed := account_of(task, progress="none").is_removed:
             # Removed rows keep their places, or a repair would move other rows across the split.

@@ -50,7 +50,7 @@ class ModelLoadOptions:
         str,
         typer.Option(
             "--dtype",
-            help="Compute in this data type. The default is bfloat16 on a GPU, and float32 on a CPU.",
+            help="Compute in this data type. The default is bfloat16 on a GPU that supports it, else float32.",
         ),
     ] = ""
     weights: Annotated[

@@ -117,9 +117,7 @@ def export(
     dtype: _DtypeOption = "auto",
     tokenizer: Annotated[
         str,
-        typer.Option(
-            "--tokenizer", metavar="FILE", help="Use this tokenizer if none is stored with the model."
-        ),
+        typer.Option("--tokenizer", metavar="FILE", help="Use this tokenizer instead of the model's own."),
     ] = "",
     *,
     permissions: _Permissions = _NO_PERMISSIONS,
@@ -321,7 +319,8 @@ def _resolve_source(model: str, tokenizer: str, port: str) -> "ResolvedModel":
     names = list(jobs)
     own = source.job
     for name in names[names.index(own) + 1 :]:
-        manifest, named = jobs[name].manifest(), shlex.quote(source.result)
+        manifest = jobs[name].manifest()
+        named = shlex.quote(source.result)
         if manifest is None:
             raise InputError(
                 f"the job {name} of the run is not complete",

@@ -15,7 +15,7 @@ class DoctorConfig:
     started: str = ""
     """Time of the command; part of the identity, so that every call measures anew."""
     dtype: Literal["auto", "float32", "bfloat16"] = "auto"
-    """Dtype of kernels and models; auto: bfloat16 on a GPU, else float32."""
+    """Dtype of kernels and models; auto: bfloat16 on a GPU that supports it, else float32."""
     matmul_seconds: float = 3.0
     """Duration of the matmul benchmark; a GPU that throttles when it is hot may need a minute to show it."""
 

@@ -19,7 +19,8 @@ class EngineConfig:
     device: str = changed("auto", was="cpu")
     """auto (a GPU if the task has one), cpu, cuda (the GPU of the local rank), or another device of torch."""
     dtype: str = changed("auto", was="float32")
-    """Dtype of the weights: auto (bfloat16 on a GPU, else float32), float32, bfloat16 or float64."""
+    """Dtype of the weights: float32, bfloat16, float64 or auto, which is bfloat16 on a GPU that supports it,
+    else float32."""
     weights: str = added("")
     """Weight quantisation of linear layers: int8, int4 or nf4; empty: none."""
     packed_gguf: bool = added(False)

@@ -115,7 +115,8 @@ def load_resolved(
 ) -> LoadedModel:
     """Load a model whose name is resolved; otherwise as ``load_model``."""
     config = resolve_engine(config if world is None else replace(config, device=str(world.device)))
-    url, stored = source.url, source.stored
+    url = source.url
+    stored = source.stored
     names = set(stored.files)
     tokenizer = source.load_tokenizer() if source.tokenizer_url else None
     if source.state is not None:

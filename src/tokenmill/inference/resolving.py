@@ -243,7 +243,9 @@ def _find_newest(last: ResolvedModel, job: str, port: str) -> ResolvedModel:
     path = parse_job_path(url)
     if path and not job:
         refuse_swept(run_url, path.job, port)
-    return replace(last, url=url, job=path.job if path else job, result="") if url else last
+    if not url:
+        return last
+    return replace(last, url=url, job=path.job if path else job, result="")
 
 
 def _refuse_running(last: ResolvedModel, trainings: Sequence[JobFolder]) -> None:

@@ -187,7 +187,8 @@ def name_input(training: JobFolder, key: str, run: str) -> str:
         return ""
     if not source.results:
         return source.urls[0]
-    writer, port = JobFolder(source.results[0].folder), source.results[0].port
+    writer = JobFolder(source.results[0].folder)
+    port = source.results[0].port
     for name, current in (folders_of(writer.run_url) if is_run(writer.run_url) else {}).items():
         if current.url == writer.url:
             return f"{run if writer.run_url == training.run_url else writer.run_url}:{name}.{port}"

@@ -133,7 +133,8 @@ class Tuning:
             values["trained_on"] = Fingerprint(**known)
         if values.get("nf4_dtype") not in (None, "", *STORED_DTYPES):
             raise _damaged_error(f"{where}, nf4_dtype", values["nf4_dtype"])
-        name, revision = base.get("name", ""), base.get("revision", "")
+        name = base.get("name", "")
+        revision = base.get("revision", "")
         return cls(base_name=name, base_revision=revision, stages=tuple(stages), **values)
 
     def to_record(self) -> dict[str, Any]:

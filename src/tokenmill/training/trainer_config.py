@@ -101,7 +101,7 @@ class TrainerConfig:
     """Vocabulary size for a preset; 0 reads it from the token shards."""
     dtype: Literal["auto", "float32", "bfloat16", "float64"] = changed("auto", was="float32")
     """Dtype of parameters and activations; gradients and optimizer state are at least float32. auto: that of
-    the training that this one continues, else bfloat16 on a GPU and float32 on a CPU."""
+    the training that this one continues, else bfloat16 on a GPU that supports it, and otherwise float32."""
     seq_len: int = 256
     """Tokens per sequence."""
     batch_size: int | str = 16

@@ -210,7 +210,8 @@ def _pair_neighbours(table: Array, rows: Array) -> Iterator[tuple[Array, Array, 
 def _link(keys: Array, nodes: Array, limit: float) -> tuple[Array, Array]:
     """Return both ends of links between the nodes with an equal key, unless more than ``limit`` have it."""
     different = np.unique(mix_hashes([keys, nodes.astype(np.uint64)]), return_index=True)[1]
-    keys, nodes = keys[different], nodes[different]
+    keys = keys[different]
+    nodes = nodes[different]
     _, firsts, places, counts = np.unique(keys, return_index=True, return_inverse=True, return_counts=True)
     is_kept = counts[places] <= limit
     return nodes[is_kept], nodes[firsts[places[is_kept]]]

@@ -75,7 +75,8 @@ def _try_pairs(
     blocks: Sequence[Sequence[RewardSample]],
 ) -> tuple[list[_Table], str]:
     """Return each block's table, or the reason why a rank has none; that must not cost the result."""
-    task, everyone = session.task, session.world.everyone
+    task = session.task
+    everyone = session.world.everyone
     # A function that crashes or hangs on another row's answer would do so again after every resume.
     mark = storage.join(task.progress_url, f"shuffling-{name}")
     if not session.on_first(lambda: storage.publish_once(mark, task.attempt.encode())):

@@ -171,7 +171,8 @@ class Assessor:
     def _collect(
         self, result_step: int, last_step: int, records: Sequence[Mapping[str, Any]]
     ) -> TuningEvidence:
-        model, subject = self._updater.model, self._method.subject
+        model = self._updater.model
+        subject = self._method.subject
         scores = self._measurements.get(result_step)
         terms = {}
         if scores and isinstance(self._method, Rewarded):

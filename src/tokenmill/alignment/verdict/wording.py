@@ -198,7 +198,8 @@ def _describe_gain(evidence: TuningEvidence, outcome: Outcome, change: Change) -
         figures = f"guessing would get about {evidence.final.chance.blind * change.num_rows:.0f} right"
     else:
         name = find_learned_term(evidence) or next(iter(evidence.task_terms), "")
-        term, chance = evidence.change(name), evidence.task_terms.get(name)
+        term = evidence.change(name)
+        chance = evidence.task_terms.get(name)
         if outcome == "format_only" and term and term.effect <= 0:
             return f"The term that checks the task has not clearly risen: {_format_figures(term)}."
         if chance is None or outcome == "proxy_gain":
@@ -229,7 +230,8 @@ def _list_objections(evidence: TuningEvidence, outcome: Outcome, change: Change)
             f"{evidence.num_heldout_rows:,} held-out rows, so a gain may come from learning by heart."
         )
     if change.metric == RIGHT and evidence.first:
-        before, after = evidence.first.num_cut_off, evidence.final.num_cut_off
+        before = evidence.first.num_cut_off
+        after = evidence.final.num_cut_off
         num_changed = abs(change.after - change.before) * change.num_rows
         explains_half = change.effect * 2 * (before - after) >= num_changed > 0
         if explains_half or 2 * max(before, after) > change.num_rows:

@@ -181,7 +181,8 @@ def _describe_result(stage: TuningStage) -> str:
 
 def _repeats_verdict(stage: TuningStage) -> bool:
     """Return whether the verdict has the held-out figures already, as they are or as numbers of rows."""
-    before, after = stage.heldout["before"], stage.heldout["after"]
+    before = stage.heldout["before"]
+    after = stage.heldout["after"]
     count = stage.heldout.get("num_rows") or 0
     forms = (f"{before:.3g} to {after:.3g} on", f"{before * count:,.0f} to {after * count:,.0f} of")
     return any(f"from {form} " in stage.verdict for form in forms)
