@@ -50,7 +50,7 @@ class ModelLoadOptions:
         str,
         typer.Option(
             "--dtype",
-            help="Compute in this data type. The default is bfloat16 on a GPU that supports it, else float32.",
+            help="Compute in this data type. The default is bfloat16 if a GPU supports it, else float32.",
         ),
     ] = ""
     weights: Annotated[
