@@ -161,10 +161,11 @@ def serve(
     job_options = _apply_limits(job_options, resources)
     _check_typed_key(server_options, is_job=job_options.check())
     if job_options.check():
+        server_options = _check_job_host(server_options)
         _print_run_origin(model, prompt, output)
         if not job_options.dry_run:
             _download_for_nodes(model, model_options, output)
-        words = [model, *arguments_of(_check_job_host(server_options)), *arguments_of(model_options)]
+        words = [model, *arguments_of(server_options), *arguments_of(model_options)]
         submit(words, job_options.for_ranks(model_options.tp, model_options.device), output)
         return
     host = _HOST if server_options.host is None else server_options.host
@@ -229,9 +230,9 @@ def _check_job_host(options: ServerOptions) -> ServerOptions:
     """Return the options of a job, whose health check and clients reach it at different addresses."""
     if options.host in (None, "", "0.0.0.0"):  # noqa: S104 - a job requires a key
         return options
-    if options.host != _HOST:  # releases have accepted this one, and ignored it
+    if options.host != _HOST:  # releases have accepted 127.0.0.1, so that only gets a warning
         raise ConfigError(
-            "a server in a SLURM job must listen on all addresses",
+            "a server in a SLURM job must listen on all IPv4 addresses",
             where="--host",
             expected="0.0.0.0",  # noqa: S104
             got=str(options.host),
