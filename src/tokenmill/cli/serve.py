@@ -161,12 +161,7 @@ def serve(
     job_options = _apply_limits(job_options, resources)
     _check_typed_key(server_options, is_job=job_options.check())
     if job_options.check():
-        server_options = _check_job_host(server_options)
-        _print_run_origin(model, prompt, output)
-        if not job_options.dry_run:
-            _download_for_nodes(model, model_options, output)
-        words = [model, *arguments_of(server_options), *arguments_of(model_options)]
-        submit(words, job_options.for_ranks(model_options.tp, model_options.device), output)
+        _serve_as_job(model, server_options, model_options, job_options, output)
         return
     host = _HOST if server_options.host is None else server_options.host
     port = _PORT if server_options.port is None else server_options.port
@@ -224,6 +219,21 @@ def _check_typed_key(options: ServerOptions, *, is_job: bool) -> None:
         "--api-key-file FILE keeps the key private",
         file=sys.stderr,
     )
+
+
+def _serve_as_job(
+    model: str,
+    server_options: ServerOptions,
+    model_options: ModelLoadOptions,
+    job_options: JobOptions,
+    output: Output,
+) -> None:
+    server_options = _check_job_host(server_options)
+    _print_run_origin(model, server_options.choose_prompt(), output)
+    if not job_options.dry_run:
+        _download_for_nodes(model, model_options, output)
+    words = [model, *arguments_of(server_options), *arguments_of(model_options)]
+    submit(words, job_options.for_ranks(model_options.tp, model_options.device), output)
 
 
 def _check_job_host(options: ServerOptions) -> ServerOptions:
