@@ -79,6 +79,7 @@ jobs:
           weight_decay: 0.1
           rules: [{names: '^embed\.weight$', weight_decay_factor: 0.0}, {min_dims: 1}]  # norms decay too
         seed: 6
+        exact_shares: true
         num_workers: 2
         heldout_every_steps: 2000
         checkpoint_every_steps: 2000
@@ -95,6 +96,7 @@ jobs:
         rope_theta: 50_000.0
         no_rope_layers: [3, 7, 11, 15, 19, 23, 27, 31, 35]
       seq_len: 4096
+      shuffle_len: 65_536  # the longest context, so that the extensions can go on with unread text
       batch_size: 576
       microbatch_size: 3
       parallel: {tp: 2, sequence_parallel: true}
@@ -131,6 +133,7 @@ jobs:
         <<: *pretraining
         start: state
         seq_len: ${jobs.stage1.config.seq_len}
+        shuffle_len: ${jobs.stage1.config.shuffle_len}
         batch_size: ${jobs.stage1.config.batch_size}
         microbatch_size: ${jobs.stage1.config.microbatch_size}
         parallel: ${jobs.stage1.config.parallel}
@@ -201,6 +204,7 @@ jobs:
       <<: *pretraining
       model: {rope_theta: 2_000_000.0}
       seq_len: 32_768
+      shuffle_len: ${jobs.stage1.config.shuffle_len}
       batch_size: 72
       microbatch_size: 1
       parallel: {tp: 2, cp: 4, sequence_parallel: true}
@@ -243,6 +247,7 @@ jobs:
       <<: *pretraining
       model: {rope_theta: 5_000_000.0}
       seq_len: 65_536
+      shuffle_len: ${jobs.stage1.config.shuffle_len}
       batch_size: 36
       microbatch_size: 1
       parallel: ${jobs.long32k.config.parallel}
@@ -410,6 +415,7 @@ options:
         model: {vocab_size: 400, hidden_size: 48, num_layers: 4, num_heads: 4, num_kv_heads: 2, head_dim: 12,
                 intermediate_size: 128, no_rope_layers: [3]}
         seq_len: 64
+        shuffle_len: 256
         batch_size: 6
         microbatch_size: 6
         parallel: {tp: 1, sequence_parallel: false}

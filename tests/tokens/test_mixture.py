@@ -5,18 +5,13 @@ import random
 from collections import Counter
 from fractions import Fraction
 
+import numpy as np
 import pytest
 
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.tokens.mixture import (
-    MAX_SLOTS,
-    Mixture,
-    StagedMixture,
-    permutation,
-    permute,
-    quotas,
-    slot_table,
-)
+from tokenmill.tokens.interleaving import MAX_SLOTS, quotas, slot_table
+from tokenmill.tokens.mixture import Mixture, OrderOptions, StagedMixture
+from tokenmill.tokens.shuffling import SourceOrder, permutation, permute
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 5, 7, 100, 1023, 1024, 1025])
@@ -190,3 +185,60 @@ def test_a_stage_with_a_source_that_is_not_there() -> None:
 def test_a_stage_without_a_source() -> None:
     with pytest.raises(ConfigError, match=r"no source(.|\n)*from sample 2 on"):
         StagedMixture(sizes={"a": 1}, stages=[(0, {"a": 1.0}), (2, {"a": 0.0})], seed=0)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_exact_shares_hold_in_every_prefix_and_for_trillions_of_samples(seed):
+    rng = random.Random(seed)
+    weights = {f"s{number}": rng.random() ** 6 for number in range(57)} | {"rare": 1e-9}
+    shares = {
+        name: Fraction(weight) / sum(map(Fraction, weights.values())) for name, weight in weights.items()
+    }
+    mixture = Mixture(
+        sizes=dict.fromkeys(weights, 10), weights=weights, seed=0, order=OrderOptions(exact_shares=True)
+    )
+    for first in (0, 10**13):
+        counts = mixture.counts(first)
+        for index in range(first, first + 150):
+            assert all(abs(counts[name] - share * index) < 1.7 for name, share in shares.items())
+            source, turn = mixture.turn(index)
+            assert turn == counts[source]
+            counts[source] += 1
+        assert counts == mixture.counts(first + 150)
+
+
+def test_exact_shares_keep_the_order_of_weights_that_need_no_rounding():
+    options = {"sizes": dict.fromkeys("abc", 9), "weights": {"a": 0.7, "b": 0.2, "c": 0.1}, "seed": 0}
+    exact, usual = Mixture(**options, order=OrderOptions(exact_shares=True)), Mixture(**options)
+    assert all(exact.locate(index) == usual.locate(index) for index in range(50))
+
+
+@pytest.mark.parametrize(("size", "block_size"), [(3, 4), (4, 4), (23, 4), (9302, 3), (2051, 1)])
+def test_blocks_give_a_permutation_that_can_be_inverted(size, block_size):
+    order = SourceOrder(size=size, block_size=block_size)
+    positions = [order.locate(offset, 7) for offset in range(size)]
+    assert sorted(positions) == list(range(size))
+    assert order.find_offsets(np.array(positions), 7).tolist() == list(range(size))
+    if block_size == 1:
+        assert positions == permutation(size, 7).tolist()
+
+
+def test_a_batch_of_a_large_source_has_no_two_sequences_of_one_block():
+    order = SourceOrder(size=10**11 // 4096, block_size=16)
+    assert len({order.locate(offset, 7) // 16 for offset in range(10**6, 10**6 + 576)}) == 576
+
+
+@pytest.mark.parametrize("lengths", [(2, 12), (12, 3), (4, 6)])
+@pytest.mark.parametrize("num_tokens", [23, 131, 12 * 3074 + 11])
+def test_another_length_goes_on_with_nearly_all_of_the_unread_text(lengths, num_tokens):
+    orders = [SourceOrder(size=num_tokens // length, block_size=12 // length) for length in lengths]
+    first, second = (
+        np.add.outer([order.locate(offset, 7) * length for offset in range(order.size)], range(length))
+        for order, length in zip(orders, lengths, strict=True)
+    )
+    for num_read in {*range(len(first))[:25], *range(len(first))[-25:]}:
+        turn = orders[1].continue_after(orders[0], len(first) + num_read) - len(second)
+        times = np.bincount(np.append(first[:num_read], second[turn:]), minlength=num_tokens)
+        assert times.max() <= 1
+        passed_over = (times[: second.size] == 0).sum()
+        assert passed_over < max(lengths[1], num_tokens / 1000)

@@ -8,8 +8,10 @@ from tokenmill.checkpoint_index import State
 from tokenmill.tokens.mixture import Mixture
 from tokenmill.training.samples.positions import (
     SOURCE_OFFSETS,
+    SOURCE_TOKENS,
     build_mixture,
     describe_new_order,
+    describe_unused_blocks,
     find_offsets,
 )
 
@@ -48,3 +50,21 @@ def test_a_stage_that_repeats_the_earlier_shares_has_no_offsets(seq_len):
 def test_another_shuffle_is_named():
     assert not describe_new_order(OPTIONS, OPTIONS | {"mixture": {"a": 1}})
     assert "seed was 3 and is 4" in describe_new_order(OPTIONS, OPTIONS | {"seed": 4})
+    blocks = OPTIONS | {"shuffle_len": 16}
+    assert not describe_new_order(blocks, blocks | {"seq_len": 8})
+    assert "shuffle_len was 0 and is 16" in describe_new_order(OPTIONS, blocks)
+    assert "seq_len was 4 and is 32" in describe_new_order(blocks, blocks | {"seq_len": 32})
+
+
+def test_blocks_that_do_not_suit_the_sequences_are_named_with_a_fix():
+    blocks = OPTIONS | {"shuffle_len": 16}
+    assert not describe_unused_blocks(blocks, "job")
+    assert "--set job.shuffle_len=48" in describe_unused_blocks(blocks | {"seq_len": 6}, "job")
+    assert "--set job.packing=cut" in describe_unused_blocks(blocks | {"packing": "best_fit"}, "job")
+
+
+def test_an_extension_begins_after_the_samples_that_a_rollback_passed_over():
+    options = OPTIONS | {"shuffle_len": 16, "mixture": {"a": 1}}
+    extra = {"config": options, "counters": {"skipped_samples": 5, SOURCE_TOKENS: {"a": 1000}}}
+    parent = State(step=1, consumed_tokens=40, model={}, extra=extra)
+    assert find_offsets(parent, options | {"seq_len": 8}, 0) == {"a": 8}

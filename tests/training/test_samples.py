@@ -278,6 +278,14 @@ def test_stages_with_their_own_shares_read_nothing_again(training):
     assert affected.steps.endswith("17")
 
 
+def test_samples_and_removals_follow_a_shuffle_in_blocks(training):
+    training.run("shuffle_len=48")
+    document = training.check()["steps"][-1]["samples"][0]["documents"][0]
+    number = document_at(open_shards([document["shard"]])[0], document["first_token"])
+    affected = find_affected(folders_of(str(training.run_dir))["train"], {document["shard"]: {number}})
+    assert affected.steps.endswith("8")
+
+
 def test_names_survive_a_second_merge(training):
     options = {"target_tokens": 300, "chunk_tokens": 40, "seed": 3}
     training.jobs["again"] = job_spec("tokenmill.tokens.merge.run", {"tokens": "merge.tokens"}, options)

@@ -22,8 +22,8 @@ from tokenmill import cli
 from tokenmill.alignment.examples import Examples
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.reading import folders_of
-from tokenmill.tokens.mixture import invert_permutation, permutation
 from tokenmill.tokens.shards import TokenShard
+from tokenmill.tokens.shuffling import invert_permutation, permutation
 from tokenmill.training.learner import Learner
 from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training_summary.facts import count_listed_domains
@@ -185,6 +185,16 @@ def test_several_epochs_of_a_mixture_in_phases(corpus, monkeypatch, packing, in_
     epochs = {each["name"]: each["epochs"] for each in facts["stages"][0]["inputs"]}
     assert epochs["tokens"] < 1 < epochs["other"]
     assert facts["distinct_tokens"] < facts["tokens"]
+
+
+@pytest.mark.not_quick
+def test_an_extension_after_a_training_that_shuffles_blocks(corpus):
+    inputs = {"tokens": "merge.tokens", "checkpoint": "train.checkpoint"}
+    corpus.run(train=training(shuffle_len=64))
+    corpus.run("long", long=training(inputs, shuffle_len=64, seq_len=32, num_steps=2))
+    corpus.note_order("merge.tokens")
+    facts = corpus.check()
+    assert facts["distinct_tokens"] == facts["tokens"]
 
 
 @pytest.mark.not_quick

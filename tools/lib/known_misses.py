@@ -30,12 +30,6 @@ KNOWN_MISSES = (
         reason="at equal tokens the model reads less prose",
     ),
     KnownMiss(
-        report="compare/smollm3",
-        row="tokens: long(32|64)k:",
-        at_most=4,
-        reason="a mixture rounds weights of seven digits to multiples of 1/262,144",
-    ),
-    KnownMiss(
         report="prose",
         row="held-out loss on (articles|wikipedia|novels):",
         at_most=1.01,

@@ -12,7 +12,8 @@
 and ``origins`` finds that of an input before a run. ``new_tokens`` adds tokens to one. Shards are read
 through ``ranges``; ``foreign`` and ``foreign_ids`` read the token files of Megatron, OLMo and datatrove in
 their place. ``provenance`` leads from a shard's documents back to their ids, sources and URLs.
-``usual_sizes`` has the bytes of a token, for estimates.
+``usual_sizes`` has the bytes of a token, for estimates. A mixture chooses sources by ``interleaving``, and
+their samples by ``shuffling``.
 
 >>> from tokenmill.tokens.mixture import Mixture
 >>> mixture = Mixture(sizes={"web": 6, "code": 2}, weights={"web": 0.75, "code": 0.25}, seed=0)

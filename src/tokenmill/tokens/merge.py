@@ -31,9 +31,9 @@ from tokenmill.errors import ConfigError, FormatError, InputError, VersionError
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
-from tokenmill.tokens.mixture import key_of, permutation
 from tokenmill.tokens.provenance import MergedChunk, ProvenanceWriter
 from tokenmill.tokens.shards import ShardOutput, ShardSink, TokenShard, open_shards
+from tokenmill.tokens.shuffling import key_of, permutation
 from tokenmill.values import check_range
 
 __all__ = ["ShardMergeConfig", "run", "run_chunks", "run_order"]

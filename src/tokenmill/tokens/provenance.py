@@ -32,7 +32,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from tokenmill.errors import FormatError
-from tokenmill.tokens.mixture import permute
+from tokenmill.tokens.shuffling import permute
 
 __all__ = ["DocumentOrigin", "OriginFinder", "OriginTable", "ProvenanceWriter"]
 

@@ -5,6 +5,7 @@
 Worker threads prefetch batches without affecting their content.
 """
 
+import functools
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
@@ -15,7 +16,7 @@ from torch import Tensor
 
 from tokenmill.errors import InputError
 from tokenmill.kernels.cross_entropy import IGNORED
-from tokenmill.tokens.mixture import StagedMixture
+from tokenmill.tokens.mixture import USUAL_ORDER, OrderOptions, StagedMixture
 from tokenmill.training.schedules.mixture import Share, mixture_stages
 from tokenmill.training.streams import DocumentStream, Stream, Window
 
@@ -55,6 +56,7 @@ class Loader:
         num_workers: prefetching threads; 0 disables prefetching.
         seq_len: tokens per sample, needed for scheduled weights.
         mask_documents: batches have ``documents``, for which every stream must be a ``DocumentStream``.
+        order: further options of the order.
 
     Raises:
         ConfigError: the weights do not fit the streams.
@@ -70,8 +72,10 @@ class Loader:
         num_workers: int = 0,
         seq_len: int = 1,
         mask_documents: bool = False,
+        order: OrderOptions = USUAL_ORDER,
     ) -> None:
-        self._stages, self._seed = mixture_stages(weights, seq_len=seq_len), seed
+        stages = mixture_stages(weights, seq_len=seq_len)
+        self._build_mixture = functools.partial(StagedMixture, stages=stages, seed=seed, order=order)
         self._mask_documents = mask_documents
         self.offsets: Mapping[str, int] = {}
         self._prefetched: dict[tuple[int, ...], Future[Batch]] = {}
@@ -92,7 +96,7 @@ class Loader:
                     fix="give more documents, or shorter sequences: --set jobs.JOB.config.seq_len=LENGTH",
                 )
         sizes = {name: len(stream) for name, stream in self._streams.items()}
-        self._mixture = StagedMixture(sizes=sizes, stages=self._stages, seed=self._seed, offsets=self.offsets)
+        self._mixture = self._build_mixture(sizes=sizes, offsets=self.offsets)
 
     def set_offsets(self, offsets: Mapping[str, int]) -> None:
         """Shift the position in each stream; see ``samples.positions``."""

@@ -116,6 +116,13 @@ class TrainerConfig:
     mixture: Mapping[str, Share] = field(default_factory=lambda: {"tokens": 1.0})
     """Name of an input with token shards -> its share of the samples, or a schedule: ``0:0.9 8B:0.6`` is 0.6
     after 8 billion tokens. ``INPUT/FOLDER`` is one source of an input that was tokenized ``by_source``."""
+    exact_shares: bool = added(False)
+    """Never round the shares of ``mixture``. Otherwise shares without a common denominator up to 262,144 are
+    rounded to multiples of 1/262,144."""
+    shuffle_len: int = added(0)
+    """Shuffle the sources in blocks of so many tokens, a multiple of ``seq_len``; 0: sequence by sequence.
+    From a checkpoint with the same value and seed, a training continues with the unread text of each source,
+    even with another ``seq_len`` or with ``start: weights``. Needs ``packing: cut``."""
     packing: Literal["cut", "best_fit", "chunks"] = "cut"
     """cut: documents end to end, cut into sequences; best_fit: whole documents, cut only if they are longer
     than a sequence; chunks: each file cut into pieces of ``seq_len`` + 1 tokens without overlap, and its rest
@@ -225,7 +232,7 @@ class TrainerConfig:
         check_range(self, "heldout_every_steps", "checkpoint_every_steps", "log_every_steps", at_least=1)
         check_range(self, "heldout_sequences", "keep_checkpoints", at_least=1)
         check_range(self, "num_workers", "bigram_init_steps", "last_heldout_sequences", at_least=0)
-        check_range(self, "slow_step_factor", "slow_step_seconds", at_least=0)
+        check_range(self, "shuffle_len", "slow_step_factor", "slow_step_seconds", at_least=0)
         check_range(self, "checkpoint_every_seconds", "straggler_seconds", at_least=0)
         # the schedule checks it too, but under the name ``peak``, which no recipe has
         check_range({"schedule.peak_learning_rate": self.schedule.peak_learning_rate}, above=0, finite=True)

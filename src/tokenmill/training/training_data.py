@@ -1,7 +1,7 @@
 """The data of a training: its shards opened and checked, and the streams over them."""
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
@@ -23,9 +23,13 @@ from tokenmill.training.loader import Loader, Stream
 from tokenmill.training.parallel_config import check
 from tokenmill.training.samples.positions import (
     SOURCE_OFFSETS,
+    SOURCE_TOKENS,
     build_mixture,
     describe_new_order,
+    describe_unused_blocks,
     find_offsets,
+    find_order,
+    find_shuffle_len,
 )
 from tokenmill.training.schedules.mixture import mixture_stages
 from tokenmill.training.streams import IN_BLOCKS, ShortStream, TokenStream, build_stream
@@ -99,7 +103,11 @@ class TrainingData:
             num_workers=max(config.num_workers, NUM_READERS if is_remote else 0),
             seq_len=config.seq_len,
             mask_documents=config.mask_documents,
+            order=find_order(vars(config)),
         )
+        self._earlier_tokens: Mapping[str, int] = {}
+        if warning := describe_unused_blocks(vars(config), f"jobs.{task.job.name}.config"):
+            task.log.warning("%s", warning)
         self.heldout = self._heldout_stream(self._heldout)
         if start:
             self.model = start.model
@@ -164,23 +172,44 @@ class TrainingData:
         counters: dict[str, Any] = {IN_BLOCKS: self._in_blocks} if self._config.packing == "best_fit" else {}
         if self.loader.offsets:
             counters[SOURCE_OFFSETS] = dict(self.loader.offsets)
+        if find_shuffle_len(vars(self._config)):
+            counters[SOURCE_TOKENS] = {**self._earlier_tokens, **self.source_tokens}
         return counters
 
     def follow(self, state: State) -> None:
         """Keep the order of samples of the training that wrote a checkpoint."""
         self._follow_packing(state)
         self.loader.set_offsets(state.extra["counters"].get(SOURCE_OFFSETS, {}))
+        self._earlier_tokens = state.extra["counters"].get(SOURCE_TOKENS, {})
 
     def branch(self, state: State, first_sample: int) -> None:
         """Continue each source where the checkpoint of another training left it, with this one's shares."""
         options = vars(self._config)
         self._follow_packing(state)
-        self.loader.set_offsets(find_offsets(state, options, first_sample))
+        self._earlier_tokens = state.extra["counters"].get(SOURCE_TOKENS, {})
+        sizes = self.source_tokens
+        resized = [name for name, size in sizes.items() if self._earlier_tokens.get(name, size) != size]
+        for name in resized:
+            message = "the source %s had %d tokens and has %d, so it is read from its first sample"
+            self._log.warning(message, name, self._earlier_tokens[name], sizes[name])
+        self.loader.set_offsets(find_offsets(state, options, first_sample, resized))
         positions = build_mixture(options, self.counters()).counts(first_sample)
         listed = ", ".join(f"{name} {positions[name]}" for name in self._sources)
         self._log.info("sequences of each source before this stage: %s", listed)
         if warning := describe_new_order(state.extra["config"], options):
             self._log.warning("%s", warning)
+
+    def branch_from_weights(self, state: State) -> None:
+        """With ``shuffle_len``, continue the sources of a checkpoint of which only the weights are loaded."""
+        options = vars(self._config)
+        if not find_shuffle_len(options):
+            return
+        if "mixture" not in state.extra.get("config", {}) or "counters" not in state.extra:
+            self._log.info("the checkpoint has no positions, so each source is read from its first sample")
+        elif warning := describe_new_order(state.extra["config"], options):
+            self._log.warning("%s", warning)
+        else:
+            self.branch(state, 0)
 
     def _follow_packing(self, state: State) -> None:
         packings = {self._config.packing, state.extra.get("config", {}).get("packing")}

@@ -414,6 +414,7 @@ class _TrainingLoop:
         self._learner.optimizer.refresh()
         load_masters(opened, held)
         self._task.log.info("starting from the weights of %s", opened.url)
+        self._data.branch_from_weights(opened.state)
         return self._record_start(0, opened.url)
 
     def _record_start(self, step: int, url: str) -> int:

@@ -18,7 +18,7 @@ from tokenmill.training.samples.cuts import DatedCut, find_cuts, list_data_times
 from tokenmill.training.samples.former import as_read_at
 from tokenmill.training.samples.history import Stretch
 from tokenmill.training.samples.job_files import read_inputs
-from tokenmill.training.samples.positions import build_mixture
+from tokenmill.training.samples.positions import build_mixture, find_block_size
 from tokenmill.training.streams import IN_BLOCKS, ShardWindows, build_stream
 from tokenmill.training_summary.attribution import Attribution, ShardFamily
 from tokenmill.training_summary.datasets import DatasetFinder
@@ -144,7 +144,9 @@ class PretrainingCount:
         versions = as_read_at(shards, data_time)
         cuts = find_cuts([shard.url for shard in shards], data_time)
         stream = build_stream(versions, config, in_blocks=bool(stretch.start.counters.get(IN_BLOCKS)))
-        self._readings.append(SourceReading.of(len(stream), count.name, config["seed"], turns))
+        self._readings.append(
+            SourceReading.of(len(stream), count.name, config["seed"], turns, find_block_size(config))
+        )
         count.epochs = (count.epochs or 0.0) + sum(map(len, turns)) / len(stream)
         for number, shard in enumerate(shards):
             key = (resolve_links(shard.url), len(cuts[number]))

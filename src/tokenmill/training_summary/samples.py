@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from tokenmill.tokens.mixture import epoch_key, invert_permutation
 from tokenmill.tokens.packing import Array
 from tokenmill.tokens.shards import TokenSource
+from tokenmill.tokens.shuffling import SourceOrder, epoch_key
 from tokenmill.training.streams import ShardWindows
 
 __all__: list[str] = []
@@ -41,9 +41,12 @@ class SourceReading(NamedTuple):
     num_whole_epochs: int
     parts: Sequence[tuple[int, Sequence[tuple[int, int]]]]
     """For each other epoch, the key of its permutation and the ranges that were read."""
+    block_size: int = 1
 
     @classmethod
-    def of(cls, size: int, name: str, seed: int, turns: Sequence[range]) -> "SourceReading":
+    def of(
+        cls, size: int, name: str, seed: int, turns: Sequence[range], block_size: int = 1
+    ) -> "SourceReading":
         """Return the reading of a source.
 
         Args:
@@ -51,6 +54,7 @@ class SourceReading(NamedTuple):
             name: its name in the mixture.
             seed: of the training.
             turns: the ranges of the source's samples that were read, counted through all epochs.
+            block_size: the windows that were shuffled as one block.
         """
         num_whole_epochs = 0
         parts: defaultdict[int, list[tuple[int, int]]] = defaultdict(list)
@@ -64,14 +68,15 @@ class SourceReading(NamedTuple):
                 else:
                     parts[epoch_key(seed, name, epoch)].append((offset, offset + count))
                 position += count
-        return cls(size, num_whole_epochs, list(parts.items()))
+        return cls(size, num_whole_epochs, list(parts.items()), block_size)
 
     def find_spans(self, shard: TokenSource, own: ShardWindows) -> ReadSpans:
         """Return what was read of one shard."""
         windows = np.arange(own.first, own.end, dtype=np.int64)
         times = np.full(len(windows), self.num_whole_epochs, np.int64)
+        order = SourceOrder(size=self.num_windows, block_size=self.block_size)
         for key, parts in self.parts:
-            offsets = invert_permutation(self.num_windows, key, windows)
+            offsets = order.find_offsets(windows, key)
             starts, ends = np.sort(np.array(parts).T)
             times += np.searchsorted(starts, offsets, "right") - np.searchsorted(ends, offsets, "right")
         read = np.flatnonzero(times)

@@ -25,10 +25,10 @@ from tokenmill.operations.passes.steps import StepPart, pass_step
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.tokens.foreign import is_foreign, split_input
-from tokenmill.tokens.mixture import permutation
 from tokenmill.tokens.packing import Array
 from tokenmill.tokens.provenance import MergedChunk, OriginTable
 from tokenmill.tokens.shards import TokenShard, TokenSource, open_shard
+from tokenmill.tokens.shuffling import permutation
 from tokenmill.training.samples.corpus import list_pieces, make_index_opener
 from tokenmill.training.samples.former import UncutShard
 from tokenmill.training.samples.job_files import read_inputs

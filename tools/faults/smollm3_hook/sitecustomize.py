@@ -1,7 +1,8 @@
 """Make each training of tools/faults/smollm3 wait for its preemption, and record the sequences that it reads.
 
 The trainings are too short to be hit by chance. Their notes go to the folder in SMOLLM3_NOTES: JOB.held has
-the node that waits, and JOB.reads a line SOURCE NUM_SEQUENCES DIGEST for each sequence or example.
+the node that waits, and JOB.reads a line SOURCE NUM_SEQUENCES DIGEST for each sequence or example. A
+longer sequence is recorded as several of the first stage's length, so that repeated text has the same digest.
 """
 
 import hashlib
@@ -16,6 +17,7 @@ from tokenmill import storage
 from tokenmill.run_folder.jobs.job import Task
 
 HELD_STEP = 4
+SHORTEST_SEQ_LEN = 64
 MAX_SECONDS = 300
 NOTES = Path(os.environ["SMOLLM3_NOTES"])
 list_inputs = Task.inputs
@@ -48,7 +50,9 @@ def watch(task: Task) -> None:
         with reads.open("a") as file:
             for index, ids in zip(indices, batch.inputs.numpy(), strict=True):
                 source = loader._mixture.locate(index).source
-                print(source, len(loader._streams[source]), hashlib.sha256(ids).hexdigest(), file=file)
+                size = (loader._streams[source].num_tokens - 1) // SHORTEST_SEQ_LEN
+                for piece in ids.reshape(-1, SHORTEST_SEQ_LEN):
+                    print(source, size, hashlib.sha256(piece).hexdigest(), file=file)
         return batch
 
     def draw_and_record(examples: Examples, *args: int) -> Any:

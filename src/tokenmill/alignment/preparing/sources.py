@@ -26,7 +26,7 @@ from tokenmill.run_folder.jobs.job import Piece, Shard, Task
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import input_files, open_job_folder
 from tokenmill.tokens.chat.row_formats import Row
-from tokenmill.tokens.mixture import key_of
+from tokenmill.tokens.shuffling import key_of
 from tokenmill.values import unknown
 
 __all__: list[str] = []

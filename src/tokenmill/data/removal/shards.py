@@ -19,7 +19,6 @@ from tokenmill.data.removal.rules import find_url
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.tokens import megatron
 from tokenmill.tokens.foreign import MEGATRON_HEADER, MEGATRON_TYPES
-from tokenmill.tokens.mixture import permutation
 from tokenmill.tokens.provenance import (
     MergedChunk,
     OriginFinder,
@@ -28,6 +27,7 @@ from tokenmill.tokens.provenance import (
     read_tables,
 )
 from tokenmill.tokens.shards import ShardOutput, TokenShard
+from tokenmill.tokens.shuffling import permutation
 from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__: list[str] = []

@@ -60,6 +60,7 @@ def convert_data(result: Conversion, inputs: dict[str, str], seq_len: int, batch
         "packing": "chunks" if has_files else "cut",
         "mask_documents": masks,
         "mask_document_starts": masks if QWEN_KEYS & model.values.keys() else has_positions,
+        "exact_shares": True,
         "mixture": mixture,
     }
 

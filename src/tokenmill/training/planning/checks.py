@@ -29,6 +29,7 @@ from tokenmill.training.planning.refusal import layout_refusal
 from tokenmill.training.planning.sizing import INPUT as SIZE
 from tokenmill.training.planning.sizing import is_open
 from tokenmill.training.planning.spec import resolve_spec
+from tokenmill.training.samples.positions import describe_new_order, describe_unused_blocks
 from tokenmill.training.samples.skipping import SkippedData
 from tokenmill.training.trainer_config import SIZE_INPUT, TrainerConfig
 from tokenmill.values import unknown
@@ -120,6 +121,7 @@ def check_training(
     warnings = _check_tokenizer(config, found, start, request.job) if start else ()
     warnings += describe_stated_names(found) + _describe_chunks(config, found, prefix)
     warnings += _check_classes(config, found[0][1].size if found else 0, request.job)
+    warnings += _describe_order(config, origins.get("checkpoint"), prefix)
     if config.pad_vocab and not (config.model or config.vocab_size or "checkpoint" in origins):
         warnings += (f"pad_vocab has no effect without a size to pad to: --set {prefix}.vocab_size=SIZE",)
     warnings += describe_unused_budget(request, config.device)
@@ -145,6 +147,16 @@ def check_training(
     if start is not None and not _extends_positions(spec.model, start):
         warnings += _describe_long_sequences(start, config.seq_len, prefix)
     return Findings(warnings=warnings, refusal=layout_refusal(spec, request.num_tasks, key=key))
+
+
+def _describe_order(config: TrainerConfig, parent: InputOrigin | None, prefix: str) -> tuple[str, ...]:
+    """Return a warning if ``shuffle_len`` will not keep a training from the text of the job before it."""
+    warning = describe_unused_blocks(vars(config), prefix)
+    if config.shuffle_len and not warning and parent and parent.role.name == "pretraining":
+        before = parent.build_options()
+        if isinstance(before, TrainerConfig):
+            warning = describe_new_order(vars(before), vars(config))
+    return (warning,) if warning else ()
 
 
 def _describe_chunks(

@@ -75,7 +75,9 @@ def _predict_training(
     consumed_tokens = batches.consumed_tokens(config.num_steps)
     first = batches.step(batches.done_steps + 1).first_sample
     samples = range(first, max(first, consumed_tokens // config.seq_len))
-    own = _count_planned(tuple(config.mixture.items()), config.seq_len, samples)
+    own = _count_planned(
+        tuple(config.mixture.items()), config.seq_len, samples, exact_shares=config.exact_shares
+    )
     total = before.by_source.copy()
     for name, tokens in own.items():
         total[_identify(name, origins)] += tokens
@@ -83,10 +85,12 @@ def _predict_training(
 
 
 @functools.lru_cache(maxsize=64)
-def _count_planned(shares: tuple[tuple[str, Share], ...], seq_len: int, samples: range) -> Mapping[str, int]:
+def _count_planned(
+    shares: tuple[tuple[str, Share], ...], seq_len: int, samples: range, *, exact_shares: bool
+) -> Mapping[str, int]:
     """Return the tokens by source. Every later stage asks again, and fine shares need a large table."""
-    mixture = build_mixture({"mixture": dict(shares), "seq_len": seq_len, "seed": 0}, {})
-    return count_tokens(mixture, [samples], seq_len)
+    options = {"mixture": dict(shares), "seq_len": seq_len, "seed": 0, "exact_shares": exact_shares}
+    return count_tokens(build_mixture(options, {}), [samples], seq_len)
 
 
 def _find_progress(origin: InputOrigin | None) -> _Progress:

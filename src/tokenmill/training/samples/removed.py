@@ -14,13 +14,14 @@ from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.files.places import resolve_links
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import is_training
-from tokenmill.tokens.mixture import epoch_key, invert_permutation
 from tokenmill.tokens.shards import TokenSource
+from tokenmill.tokens.shuffling import SourceOrder, epoch_key
 from tokenmill.training.samples.corpus import TrainedCorpus, list_pieces
 from tokenmill.training.samples.cuts import list_data_times, list_trained_examples
 from tokenmill.training.samples.former import UncutShard, find_in_former
 from tokenmill.training.samples.history import Stretch, read_stretches
 from tokenmill.training.samples.job_files import list_checkpoints, read_inputs
+from tokenmill.training.samples.positions import find_block_size
 from tokenmill.training.samples.skipping import SkippedData, format_ranges
 
 __all__: list[str] = []
@@ -148,9 +149,10 @@ def _find_steps_of_source(
         return range(corpus.mixture.counts(samples.start)[name], corpus.mixture.counts(samples.stop)[name])
 
     size = len(corpus.streams[name])
+    order = SourceOrder(size=size, block_size=find_block_size(stretch.start.config))
     for epoch in range(find_turns(steps[0]).start // size, -(-find_turns(steps[-1]).stop // size)):
         key = epoch_key(stretch.start.config["seed"], name, epoch)
-        for turn in (epoch * size + invert_permutation(size, key, windows)).tolist():
+        for turn in (epoch * size + order.find_offsets(windows, key)).tolist():
             step = steps.start + bisect.bisect_right(steps, turn, key=lambda each: find_turns(each).stop)
             if (
                 step in steps

@@ -1,0 +1,177 @@
+"""The source of each sample of a mixture, such that every prefix has the sources in their shares."""
+
+import heapq
+import math
+from collections import Counter
+from collections.abc import Mapping
+from fractions import Fraction
+from typing import NamedTuple
+
+from tokenmill.errors import ConfigError
+
+__all__: list[str] = []
+
+MAX_SLOTS = 1 << 18
+"""Longest slot table. Shares with a larger common denominator are rounded, or go into a ``ShareTree``."""
+_MAX_DENOMINATOR = 1_000_000
+
+
+class SlotTable:
+    """A repeated table of sources, in which every prefix is within one sample of the quotas."""
+
+    def __init__(self, quota: Mapping[str, int]) -> None:
+        self._quota = quota
+        self._table = slot_table(quota)
+        turns = dict.fromkeys(quota, 0)
+        self._turns = []
+        for name in self._table:
+            self._turns.append(turns[name])
+            turns[name] += 1
+
+    def turn(self, index: int) -> tuple[str, int]:
+        """Return the source of a sample, and how many of that source come before it."""
+        block, slot = divmod(index, len(self._table))
+        source = self._table[slot]
+        return source, block * self._quota[source] + self._turns[slot]
+
+    def counts(self, num_samples: int) -> dict[str, int]:
+        """Return the samples per source among the first ``num_samples``."""
+        blocks, rest = divmod(num_samples, len(self._table))
+        begun = Counter(self._table[:rest])
+        return {name: blocks * quota + begun[name] for name, quota in self._quota.items()}
+
+
+class ShareTree(NamedTuple):
+    """A Huffman tree of sources, each node of which divides its samples between its two children.
+
+    A node rounds by half a sample at most, of which a source bears its share. Towards the root the weights
+    grow at least as Fibonacci's numbers do, so every prefix is within 1.7 samples of the exact shares.
+    """
+
+    weight: int
+    source: str
+    """Of a leaf. Other nodes have that of their first leaf, which orders equal weights."""
+    children: tuple["ShareTree", ...] = ()
+
+    @classmethod
+    def of(cls, weights: Mapping[str, int]) -> "ShareTree":
+        """Return the tree of some sources."""
+        nodes = sorted(cls(weight, name) for name, weight in weights.items())
+        while len(nodes) > 1:
+            left, right = heapq.heappop(nodes), heapq.heappop(nodes)
+            heapq.heappush(nodes, cls(left.weight + right.weight, left.source, (left, right)))
+        return nodes[0]
+
+    def _count_left(self, num_samples: int) -> int:
+        return (2 * num_samples * self.children[0].weight + self.weight) // (2 * self.weight)
+
+    def turn(self, index: int) -> tuple[str, int]:
+        """Return the source of a sample, and how many of that source come before it."""
+        if not self.children:
+            return self.source, index
+        left, right = self.children
+        num_left = self._count_left(index)
+        if self._count_left(index + 1) > num_left:
+            return left.turn(num_left)
+        return right.turn(index - num_left)
+
+    def counts(self, num_samples: int) -> dict[str, int]:
+        """Return the samples per source among the first ``num_samples``."""
+        if not self.children:
+            return {self.source: num_samples}
+        left, right = self.children
+        num_left = self._count_left(num_samples)
+        return left.counts(num_left) | right.counts(num_samples - num_left)
+
+
+def interleave(weights: Mapping[str, float], *, exact_shares: bool) -> SlotTable | ShareTree:
+    """Return the order of sources; ``exact_shares`` changes it only if a table would round the weights."""
+    weights = dict(sorted(weights.items()))
+    whole = _find_proportions(weights)
+    if exact_shares and sum(whole.values()) > MAX_SLOTS:
+        return ShareTree.of(whole)
+    return SlotTable(quotas(weights))
+
+
+def quotas(weights: Mapping[str, float], max_slots: int = MAX_SLOTS) -> dict[str, int]:
+    """Slots per source: the smallest integers in exactly the given proportions, if they fit ``max_slots``.
+
+    A weight is read as the simplest fraction that it represents: 0.1 is 1/10. If the integers are too large,
+    ``max_slots`` are apportioned by largest remainder.
+
+    >>> quotas({"a": 0.7, "b": 0.2, "c": 0.1})
+    {'a': 7, 'b': 2, 'c': 1}
+    >>> quotas({"a": 1, "b": 1, "c": 1}, 2)
+    Traceback (most recent call last):
+    tokenmill.errors.ConfigError: a mixture weight is too small
+      where: c
+      expected: at least 1/2 of the sum
+      got: 1
+      fix: --set jobs.JOB.config.exact_shares=true
+
+    Raises:
+        ConfigError: a weight is not positive, or too small for a single slot.
+    """
+    whole = _find_proportions(weights)
+    num_slots = sum(whole.values())
+    if num_slots <= max_slots:
+        return whole
+    exact = {name: Fraction(count * max_slots, num_slots) for name, count in whole.items()}
+    result = {name: int(share) for name, share in exact.items()}
+    by_remainder = sorted(exact, key=lambda name: result[name] - exact[name])
+    for name in by_remainder[: max_slots - sum(result.values())]:
+        result[name] += 1
+    for name, quota in result.items():
+        if quota == 0:
+            raise ConfigError(
+                "a mixture weight is too small",
+                where=name,
+                expected=f"at least 1/{max_slots} of the sum",
+                got=str(weights[name]),
+                fix="--set jobs.JOB.config.exact_shares=true",
+            )
+    return result
+
+
+def _find_proportions(weights: Mapping[str, float]) -> dict[str, int]:
+    """Return the smallest integers in exactly the proportions of the weights."""
+    for name, weight in weights.items():
+        if not 0 < weight < float("inf"):
+            raise ConfigError("a mixture weight is not positive", where=name, got=str(weight))
+    fractions = {name: _as_fraction(weight) for name, weight in weights.items()}
+    total = sum(fractions.values())
+    shares = {name: weight / total for name, weight in fractions.items()}
+    num_slots = math.lcm(*(share.denominator for share in shares.values()))
+    return {name: int(share * num_slots) for name, share in shares.items()}
+
+
+def _as_fraction(weight: float) -> Fraction:
+    """The simple fraction that a float represents, or else its exact value."""
+    simple = Fraction(weight).limit_denominator(_MAX_DENOMINATOR)
+    return simple if float(simple) == float(weight) else Fraction(weight)
+
+
+def slot_table(quota: Mapping[str, int]) -> list[str]:
+    """Order of sources in which every prefix is within one sample of the exact shares.
+
+    ``quota`` is the number of slots per source. A source's n-th turn must fall where its share has passed n -
+    1 but not n. Among eligible turns the earliest deadline gets the slot, which meets all deadlines: Baruah,
+    Cohen, Plaxton and Varvel, Proportionate progress, Algorithmica 15 (1996), section 3.
+    """
+    names, num_slots = list(quota), sum(quota.values())
+    taken = [0] * len(names)
+    later = [(0, source) for source in range(len(names))]  # earliest slot of a source's next turn
+    ready: list[tuple[int, int]] = []  # its deadline
+    table = []
+    for slot in range(num_slots):
+        while later and later[0][0] <= slot:
+            source = heapq.heappop(later)[1]
+            deadline = -(-(taken[source] + 1) * num_slots // quota[names[source]]) - 1
+            heapq.heappush(ready, (deadline, source))
+        source = heapq.heappop(ready)[1]
+        table.append(names[source])
+        taken[source] += 1
+        if taken[source] < quota[names[source]]:
+            release = taken[source] * num_slots // quota[names[source]]
+            heapq.heappush(later, (max(release, slot + 1), source))
+    return table
