@@ -30,6 +30,7 @@ from tokenmill.cli.simulation import SimulationOptions, show_simulation
 from tokenmill.config import parse_overrides
 from tokenmill.errors import ConfigError
 from tokenmill.inputs.downloads import download_models
+from tokenmill.recipes.loading import load_for_estimate
 from tokenmill.run_folder.jobs.job import Recipe
 
 __all__: list[str] = []
@@ -78,7 +79,7 @@ def plan(
         show_simulation(output, recipe, overrides, run_dir, rehearsal)
         return
     if foresight.only_layouts:
-        loaded = recipes.load_recipe(recipe, overrides, need_inputs=False)
+        loaded = load_for_estimate(recipe, overrides)
         predicted = estimate_jobs(placement.assume_hardware(loaded), foresight.hardware)
         output.show(
             plain_estimates(predicted), lambda: print_estimates(predicted), quiet_estimates(predicted)

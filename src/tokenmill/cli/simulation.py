@@ -10,6 +10,7 @@ import typer
 from tokenmill import config, recipes, storage
 from tokenmill.cli.command import Output
 from tokenmill.executors.planning.forecast import JobSize
+from tokenmill.recipes.loading import load_for_estimate
 from tokenmill.simulation.compare import simulate_variants
 from tokenmill.simulation.expected import expected_sizes, with_sizes
 from tokenmill.simulation.measured import with_measured
@@ -84,7 +85,7 @@ def show_simulation(
     measured: Mapping[str, JobSize] | None = None,
 ) -> None:
     """Simulate the run and its variants, and show the results; ``measured`` are the sizes by a pilot."""
-    loaded = recipes.load_recipe(recipe, overrides, need_inputs=False)
+    loaded = load_for_estimate(recipe, overrides)
     scenario = load_scenario(rehearsal.simulate, rehearsal.assume or ())
     for name in scenario.jobs:
         if name not in (known := [job.name for job in loaded.jobs]):

@@ -7,7 +7,7 @@ import os
 import re
 import shlex
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
@@ -155,7 +155,8 @@ class InputFinder:
     """Resolves the inputs of a recipe, which must exist if ``is_needed``.
 
     ``imported`` names the inputs that take only an external model. ``fixes`` says how to give each input
-    that has a flag; messages spell the other inputs with ``--set``.
+    that has a flag; messages spell the other inputs with ``--set``. Of the inputs that are not needed,
+    only the paths that ``may_read`` accepts are listed.
 
     Attributes:
         results: ``RUN:job.port`` -> result, for the inputs resolved so far.
@@ -167,7 +168,9 @@ class InputFinder:
         place: Place,
         imported: Collection[str] = (),
         fixes: Mapping[str, str] | None = None,
+        may_read: Callable[[str], bool] = storage.is_local,
     ) -> None:
+        self._may_read = may_read
         self._fixes = fixes or {}
         self._imported = imported
         self.results: dict[str, Result] = {}
@@ -210,7 +213,8 @@ class InputFinder:
         if (options.config or options.split) and is_dataset_name(location):  # only the Hub has these
             return f"hf://datasets/{text}"
         is_named = location.startswith((SCHEME, samples.SCHEME)) or is_paths_file(location)
-        if is_named or storage.is_web(location) or storage.is_hub(location):  # no run is there: ask no server
+        has_no_run = is_named or storage.is_web(location) or storage.is_hub(location)
+        if has_no_run or not self._may_read(location):
             return input_url(location) + text.removeprefix(location)
         with contextlib.suppress(InputError, NetworkError):
             return self._url("", text, "", str)

@@ -45,7 +45,9 @@ def build_recipe(draft: RecipeDraft) -> Recipe:
     """
     checked = {name: _check_job(name, job, draft.place.at("jobs", name)) for name, job in draft.jobs.items()}
     _check_names(checked, draft.inputs)
-    finder = InputFinder(draft.need_inputs, draft.place, _find_imported(draft), describe_inputs(draft))
+    finder = InputFinder(
+        draft.need_inputs, draft.place, _find_imported(draft), describe_inputs(draft), draft.may_read
+    )
     inputs = {
         # Errors name the input as the user wrote it, without the prefix that a pass gave it.
         name: finder.urls(name.removeprefix(given_tokenizer.PREFIX), value)

@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from tokenmill import storage
 from tokenmill.config import Override, Place, parse_overrides
 from tokenmill.inputs.finder import HOME
 from tokenmill.run_folder.jobs.budget import BudgetSplit
@@ -28,7 +29,9 @@ class RecipeDraft:
     place: Place
     """The recipe's file, with the line or the override from which each value comes."""
     need_inputs: bool = True
-    """Whether the inputs must exist. If not, as for a simulation, no pass asks a server for anything."""
+    """Whether the inputs must exist. If not, no pass asks a server for anything, except for an estimate."""
+    is_for_estimate: bool = False
+    """Whether the remote models and runs that are given are read, for their sizes, though none is needed."""
     edition: int | None = None
     """The edition whose defaults it gets; None: the latest."""
     name: str = ""
@@ -60,6 +63,10 @@ class RecipeDraft:
     def __post_init__(self) -> None:
         for name in ("overrides", "pending_overrides"):  # a user's program may give them as text
             object.__setattr__(self, name, tuple(parse_overrides(getattr(self, name))))
+
+    def may_read(self, url: str) -> bool:
+        """Return whether a pass may list or open the path of an input."""
+        return self.need_inputs or self.is_for_estimate or storage.is_local(url)
 
     def inputs_of(self, job: str) -> Mapping[str, str]:
         """Return what each input of a job reads: a recipe input, or ``job.port``.

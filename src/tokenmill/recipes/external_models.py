@@ -104,7 +104,9 @@ def import_external_models(draft: RecipeDraft) -> RecipeDraft:
     given = draft.inputs
     for name in sorted(sources & given.keys()):
         urls = paths_of(given[name])
-        if not any(is_external(storage.absolute(split_options(url)[0])) for url in urls):
+        if not any(
+            is_external(storage.absolute(split_options(url)[0])) for url in urls if draft.may_read(url)
+        ):
             chosen = next((url for url in urls if split_options(url)[1].implementation), "")
             if chosen and draft.need_inputs:  # otherwise it may be a name on the Hub that was not looked up
                 what = "#implementation is for a Hugging Face folder; a checkpoint keeps that of its import"

@@ -1,7 +1,6 @@
 """Loading of recipes and sites from YAML. ``PASSES`` lists the rewrites of a draft, in their order."""
 
 import contextlib
-import functools
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -264,7 +263,7 @@ def load_recipe(
             Suites and benchmarks that are named in place of a job's ``items`` are fetched.
         overrides: ``key.key=value``, or ``key.key+=mapping`` to merge; the value is YAML. A key may be
             short, if it fits only one.
-        need_inputs: whether the recipe's inputs must exist; a simulation needs none.
+        need_inputs: whether the recipe's inputs must exist. If not, no remote input is listed or read.
         sweep: dotted key -> its values, added to the section ``sweep``; it may have that section's options.
 
     Raises:
@@ -284,15 +283,26 @@ def recipe_of_values(
     need_inputs: bool = True,
     sweep: Mapping[str, Any] | None = None,
     edition: int | None = None,
+    is_for_estimate: bool = False,
 ) -> Recipe:
     """Return the recipe of a file's values, with the defaults of an edition; otherwise as ``load_recipe``."""
     overrides = expand_overrides(values, [*overrides, *overrides_of_mapping(sweep or {})])
     section, values, overrides = read_section(values, overrides)
-    read = functools.partial(read_draft, values, need_inputs=need_inputs, edition=edition)
+
+    def read(own: Sequence[str]) -> RecipeDraft:
+        draft = read_draft(values, own, need_inputs=need_inputs, edition=edition)
+        return replace(draft, is_for_estimate=is_for_estimate)
+
     recipe = load_sweep(section, values, overrides, read, _finish) if section else _finish(read(overrides))
     if need_inputs:
         warn_of_uncleaned_inputs(recipe)
     return recipe
+
+
+def load_for_estimate(path: str, overrides: Sequence[str]) -> Recipe:
+    """Return a recipe whose inputs need not exist; the models and runs among them are read, even remotely."""
+    values = config.load_yaml(find_recipe(path))
+    return recipe_of_values(values, overrides, need_inputs=False, is_for_estimate=True)
 
 
 def load_without_data(path: str, overrides: Sequence[str]) -> Recipe:
@@ -305,7 +315,7 @@ def load_without_data(path: str, overrides: Sequence[str]) -> Recipe:
         for name, value in resolve_hub_names(draft).inputs.items()
         if value != draft.inputs[name]
     ]
-    return recipe_of_values(values, [*overrides, *urls], need_inputs=False)
+    return recipe_of_values(values, [*overrides, *urls], need_inputs=False, is_for_estimate=True)
 
 
 def load_edition(url: str, overrides: Sequence[str], edition: int, *, need_inputs: bool = True) -> Recipe:

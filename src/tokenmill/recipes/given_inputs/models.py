@@ -32,7 +32,7 @@ def use_models_of_runs(draft: RecipeDraft) -> RecipeDraft:
 
     def resolve(name: str, text: str) -> str:
         run = text.rstrip("/")
-        if not is_run_folder(run):
+        if not (draft.may_read(run) and is_run_folder(run)):
             return text
         where = str(draft.place.at("inputs", name))
         found = find_weights(run, ports[name], where) if name in ports else find_tokenizer_of_run(run, where)
@@ -65,7 +65,9 @@ def _with_own_tokenizer(draft: RecipeDraft) -> RecipeDraft:
     """Fill a required tokenizer that is not given, if all given models have the same one."""
     missing = [name for name in draft.sources_of("tokenizer") if draft.inputs.get(name, "") is None]
     models = [text for name in draft.sources_of("checkpoint") for text in paths_of(draft.inputs.get(name))]
-    found = set(map(find_tokenizer, models)) if len(missing) == 1 else set()
+    found = (
+        set(map(find_tokenizer, models)) if len(missing) == 1 and all(map(draft.may_read, models)) else set()
+    )
     if len(found) != 1 or "" in found:
         return draft
     return draft.with_input(missing[0], found.pop())
