@@ -5,6 +5,8 @@ from unittest.mock import Mock
 import pytest
 
 from tokenmill.backends.slurm.allocation import steps
+from tokenmill.backends.slurm.allocation.executor import AllocationExecutor
+from tokenmill.backends.slurm.scripts.arithmetic import NodeSize
 from tokenmill.backends.slurm.supervisor import allocation, host_watch
 from tokenmill.executors.gangs import fabric
 from tokenmill.executors.sites.site import Site
@@ -21,8 +23,10 @@ def has_slingshot(request, tmp_path, monkeypatch):
         (tmp_path / "sys/class/cxi/cxi0").mkdir(parents=True)
     monkeypatch.setattr(allocation, "run_client", lambda _: "slurm 23.02.1")
     allocation._knows_no_vni.cache_clear()
+    allocation._has_single_node_vni.cache_clear()
     yield request.param
     allocation._knows_no_vni.cache_clear()
+    allocation._has_single_node_vni.cache_clear()
 
 
 @pytest.mark.usefixtures("has_slingshot")
@@ -61,3 +65,28 @@ def test_jobs_without_nccl_take_none(has_slingshot, monkeypatch, entry, layout, 
     held = Mock(gres_flags=Mock(return_value=[]))
     steps.LaunchSteps(launch, [Mock(node="n1", num_tasks=2)], Site(name="s"), held)
     assert (FLAG in start.call_args.args[0]) == (has_slingshot and not needs_fabric)
+
+
+@pytest.mark.parametrize(
+    ("gpus", "num_nodes", "switch", "is_counted"),
+    [
+        (1, 2, "(null)", True),
+        (1, 1, "job_vni,single_node_vni", True),
+        (1, 1, "single_node_vni=all", True),
+        (1, 1, "single_node_vni=user", False),
+        (0, 2, "single_node_vni", False),
+    ],
+)
+def test_a_fourth_step_takes_another_node_or_waits(
+    has_slingshot, monkeypatch, gpus, num_nodes, switch, is_counted
+):
+    monkeypatch.setattr(allocation, "read_config", lambda: {"SwitchParameters": switch})
+    executor = AllocationExecutor()
+    executor.held = Mock(nodes=dict.fromkeys("ab", NodeSize(cores=8, memory_bytes=0, gpus=8)))
+    resources = Resources(tasks=num_nodes, tasks_per_node=1, gpus=gpus, cpus=1)
+    job = Job(name="a", entry=BUILT_IN, layout="gang", resources=resources)
+    taken = []
+    for _ in range(16):
+        taken += executor._place(job, 1, taken, [])
+    num_steps = 3 if has_slingshot and is_counted else 8
+    assert sorted(share.node for share in taken) == sorted("ab" * num_steps)

@@ -7,17 +7,19 @@ import math
 import shlex
 import sys
 import time
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property
 
 from tokenmill import storage
 from tokenmill.backends.slurm.allocation.held import HeldAllocation
-from tokenmill.backends.slurm.allocation.steps import LaunchSteps, cancel_orphans
+from tokenmill.backends.slurm.allocation.steps import LaunchSteps, cancel_orphans, may_use_fabric
 from tokenmill.backends.slurm.commands.client import check_programs
 from tokenmill.backends.slurm.executor import check_folder
 from tokenmill.backends.slurm.scripts.arithmetic import NodeSize
 from tokenmill.backends.slurm.sharing.room import NodeShare, place_tasks
+from tokenmill.backends.slurm.supervisor.allocation import MAX_VNI_STEPS, takes_vni
 from tokenmill.errors import ConfigError, JobError, SubmissionError
 from tokenmill.executors.control.postmortem import next_resources
 from tokenmill.executors.launch import Launch, record_intent
@@ -194,9 +196,15 @@ class AllocationExecutor:
         self, job: Job, num_tasks: int, taken: Sequence[NodeShare], excluded: Sequence[str]
     ) -> list[NodeShare]:
         nodes = {name: size for name, size in self.held.nodes.items() if name not in excluded}
-        if job.layout == "gang":
-            return place_tasks(nodes, taken, job.resources, max(1, job.resources.tasks), is_gang=True)
-        return place_tasks(nodes, taken, job.resources, num_tasks, is_gang=False)
+        is_gang = job.layout == "gang"
+        count = max(1, job.resources.tasks) if is_gang else num_tasks
+        shares = place_tasks(nodes, taken, job.resources, count, is_gang=is_gang)
+        if not takes_vni(len(shares), may_use_fabric=may_use_fabric(job)):
+            return shares
+        num_steps = Counter(share.node for share in taken if share.has_vni)
+        nodes = {name: size for name, size in nodes.items() if num_steps[name] < MAX_VNI_STEPS}
+        shares = place_tasks(nodes, taken, job.resources, count, is_gang=is_gang)
+        return [replace(share, has_vni=True) for share in shares]
 
     def _check_size(self, jobs: Sequence[Job]) -> None:
         """Raise SubmissionError unless the empty allocation holds these jobs at once."""

@@ -32,6 +32,7 @@ from tokenmill.executors.sites import container
 from tokenmill.executors.sites.fabric_settings import may_use_nccl
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.worker import EXIT_DONE, EXIT_STOPPED, VISIBLE_GPUS
+from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.task.clock import AwakeClock
 
@@ -94,8 +95,7 @@ class LaunchSteps:
         if self.job.layout == "gang":
             per_node = shares[0].num_tasks
             flags = ["--kill-on-bad-exit=1", "--distribution=block", *site.srun_args]
-        # Custom code may use MPI. The site's own --network comes later, and so wins.
-        if not (may_use_nccl(self.job) or self.job.kind.is_custom_code):
+        if not may_use_fabric(self.job):  # the site's own --network comes later, and so wins
             flags = [*no_fabric_flags(), *flags]
         has_memory = any(flag.startswith(("--mem=", "--mem-per")) for flag in flags)  # srun refuses two
         words = ["srun", *(OVERLAP[:1] if has_memory else OVERLAP), "--cpu-bind=none"]
@@ -213,6 +213,11 @@ class LaunchSteps:
             if any(map(ran_out_of_memory, self._path.glob("step*.out"))):
                 return "oom"
         return kind
+
+
+def may_use_fabric(job: Job) -> bool:
+    """Return whether a job may need more than TCP; custom code may use MPI."""
+    return may_use_nccl(job) or job.kind.is_custom_code
 
 
 def build_prologue(shares: Sequence[NodeShare]) -> str:

@@ -21,6 +21,8 @@ class NodeShare:
     """Positions of their GPUs among those that the allocation has on the node."""
     max_memory_bytes: int
     """Memory that no earlier launch has asked for; 0: unknown."""
+    has_vni: bool = False
+    """Whether their step takes one of the few virtual networks of a node with Slingshot."""
 
 
 def place_tasks(

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from tokenmill.backends.slurm.commands.client import run_client
+from tokenmill.backends.slurm.commands.client import read_config, run_client
 from tokenmill.environment import variable
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.gangs.fabric import find_fabric
@@ -27,6 +27,8 @@ __all__ = [
     "size_of_log",
 ]
 
+MAX_VNI_STEPS = 3
+"""Steps with a virtual network that a node with Slingshot can run at once; see ``no_fabric_flags``."""
 NO_FOLDER = "it cannot use the run folder"
 """Beginning of the reason for a node that has answered its check with an error."""
 CHECK_SECONDS = 20.0
@@ -109,6 +111,23 @@ def no_fabric_flags() -> list[str]:
     interconnect". Steps without a virtual network (VNI) do not count: https://docs.nersc.gov/jobs/examples/
     """
     return ["--network=no_vni"] if find_fabric() == "Slingshot" and _knows_no_vni() else []
+
+
+def takes_vni(num_nodes: int, *, may_use_fabric: bool) -> bool:
+    """Return whether a step counts against ``MAX_VNI_STEPS`` on its nodes."""
+    if find_fabric() != "Slingshot" or (not may_use_fabric and _knows_no_vni()):
+        return False
+    return num_nodes > 1 or _has_single_node_vni()
+
+
+@functools.cache
+def _has_single_node_vni() -> bool:
+    """Return whether the cluster gives a VNI even to a step on one node, which SLURM by default does not."""
+    try:
+        options = read_config().get("SwitchParameters", "").lower().split(",")
+    except SubmissionError:
+        return True  # a step had better wait than fail
+    return "single_node_vni" in options or "single_node_vni=all" in options
 
 
 @functools.cache
