@@ -10,6 +10,7 @@ import transformers
 
 from tokenmill import checkpoint, recipes
 from tokenmill.api.estimates import build_request, fit_recipe
+from tokenmill.api.tuning.converted import has_converted_chat_model
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.control.driver import run_recipe
@@ -78,6 +79,7 @@ def test_folders_and_runs_merge_to_the_weighted_sum_of_their_state_dicts():
         assert (config.rope_parameters["rope_theta"], config.max_position_embeddings) == (5e4, 4096)
         tokenizer = transformers.AutoTokenizer.from_pretrained(f"{folder}/latest/export/model")
         assert tokenizer.chat_template.endswith("{# b #}")
+        assert has_converted_chat_model(folder)
 
 
 @pytest.mark.parametrize(

@@ -10,10 +10,10 @@ __all__: list[str] = []
 
 
 def has_converted_chat_model(run_dir: str) -> bool:
-    """Return whether a run's model comes from a conversion, and has a chat template."""
+    """Return whether a run's model comes from a conversion or a merge, and has a chat template."""
     with contextlib.suppress(TokenmillError):  # only a hint depends on it
         kinds = read_kinds(read_run(run_dir))
-        if jobs := [name for name, kind in kinds.items() if kind.is_built_in_for("conversion")]:
+        if jobs := [name for name, kind in kinds.items() if kind.is_built_in_for("conversion", "average")]:
             from tokenmill.inference.resolving import resolve_model  # deferred: few recipes get here
 
             model = resolve_model(run_dir, must_stay=True)
