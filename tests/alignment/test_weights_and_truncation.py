@@ -13,19 +13,23 @@ from typer.testing import CliRunner
 from tokenmill.alignment.examples import CutAnswer, Example, read_file
 from tokenmill.alignment.microbatches import IGNORED, rows_of
 from tokenmill.alignment.preferences.reward_model import RewardModelConfig, objective, scored_at_end
-from tokenmill.alignment.prepare import PrepareConfig
+from tokenmill.alignment.prepare import PrepareConfig, list_warnings, try_rows
 from tokenmill.alignment.preparing.sources import plan_sources
 from tokenmill.alignment.rows import RowEncoder
 from tokenmill.alignment.session import Session, load_dated_tokenizer
+from tokenmill.alignment.stages import record_of_revision
 from tokenmill.alignment.verdict.answers import choose_scored
+from tokenmill.checkpoint_index import State
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError
+from tokenmill.models.tuning import MergePart, Tuning
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.reading import folders_of, locate_run_file
 from tokenmill.run_folder.record.stored import RECORD_JSON, read_record, write_record
 from tokenmill.tokens.prompts import prompt_ids
 from tokenmill.tokens.special import TEMPLATE_NAME
 from tokenmill.tokens.tokenizer import Tokenizer, train
+from tokenmill.training.checkpointing.model_card import build_card
 
 TOKENIZER = train(["a b c d"], vocab_size=262)
 END = TOKENIZER.token(TOKENIZER.end_id)
@@ -288,6 +292,33 @@ def test_plan_and_report_of_weighted_and_cut_pairs_have_the_epochs_of_each_sourc
     assert "'xx'" in refused.output
     words.append("--set=examples.source_weights={x: 0.5, y: 2}")
     assert "4.0 epochs of y" in invoke("plan", *words)
-    assert "truncated" in invoke("run", *words)
+    output = " ".join(invoke("run", *words).split())
+    assert "truncated to max_tokens=24 (20 rows, 100 %)" in output
+    invoke("export", tmp_path / "run", tmp_path / "exported")
+    assert "Sources: x (weight 0.5), y (weight 2)" in (tmp_path / "exported/README.md").read_text()
     report = json.dumps(json.loads((tmp_path / "run/report.json").read_text()))
     assert json.dumps([["x", "0.5", "2", "1"], ["y", "2", "2", "4"]]) in report
+
+
+@pytest.mark.parametrize(
+    ("options", "limit"),
+    [
+        ({"truncation": "keep_end", "max_tokens": 9}, "max_tokens=9"),
+        ({"max_prompt_tokens": 4}, "max_prompt_tokens=4"),
+    ],
+)
+def test_the_warning_before_a_run_has_the_limit_and_the_share(tmp_path, options, limit):
+    rows = [ANSWERED, *({"prompt": each, "completion": "x"} for each in "123")]
+    task = task_of(tmp_path / "job", {"rows": write_rows(tmp_path / "a.jsonl", rows)})
+    config = PrepareConfig(chat_template=TEMPLATE, heldout_share=0, **options)
+    try_rows(config, task, TOKENIZER)
+    warnings = list_warnings(config, task, TOKENIZER)
+    assert f"Some rows are truncated to {limit} (1 of 4 checked rows, 25 %)" in warnings
+
+
+def test_weights_reach_the_card_of_a_merge_but_not_the_record_of_a_begun_job():
+    record = {"method": "SFT", "source_weights": {"x": 0.5}}
+    source = State(step=0, consumed_tokens=0, model={}, extra={})
+    assert "source_weights" not in record_of_revision(record, source, 8)
+    part = MergePart(share=1, step=1, history=Tuning.from_record(record_of_revision(record, source, 9)))
+    assert b"sources of SFT: x (weight 0.5)" in build_card("", "", {}, Tuning(merge_of=(part,)))

@@ -23,9 +23,11 @@ from tokenmill.alignment.preparing.config import PrepareConfig
 from tokenmill.alignment.preparing.encoding import ROW_WARNINGS
 from tokenmill.alignment.preparing.splitting import split_examples
 from tokenmill.alignment.preparing.templates import apply_template, describe_turn_end, report_date
+from tokenmill.alignment.preparing.truncation import describe_truncation
 from tokenmill.alignment.rows import RowError
 from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.readers import Account
+from tokenmill.html.units import counted, percent
 from tokenmill.models.tuning import HISTORY_REVISION, Tuning
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
@@ -105,6 +107,10 @@ def try_rows(config: PrepareConfig, task: Task, tokenizer: Tokenizer) -> tuple[i
 def list_warnings(config: PrepareConfig, task: Task, tokenizer: Tokenizer) -> list[str]:
     """Return the warnings about the template, and about the rows that ``try_rows`` has read."""
     warnings = [text for name, text in ROW_WARNINGS.items() if task.counters.values.get(name)]
+    if num_cut := task.counters.values.get("rows_truncated"):
+        num_rows = int(num_cut + task.counters.values.get("rows_not_truncated", 0))
+        share = f"{num_cut:,.0f} of {counted(num_rows, 'checked row')}, {percent(num_cut, num_rows)}"
+        warnings.append(f"{describe_truncation(config)} ({share})")
     turn_end = describe_turn_end(config, apply_template(config, task, tokenizer))
     return [turn_end, *warnings] if turn_end else warnings
 

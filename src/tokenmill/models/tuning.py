@@ -20,9 +20,12 @@ __all__: list[str] = []
 
 HISTORY_REVISION = 7
 """The revision of a job's outputs from which they record all stages, and an adapter's base."""
+SOURCES_REVISION = 9
+"""The revision from which they record the weights of the sources."""
 _STAGE_TYPES: dict[str, Any] = {
     "method": str,
     "data": list | tuple,
+    "source_weights": Mapping,
     "num_rows": int,
     "options": Mapping,
     "verdict": str,
@@ -68,6 +71,8 @@ class TuningStage:
     method: str = ""
     data: tuple[str, ...] = ()
     """The files of its rows."""
+    source_weights: Mapping[str, float] = field(default_factory=dict)
+    """The fraction that it took of the rows of each source; empty if no weights were given."""
     num_rows: int = 0
     options: Mapping[str, Any] = field(default_factory=dict)
     verdict: str = ""
@@ -221,6 +226,8 @@ def _read_part(record: Any, where: str) -> MergePart:
 
 def _read_stage(record: Any, where: str) -> TuningStage:
     stage = TuningStage(**_read_keys(record, _STAGE_TYPES, where))
+    numbers = dict.fromkeys(stage.source_weights, int | float)
+    _read_keys(stage.source_weights, numbers, f"{where}, source_weights", is_required=True)
     for doubt in stage.doubts:
         _read_keys(doubt, {"text": str}, f"{where}, doubts", is_required=True)
     interval = _read_keys(stage.heldout, _HELDOUT_TYPES, f"{where}, heldout").get("interval", ())

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.html.units import counted
+from tokenmill.html.units import counted, percent
 from tokenmill.inputs.other_runs import merge_command_of_run
 from tokenmill.operations.curves.labels import PRETRAINING_LOSS_UNIT
 from tokenmill.operations.curves.stored import training_curves
@@ -97,7 +97,7 @@ def results_of(report: Mapping[str, Any]) -> list[dict[str, Any]]:
                 title = f"Rows of {job['name']}"
                 tables.append({**result, "kind": "table", "title": title, "columns": ["outcome", "rows"]})
             elif figure["title"] in _ROW_NOTES and figure["kind"] == "bars":
-                tables.append(_row_notes(result))
+                tables.append(_row_notes(result, job))
             elif figure["kind"] == "table" and (job["is_last"] or figure["title"].startswith(_ALWAYS)):
                 is_known = any({**table, "job": job["name"]} == result for table in tables)
                 tables += [] if is_known else [result]  # a job that merges one shard repeats its tables
@@ -115,10 +115,17 @@ def _find_loss(job: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     return [each for each in figures if each["title"] == "Loss" and each.get("x_label") == "step"][:1]
 
 
-def _row_notes(figure: Mapping[str, Any]) -> dict[str, Any]:
+def _row_notes(figure: Mapping[str, Any], job: Mapping[str, Any]) -> dict[str, Any]:
     """Counts of rows as a table of sentences, whose labels are not shortened; unused names share one."""
-    notes = [f"{label} ({count:,} row{'s' * (count != 1)})" for label, count in figure["rows"]]
-    rows = [[", ".join(notes)]] if figure["title"] == _ROW_NOTES[0] else [[note] for note in notes]
+    if figure["title"] == _ROW_NOTES[0]:
+        rows = [[", ".join(f"{label} ({counted(count, 'row')})" for label, count in figure["rows"])]]
+    else:
+        outcomes = [each for each in job["figures"] if each["title"] == "Rows" and each["kind"] == "bars"]
+        num_read = sum(count for each in outcomes for _, count in each["rows"])
+        rows = [
+            [f"{label} ({counted(count, 'row')}, {percent(count, num_read)})"]
+            for label, count in figure["rows"]
+        ]
     title = f"{figure['title']} of {figure['job']}"
     return {**figure, "kind": "table", "title": title, "columns": ["note"], "rows": rows}
 

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from tokenmill.alignment.examples import Example, Kind
 from tokenmill.alignment.heldout.fingerprints import RowQuestion
 from tokenmill.alignment.preparing.config import PrepareConfig
-from tokenmill.alignment.preparing.truncation import truncate_row
+from tokenmill.alignment.preparing.truncation import describe_truncation, truncate_row
 from tokenmill.alignment.rows import (
     EMPTY_QUESTION_WARNING,
     UNUSED_LABEL_WARNING,
@@ -49,9 +49,7 @@ OTHER_PROMPT_WARNINGS = {
     "so the verdict measures a prompt that chat and exports do not use. Give both the same "
     "chat_template_kwargs",
 }
-_TRUNCATED_NOTE = "Some rows are truncated to max_tokens or max_prompt_tokens"
 ROW_WARNINGS = {
-    "rows_truncated": _TRUNCATED_NOTE,
     **{f"heldout_rows_with_other_{name}": text for name, text in OTHER_PROMPT_WARNINGS.items()},
     OVERLAP_COUNTER: OVERLAP_WARNING,
     "rows_with_unused_label": UNUSED_LABEL_WARNING,
@@ -131,8 +129,10 @@ def encode_rows(
 def _truncate(config: PrepareConfig, task: Task, whole: list[Example], notes: Counter[str]) -> list[Example]:
     kept = truncate_row(whole, config)
     if num_lost := sum(each.num_tokens for each in whole) - sum(each.num_tokens for each in kept):
-        notes[_TRUNCATED_NOTE] += 1
-        task.counters.add("tokens_truncated", num_lost)
+        notes[describe_truncation(config)] += 1
+        task.counters.merge({"rows_truncated": 1, "tokens_truncated": num_lost})
+    else:
+        task.counters.add("rows_not_truncated")
     return kept
 
 

@@ -9,6 +9,14 @@ from tokenmill.tokens.chat.row_formats import RowError
 __all__: list[str] = []
 
 
+def describe_truncation(config: PrepareConfig) -> str:
+    """Return the note on truncated rows, with the limits that can cut them."""
+    limits = [f"max_tokens={config.max_tokens}"] if config.truncation != "none" else []
+    if config.max_prompt_tokens:
+        limits.append(f"max_prompt_tokens={config.max_prompt_tokens}")
+    return f"Some rows are truncated to {' or '.join(limits)}"
+
+
 def truncate_row(examples: list[Example], config: PrepareConfig) -> list[Example]:
     """Return a row's examples within the limits; raises RowError if nothing is left to learn."""
     if config.max_prompt_tokens:

@@ -140,6 +140,9 @@ def _list_parts(parts: Sequence[MergePart]) -> Iterator[str]:
             text += f", step {part.step:,}"
         if data := dict.fromkeys(name for stage in part.history.stages for name in stage.data):
             text += f"; data: {', '.join(data)}"
+        for stage in part.history.stages:
+            if stage.source_weights:
+                text += f"; sources of {stage.method}: {_list_sources(stage)}"
         yield f"- {100 * part.share:.3g} %: {escape_markdown(text)}"
         yield from (f"  {line}" for line in _list_parts(part.history.merge_of))
 
@@ -179,7 +182,16 @@ def _describe_bases(licences: Mapping[tuple[str, str], Mapping[str, str]]) -> di
 
 def _describe_stage(stage: TuningStage) -> dict[str, str]:
     rows = f"{stage.num_rows:,}" if stage.num_rows else ""
-    return {"Method": stage.method, "Data": ", ".join(stage.data), "Rows": rows}
+    return {
+        "Method": stage.method,
+        "Data": ", ".join(stage.data),
+        "Sources": _list_sources(stage),
+        "Rows": rows,
+    }
+
+
+def _list_sources(stage: TuningStage) -> str:
+    return ", ".join(f"{name} (weight {weight:g})" for name, weight in stage.source_weights.items())
 
 
 def _list_facts(facts: Mapping[str, str]) -> str:
