@@ -4,7 +4,6 @@ import io
 import multiprocessing
 import re
 import resource
-import struct
 import subprocess
 import zipfile
 from concurrent.futures import ProcessPoolExecutor
@@ -12,6 +11,7 @@ from email.message import EmailMessage
 from pathlib import Path
 from typing import NamedTuple
 
+from lib.office_files import build_msg
 from lib.program import Row, new_row, peak_bytes
 from lib.tasks import piece_of
 
@@ -33,8 +33,6 @@ BODIES = {
     ".epub": rb"(?s)(<body[^>]*>)(.*)(?=</body>)",
 }
 """The part to repeat in pandoc's file of one section; pandoc would take a minute for the large files."""
-SECTOR_BYTES = 4096
-FREE, END_OF_CHAIN, TABLE_SECTOR = -1, -2, -3
 
 
 class Cost(NamedTuple):
@@ -60,43 +58,6 @@ def write_with_pandoc(path: Path, num_sections: int) -> None:
             target.writestr(name, data)
 
 
-def pack_entry(name: str, start: int, num_bytes: int, *, left: int = FREE, child: int = FREE) -> bytes:
-    """Return an entry of a compound file's directory: a stream, or the root if it has a child."""
-    spelled = f"{name}\0".encode("utf-16-le")
-    kind = 2 if child == FREE else 5
-    return struct.pack("<64sHBB3i36xiQ", spelled, len(spelled), kind, 1, left, FREE, child, start, num_bytes)
-
-
-def write_msg(path: Path, text: str) -> None:
-    """Write an Outlook message that has only a body; none of the oracles writes this format.
-
-    Its sectors are the directory, the properties, the body and the allocation table. Both streams are
-    padded to whole sectors, since shorter ones would need a second table.
-    """
-    num_body = 2 * len(text) // SECTOR_BYTES + 1
-    body = text.ljust(num_body * SECTOR_BYTES // 2).encode("utf-16-le")
-    properties = struct.pack("<32xHHIQ", 0x1F, 0x1000, 6, len(body) + 2)
-    while len(properties) < SECTOR_BYTES:
-        properties += struct.pack("<HHIQ", 3, 0x6800 + len(properties), 6, 0)
-    directory = pack_entry("Root Entry", END_OF_CHAIN, 0, child=1)
-    directory += pack_entry("__properties_version1.0", 1, len(properties), left=2)
-    directory += pack_entry("__substg1.0_1000001F", 2, len(body))
-    chains = [END_OF_CHAIN, END_OF_CHAIN, *range(3, num_body + 2), END_OF_CHAIN]
-    num_table = len(chains) // (SECTOR_BYTES // 4 - 1) + 1
-    table = struct.pack(f"<{len(chains) + num_table}i", *chains, *[TABLE_SECTOR] * num_table)
-    header = bytes.fromhex("d0cf11e0a1b11ae1") + struct.pack("<16x5H6x", 0x3E, 4, 0xFFFE, 12, 6)
-    header += struct.pack("<9i", 1, num_table, 0, 0, SECTOR_BYTES, END_OF_CHAIN, 0, END_OF_CHAIN, 0)
-    header += struct.pack(f"<{num_table}i", *range(len(chains), len(chains) + num_table))
-    parts = [
-        header.ljust(512, b"\xff"),
-        directory,
-        properties,
-        body,
-        table.ljust(num_table * SECTOR_BYTES, b"\xff"),
-    ]
-    path.write_bytes(b"".join(part.ljust(SECTOR_BYTES, b"\0") for part in parts))
-
-
 def write_file(path: Path, num_sections: int) -> None:
     """Write a file in the format of its name; a section is a row of a workbook, or a message of an mbox."""
     if path.suffix == ".xlsx":
@@ -112,7 +73,7 @@ def write_file(path: Path, num_sections: int) -> None:
         head = "From office@example.org Mon Jan  5 10:00:00 2026\nSubject: Weights\n\n"
         path.write_text((head + SECTION) * num_sections)
     elif path.suffix == ".msg":
-        write_msg(path, SECTION * num_sections)
+        path.write_bytes(build_msg("1000001F", (SECTION * num_sections).encode("utf-16-le")))
     elif path.suffix == ".eml":
         message = EmailMessage()
         message["Subject"] = "Weights"

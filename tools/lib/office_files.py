@@ -20,6 +20,8 @@ _NAMESPACES = {
     for name in b"office text table style".split()
 }
 _END, _FREE, _FAT = 0xFFFFFFFE, 0xFFFFFFFF, 0xFFFFFFFD
+_MIN_STREAM_BYTES = 4096
+"""A shorter stream of a compound file would need a second allocation table."""
 
 
 def pack(members: Mapping[str, bytes]) -> bytes:
@@ -103,19 +105,32 @@ def build_epub(body: bytes) -> bytes:
 
 
 def build_msg(tag: str, value: bytes) -> bytes:
-    """Return an Outlook message with one property of up to 4,096 bytes, such as ``1000001F`` ([MS-CFB])."""
-    head = bytes.fromhex("d0cf11e0a1b11ae1") + struct.pack("<16x5H6x", 62, 3, 0xFFFE, 9, 6)
-    head += struct.pack("<10I", 0, 1, 1, 0, 4096, _END, 0, _END, 0, 0)
-    table = struct.pack("<18I", _FAT, _END, *range(3, 10), _END, *range(11, 18), _END)
+    """Return an Outlook message with one property, such as ``1000001F`` ([MS-CFB]).
+
+    Its sectors are the allocation table, the directory, the empty list of properties, and the value.
+    """
+    sector_bytes, version, shift = (512, 3, 9) if len(value) <= _MIN_STREAM_BYTES else (4096, 4, 12)
+    num_bytes = max(len(value), _MIN_STREAM_BYTES)
+    counts = [1, _MIN_STREAM_BYTES // sector_bytes, -(-num_bytes // sector_bytes)]
+    num_table = sum(counts) // (sector_bytes // 4 - 1) + 1
+    chains = [_FAT] * num_table
+    starts = []
+    for count in counts:
+        starts.append(len(chains))
+        chains += [*range(len(chains) + 1, len(chains) + count), _END]
+    head = bytes.fromhex("d0cf11e0a1b11ae1") + struct.pack("<16x5H6x", 62, version, 0xFFFE, shift, 6)
+    head += struct.pack("<9I", version == 4, num_table, starts[0], 0, _MIN_STREAM_BYTES, _END, 0, _END, 0)
+    head += struct.pack(f"<{num_table}I", *range(num_table))
+    table = struct.pack(f"<{len(chains)}I", *chains).ljust(num_table * sector_bytes, b"\xff")
     entries = [  # name, type, right sibling, child, first sector, size
         ("Root Entry", 5, _FREE, 1, _END, 0),
-        (f"__substg1.0_{tag}", 2, 2, _FREE, 10, 4096),
-        ("__properties_version1.0", 2, _FREE, _FREE, 2, 4096),
+        (f"__substg1.0_{tag}", 2, 2, _FREE, starts[2], num_bytes),
+        ("__properties_version1.0", 2, _FREE, _FREE, starts[1], _MIN_STREAM_BYTES),
     ]
     directory = b"".join(
         struct.pack("<64sHBB3I36xIQ", name.encode("utf-16-le"), 2 * len(name) + 2, kind, 1, _FREE, *rest)
         for name, kind, *rest in entries
     )
-    return (
-        head.ljust(512, b"\xff") + table.ljust(512, b"\xff") + struct.pack("512s4096x4096s", directory, value)
-    )
+    parts = [head.ljust(512, b"\xff"), table, directory, b"", value]
+    sizes = [count * sector_bytes for count in (1, num_table, *counts)]
+    return b"".join(part.ljust(size, b"\0") for part, size in zip(parts, sizes, strict=True))

@@ -19,6 +19,7 @@ from lib.office_files import (
     pack,
 )
 
+from tokenmill.data.extraction.office.mail import read_msg
 from tokenmill.data.formats.office import (
     UnreadableDocumentError,
     office_worker,
@@ -290,3 +291,9 @@ def test_headers_after_a_bad_line_stay_out_of_the_text(read, data, text, is_coun
     account = Account()
     assert read(read_mail, data, account) == [text]
     assert ("bad_header_lines_left_out" in account.noted) == is_counted
+
+
+def test_a_message_of_many_sectors_is_read_whole():
+    text = "pears" * 500_000
+    data = build_msg("1000001F", text.encode("utf-16-le"))
+    assert list(read_msg(data, len(data))) == ["", text]
