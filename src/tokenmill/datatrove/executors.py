@@ -96,7 +96,7 @@ class DatatroveScript:
         if executor.depends and not parent and is_for_slurm(executor):
             outside_job = str(executor.depends.job_id)
         stage = run.add(executor, parent, "" if outside_job == str(_ALL_COMPLETE) else outside_job)
-        if is_for_slurm(executor):  # retries have new ids at SLURM, so none stands for the job
+        if is_for_slurm(executor):  # each retry has a new SLURM id, so no id identifies the job
             executor.job_id = stage.name if stage.completions.remaining else _ALL_COMPLETE
         else:
             executor._launched = True

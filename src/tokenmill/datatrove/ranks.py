@@ -29,7 +29,7 @@ class RanksConfig:
     executor: str
     """Digest of the pipeline, its ranks and its logging folder; it names the pickle."""
     pickled: str = ""
-    """The name of the executor, for people."""
+    """The name of the executor, for messages."""
     repetition: int = 0
     """Rises when finished ranks must run again, as after their completions were deleted."""
     code_names: tuple[str, ...] = ()

@@ -32,7 +32,7 @@ class MapConfig:
     """A map; ``tokenmill.map`` sets all values."""
 
     pickled: str
-    """The name of the function, or the command, for people."""
+    """The name of the function, or the command, for messages."""
     function_digest: str
     """The digest of the function and of the user's modules."""
     digest: str

@@ -108,7 +108,7 @@ def _call(function: Callable[[Any], object], item: object, position: int, codec:
     try:
         result = function(item)
     except BaseException as error:
-        if os.getpid() != pid:  # a fork of the function's must not go on with the batch
+        if os.getpid() != pid:  # a child that the function forked must not continue the batch
             with contextlib.suppress(AttributeError, TypeError):
                 os._exit(error.code or 0)  # type: ignore[attr-defined]
             traceback.print_exc()

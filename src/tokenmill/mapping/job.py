@@ -129,11 +129,11 @@ class _Batch:
         process.submit(read_part(task.run_url, self._config, task.shard.index), list(self._left))
         is_loaded = False
         is_stopping = False
-        heard_at = time.monotonic()
+        last_message_at = time.monotonic()
         hang_seconds = task.job.resources.hang_seconds
         while process.exit_code is None:
             for record in process.receive(task):
-                heard_at = time.monotonic()
+                last_message_at = time.monotonic()
                 if record.kind == RecordKind.ENDED:
                     return True
                 if record.kind == RecordKind.LOADED:
@@ -147,7 +147,7 @@ class _Batch:
                 process.request_stop()
             if self._left and (is_stopping or time.monotonic() - self._saved_at >= SAVE_SECONDS):
                 self.save()
-            if is_loaded and self._left and 0 < hang_seconds < time.monotonic() - heard_at:
+            if is_loaded and self._left and 0 < hang_seconds < time.monotonic() - last_message_at:
                 self._add(failure_record(self._left[0], f"it took over {hang_seconds:g} s (hang_seconds)"))
                 return False
         if self._left:

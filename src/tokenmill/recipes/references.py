@@ -24,7 +24,7 @@ class Reference(str):
 
 
 def escape_references(value: Any) -> Any:
-    """Return a copy of a value in which a second dollar sign marks as text what looks like an input.
+    """Return a copy of a value in which each ``${inputs.…}`` is escaped by a second dollar sign.
 
     Raises:
         ConfigError: a whole text has the form ``${jobs.…}``, which has no escape.

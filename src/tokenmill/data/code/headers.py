@@ -1,4 +1,4 @@
-"""The comments at the top of a source file that speak of its copyright or licence."""
+"""The comments at the top of a source file that mention its copyright or licence."""
 
 import re
 from collections.abc import Iterator

@@ -87,7 +87,7 @@ class _Reading:
     names: tuple[str, ...]
     sentences: tuple[str, ...]
     appended: tuple[str, ...]
-    """The sentences that go on in the last paragraph of a licence."""
+    """The sentences that were added to the last paragraph of a licence."""
     is_altered: bool
 
 
@@ -133,7 +133,10 @@ def _without_holders(name: str, body: str) -> str:
 
 @functools.lru_cache(maxsize=256)
 def _is_altered(name: str, body: str) -> bool:
-    """Return whether a restriction stands in a gap for a name: the text matches with any other word there."""
+    """Return whether a licence has a restricting word where the classifier expects a name.
+
+    Such a text still matches the licence when that word is replaced by any other.
+    """
     lower = body.lower()
     if name == "MIT" and "merge" in lower and not ("sell" in lower and "restriction" in lower):
         return True  # the classifier takes these rights for optional

@@ -190,7 +190,7 @@ def _find_patched_method(instance: Any) -> str:
 
 
 def _is_stock(function: Any) -> bool:
-    """Whether datatrove defines a function. Its ``__module__`` does not tell: wrappers copy that."""
+    """Whether datatrove defines a function. Its ``__module__`` is no proof, since wrappers copy it."""
     if hasattr(function, "cache_info"):
         function = function.__wrapped__
     return str(getattr(function, "__globals__", {}).get("__name__")).startswith("datatrove.")

@@ -290,7 +290,7 @@ class PhoneFinder:
             if start < done or not (is_cued or _may_begin_number(text[start : words[index][1]], is_row)):
                 continue
             own_cue = cue if is_cued else Cue.NONE
-            if index and text[done:start].isspace():  # no sign says that the label's list goes on
+            if index and text[done:start].isspace():  # a space alone does not continue the label's list
                 own_cue = min(own_cue, Cue.WORD)
             for _, end in reversed(words[index : index + _MAX_WORDS]):
                 part = _read_candidate(text, start, end) if (start, end) != run else None

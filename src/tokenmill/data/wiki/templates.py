@@ -21,7 +21,7 @@ _WITHOUT_WORDS = re.compile(
     r"|inflation[-/]fn|-|clear|anchors?|flag ?(?:icon|deco)|increase|decrease|steady|ntsh|hs"
     r"|zwj|zwsp|wbr|shy|0"
 )
-"""Footnotes, icons and layout within sentences. What stands on a line of its own needs no name here."""
+"""Footnotes, icons and layout within sentences. Templates on a line of their own need not be listed."""
 _REQUEST = re.compile(
     r".*\b(?:needed|inline)|cn|fact|clarify|dubious|vague|who|whom|when|where|which|why|how|by whom|dead link"
     r"|according to whom|failed verification|better source|cita requerida|нет аи|要出典|来源请求"

@@ -23,7 +23,7 @@ _EXIT_SECONDS = 5.0
 
 
 def make_key(job_url: str, launch: str, task: int) -> int:
-    """Return the number that stands for a task, or for a rank, in the tags of its processes."""
+    """Return the number that identifies a task or a rank in the tags of its processes."""
     digest = hashlib.sha256(os.fsencode(f"{job_url} {launch} {task}")).digest()
     return int.from_bytes(b"\1" + digest[:_KEY_BYTES])
 

@@ -31,7 +31,7 @@ _ENCRYPTED_TYPES = ("multipart/encrypted", "application/pkcs7-mime", "applicatio
 _HEAD = re.compile(rb"(?:[^\r\n]++(?:\r\n?|\n))*+")
 _FIELD = re.compile(rb"([!-9;-~]+)[ \t]*:")
 _SURE_FIELD = re.compile(rb"(?i)(?:from|to|cc|bcc|received|date|subject|message-id|content-[\w-]+)[ \t]*:")
-"""Fields that show that the headers go on; "Note:" may begin a body that lacks its blank line."""
+"""Fields that show that the headers continue; "Note:" may begin a body that lacks its blank line."""
 # Tags and types of properties, from [MS-OXPROPS] and [MS-OXCDATA].
 _CLASS, _SUBJECT, _BODY, _RTF, _HTML = 0x001A, 0x0037, 0x1000, 0x1009, 0x1013
 _DATA, _SHORT_NAME, _NAME, _INTERNET_CODEPAGE, _CODEPAGE = 0x3701, 0x3704, 0x3707, 0x3FDE, 0x3FFD
