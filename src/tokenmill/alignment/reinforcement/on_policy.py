@@ -20,8 +20,9 @@ import torch
 from torch import Tensor
 
 from tokenmill.alignment.examples import Example
-from tokenmill.alignment.loop import measure_work, train
+from tokenmill.alignment.loop import train
 from tokenmill.alignment.model import ExampleModel
+from tokenmill.alignment.offline import measure_work
 from tokenmill.alignment.planning.checks import check_alignment
 from tokenmill.alignment.planning.estimate import estimate_alignment
 from tokenmill.alignment.reinforcement.diagnosis import (

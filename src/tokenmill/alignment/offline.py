@@ -1,0 +1,199 @@
+"""The steps and measurements of SFT, DPO and reward models, which learn from stored answers."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any
+
+from torch import Tensor
+
+from tokenmill.alignment.configs import OfflineConfig, TuningConfig
+from tokenmill.alignment.examples import Example, Kind, cut_batches
+from tokenmill.alignment.model import ExampleModel, Loss, MeanLikelihood, Terms
+from tokenmill.alignment.session import Session
+from tokenmill.alignment.updater import Updater
+from tokenmill.alignment.verdict import probes
+from tokenmill.alignment.verdict.answers import probe_answers
+from tokenmill.alignment.verdict.assessor import Subject
+from tokenmill.alignment.verdict.evidence import Probes
+from tokenmill.alignment.verdict.scores import (
+    CHOSEN_LOSS,
+    PREFERENCE,
+    Scores,
+    finite_values,
+    number_questions,
+)
+from tokenmill.alignment.weights import Role
+from tokenmill.errors import ConfigError
+from tokenmill.parallel.collectives import gather_objects
+from tokenmill.parallel.devices import takes_gpu_paths
+from tokenmill.training.parallel_model import evaluation_mode
+
+__all__: list[str] = []
+
+Objective = Callable[[ExampleModel, Sequence[Example]], tuple[Sequence[Example], Loss]]
+"""Model and batch -> the examples that the model reads, and their loss."""
+_MEASURED_EXAMPLES = 500
+
+
+class Offline:
+    """A method that learns from stored answers.
+
+    Args:
+        config: the training.
+        session: this rank.
+        kind: of the examples.
+        role: of the model.
+        objective: the loss of a batch.
+        name: of the method, for the model card.
+    """
+
+    def __init__(
+        self,
+        config: TuningConfig,
+        session: Session,
+        kind: Kind,
+        role: Role,
+        objective: Objective,
+        name: str = "fine-tuning",
+    ) -> None:
+        self._session = session
+        self._task, self._objective = session.task, objective
+        self._train = session.examples("train", kind, is_collective=True)
+        self._heldout = session.examples("heldout", kind)
+        self._model = session.model(replace(role, learns=True, lora=config.lora))
+        self._batch_tokens = config.batch_tokens if isinstance(config, OfflineConfig) else 0
+        limited = config
+        lengths: list[int] = []
+        if isinstance(config, OfflineConfig) and (config.max_total_tokens or config.batch_tokens):
+            lengths = self._read_lengths()
+            limited = config.within_tokens(len(self._train), sum(lengths) / len(lengths))
+        self._config = limited.chosen(len(self._train), self._model.config.hidden_size)
+        self.num_steps = self._config.steps_for(len(self._train))
+        if self._batch_tokens:
+            self._num_drawn = self._count_drawn(lengths)
+            self.num_steps = len(self._num_drawn) - 1
+        overlap = takes_gpu_paths(self._model.device)
+        self.updaters = [Updater(self._model, self._config, self.num_steps, overlap=overlap)]
+        self.state: dict[str, Any] = {}
+        self.scores: Scores | None = None
+        self.subject = Subject(method=name, config=self._config, train=self._train, heldout=self._heldout)
+        if self._config != config and self._task.rank == 0:
+            self._report_choice()
+        if config.heldout_examples and not len(self._heldout) and self._task.rank == 0:
+            text = (
+                "no row is held out, so the training has no validation loss; add rows, or raise "
+                "--validation-share"
+            )
+            self._task.alert("no_heldout", text, key=self._task.job_url.rpartition("/")[2])
+
+    def _read_lengths(self) -> list[int]:
+        """Return the tokens of some examples, or of all for batches in tokens; the ranks share that work."""
+        if not self._batch_tokens:
+            return [example.num_tokens for example in self._train.spread(_MEASURED_EXAMPLES)]
+        everyone = self._session.world.everyone
+        size = -(-len(self._train) // everyone.size)
+        own = self._train.read_lengths(everyone.rank * size, (everyone.rank + 1) * size)
+        return [length for part in gather_objects(own, everyone) for length in part]
+
+    def _count_drawn(self, lengths: Sequence[int]) -> Sequence[int]:
+        """Return the number of examples that are drawn after each step in tokens, from step 0 to the last."""
+        config = self._config
+        counts = []
+        for step, count in enumerate(cut_batches(lengths, self._batch_tokens, config.seed)):
+            counts.append(count)
+            is_last = (
+                step == config.num_steps if config.num_steps else count >= config.num_epochs * len(lengths)
+            )
+            if is_last:
+                break
+        return counts
+
+    def report_reads(self, step: int) -> None:
+        """Report how often each weighted source has been read after a step."""
+        if weights := self._heldout.origin.get("source_weights"):
+            from tokenmill.alignment.planning.epochs import report_sources  # deferred: most rows have none
+
+            num_drawn = self._num_drawn[step] if self._batch_tokens else step * self._config.batch_size
+            report_sources(self._task, weights, num_drawn / len(self._train))
+
+    def _report_choice(self) -> None:
+        config, count = self._config, len(self._train)
+        heldout = f", and {len(self._heldout):,} held out" if len(self._heldout) else ""
+        batch = f"batch_size {config.batch_size}"
+        if self._batch_tokens:
+            mean = self._num_drawn[-1] / self.num_steps
+            batch = f"batch_tokens {self._batch_tokens} (a mean of {mean:,.1f} examples)"
+        text = (
+            f"{count:,} examples{heldout}: {batch}, "
+            f"num_epochs {config.num_epochs if not config.num_steps else 'not used'}, "
+            f"{self.num_steps:,} steps, learning_rate {config.learning_rate:g}"
+        )
+        self._task.log.info("%s", text)
+        self._task.report.note(f"Options of {self._task.job.name}", text)
+
+    def step(self, step: int) -> dict[str, Any]:
+        """As ``Method.step``."""
+        if self._batch_tokens:
+            batch = self._train.draw(self._num_drawn[step - 1], self._num_drawn[step], self._config.seed)
+        else:
+            batch = self._train.batch(step, self._config.batch_size, self._config.seed)
+        with self._task.doing("learning", f"step {step}", measure_work(batch)):
+            metrics = self._model.run(*self._objective(self._model, batch), learn=True)
+            return self.updaters[0].update(step, metrics)
+
+    def evaluate(self) -> dict[str, float]:
+        """As ``Method.evaluate``."""
+        if not (batch := self._heldout.spread(self._config.heldout_examples)):
+            return {}
+        with evaluation_mode(self._model.chunks):
+            read, loss = self._objective(self._model, batch)
+
+        def measure(number: int, outputs: Sequence[Tensor]) -> Terms:
+            return {**loss(number, outputs), **self._measure_row(batch, number, outputs)}
+
+        sums, shares = probes.run_by_row(self._model, read, measure)
+        metrics = {name: value for name, value in sums.items() if name not in (PREFERENCE, CHOSEN_LOSS)}
+        if len(read) != len(batch):  # a user's objective whose terms are not those of the rows
+            if self._config.keep_best or self._config.early_stopping_patience:
+                raise ConfigError(
+                    "keep_best and early stopping need an objective with one term for each held-out row",
+                    where=f"job {self._task.job.name}",
+                    expected=f"{len(batch)} examples from the objective",
+                    got=str(len(read)),
+                    fix="leave out keep_best and early_stopping_patience",
+                )
+            return metrics | {"examples": len(batch)}
+        is_by_token = isinstance(loss, MeanLikelihood)
+        weights = [float(each.answers[0].num_scored) if is_by_token else 1.0 for each in batch]
+        total = sum(weights)
+        values = {
+            name: finite_values([share * total / weight for share, weight in zip(own, weights, strict=True)])
+            for name, own in shares.items()
+        }
+        metric = "accuracy" if "accuracy" in values else "loss"
+        self.scores = Scores(values=values, metric=metric, weights=weights, questions=number_questions(batch))
+        return metrics | {"examples": len(batch)}
+
+    def _measure_row(self, _batch: Sequence[Example], _number: int, _outputs: Sequence[Tensor], /) -> Terms:
+        """Return a held-out row's share of the means that only the verdict reads."""
+        return {}
+
+    def probe(self, model: ExampleModel | None = None) -> Probes:
+        """As ``Assessed.probe``."""
+        model = model or self._model
+        if model.role.head != "tokens":
+            return Probes()
+        own = probe_answers(self._session, model, self._heldout, self._config)
+        found = self._session.on_first(lambda: own)  # one replica alone may have failed to sample
+        if found.right or self._heldout.kind != "conversations":
+            return found
+        batch = self._heldout.spread(self._config.heldout_examples)
+        if not (swapped := probes.swap_questions(batch)):
+            return found
+        scores = probes.score_likelihood(model, swapped)
+        return replace(found, swapped=replace(scores, questions=number_questions(batch)))
+
+
+def measure_work(batch: Sequence[Example]) -> int:
+    """Return the size of a batch for the hang watchdog; attention grows with the square of a length."""
+    return sum(example.num_tokens**2 for example in batch)
