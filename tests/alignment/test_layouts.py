@@ -153,6 +153,12 @@ def test_dropout_and_batches_in_tokens_do_not_depend_on_the_layout(method, small
     compare("dropout", inputs, tmp_path, [*LAYOUTS, *recomputed], microbatches=(1,))
 
 
+@pytest.mark.not_quick
+def test_packed_batches_do_not_depend_on_the_ranks(small, tmp_path, monkeypatch):
+    monkeypatch.setitem(METHODS, "packed", ("sft", "conversations", {"batch_sequences": 1}))
+    compare("packed", small["conversations"], tmp_path, [{}], microbatches=(1,))
+
+
 ZERO2, FSDP = {"sharding": "gradients"}, {"sharding": "parameters"}
 
 

@@ -62,6 +62,17 @@ def test_a_fine_tuning_has_the_defaults_of_trl():
     assert (own["lora"]["dropout"], list(own["lora"]["layers"])) == (0.05, ["query", "value"])
 
 
+@pytest.mark.parametrize("strategy", ["bfd", "ffd", "wrapped", "bfd_split", "bfd-requeue"])
+def test_packing_is_best_fit_or_lost(strategy):
+    text = convert(
+        SFT, packing=True, packing_strategy=strategy, dataset_num_proc=3, truncation_mode="keep_end"
+    )
+    assert ("lost keys: 0" if strategy in ("bfd", "ffd") else f"- packing_strategy: {strategy}") in text
+    own = load_options("sft")
+    assert [own[key] for key in ("batch_sequences", "packing_parts", "packing_shuffle")] == [24, 3, False]
+    assert load_options("examples")["truncation"] == "keep_start"
+
+
 @pytest.mark.not_quick
 def test_dpo_has_no_dropout_and_the_truncation_of_its_version():
     assert "lost keys: 0" in convert(DPO)

@@ -301,8 +301,8 @@ def test_several_models_need_a_name_and_their_average_has_both(corpus):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("batch_tokens", [0, 50])
-def test_fine_tuning_of_an_external_model_on_generated_answers(batch_tokens, corpus, monkeypatch):
+@pytest.mark.parametrize("option", [{}, {"batch_tokens": 50}, {"batch_sequences": 4}])
+def test_fine_tuning_of_an_external_model_on_generated_answers(option, corpus, monkeypatch):
     export = {"checkpoint": "train.checkpoint", "tokenizer": "tokenizer"}
     corpus.run(
         train=training(num_steps=2),
@@ -339,11 +339,11 @@ def test_fine_tuning_of_an_external_model_on_generated_answers(batch_tokens, cor
             prepare,
         ),
     }
-    options = {"batch_size": 3, "batch_tokens": batch_tokens, "num_steps": 5}
+    options = {"batch_size": 3, "num_steps": 5} | option
     corpus.run(sft=gang("alignment.sft", model | {"examples": "examples.examples"}, **options))
     facts = corpus.summarize()
     assert facts["tokens"] == sum(lengths)
-    assert len(lengths) > 15 if batch_tokens else len(lengths) == 15
+    assert len(lengths) > 15 if option else len(lengths) == 15
     assert facts["external_models"] == ["published-model"]
     [dataset] = facts["datasets"]
     assert (dataset["name"], dataset["section"]) == ("questions.jsonl", "2.5")

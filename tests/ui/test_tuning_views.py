@@ -35,7 +35,7 @@ def describe_choice():
     """The note that a tuning writes, since the view reads the values from its words."""
     config = OfflineConfig().chosen(num_examples=400, hidden_size=4096)
     method = SimpleNamespace(
-        _config=config, _batch_tokens=0, _train=range(400), _heldout=range(6), num_steps=100, _task=Mock()
+        _config=config, _num_drawn=(), _train=range(400), _heldout=range(6), num_steps=100, _task=Mock()
     )
     method._task.job.name = "sft"
     Offline._report_choice(method)

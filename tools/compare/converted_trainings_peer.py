@@ -2,10 +2,12 @@
 
 import json
 import sys
+from collections.abc import Iterator
 from dataclasses import fields
 from pathlib import Path
 
 import datasets
+import numpy as np
 import peft
 import tokenizers
 import torch
@@ -35,6 +37,38 @@ def write_model(folder: Path) -> None:
     transformers.AutoModelForCausalLM.from_config(config).save_pretrained(folder)
 
 
+class EpochSampler(torch.utils.data.Sampler[int]):
+    """The permutations of tokenmill in place of torch's, over sequences that TRL has shuffled once."""
+
+    def __init__(self, size: int, seed: int) -> None:
+        self.places = np.argsort(np.random.default_rng(seed).permutation(size))
+        self.seed = seed
+        self.epoch = 0
+
+    def set_epoch(self, epoch: int) -> None:
+        """The trainer calls this before each epoch."""
+        self.epoch = epoch
+
+    def __len__(self) -> int:
+        return len(self.places)
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(np.random.default_rng([self.seed, self.epoch]).permutation(self.places).tolist())
+
+
+def pack(folder: Path) -> None:
+    """Write the numbers of the rows in each packed sequence."""
+    given = json.loads((folder / "lengths.json").read_text())
+    ids = [np.full(length, number) for number, length in enumerate(given["lengths"])]
+    rows = datasets.Dataset.from_dict({"input_ids": ids})
+    found = []
+    for limit, num_parts, shuffle in given["cases"]:
+        ordered = rows.shuffle(seed=42) if shuffle else rows
+        packed = trl.pack_dataset(ordered, limit, map_kwargs={"num_proc": num_parts})
+        found.append([list(dict.fromkeys(each)) for each in packed["input_ids"]])
+    (folder / "sequences.json").write_text(json.dumps(found))
+
+
 def train(folder: Path) -> None:
     """Train as the handbook's scripts do, and write the records of the steps."""
     given = json.loads((folder / "peer.json").read_text())
@@ -45,6 +79,8 @@ def train(folder: Path) -> None:
     # transformers has renamed these two since the configs were published.
     config |= {"dtype": config.pop("torch_dtype"), "warmup_steps": config.pop("warmup_ratio")}
     config |= {"output_dir": str(folder / "trl"), "train_sampling_strategy": "sequential"}
+    if config.get("packing_strategy") == "ffd":  # TRL has renamed it
+        config["packing_strategy"] = "bfd"
     names = [each.name for each in fields(trl.ModelConfig) if each.name in config]
     model = trl.ModelConfig(**{name: config.pop(name) for name in names})
     kind = given["trainer"].upper()
@@ -57,6 +93,8 @@ def train(folder: Path) -> None:
     )
     if model.use_peft:
         peft.set_peft_model_state_dict(trainer.model, peft.load_peft_weights(str(folder / "adapter")))
+    if config.get("packing"):
+        trainer._get_train_sampler = lambda rows: EpochSampler(len(rows), config["seed"])
     trainer.train()
     steps = [each for each in trainer.state.log_history if "loss" in each]
     (folder / "steps.json").write_text(json.dumps(steps))
@@ -64,4 +102,4 @@ def train(folder: Path) -> None:
 
 if __name__ == "__main__":
     for path in sys.argv[2:]:
-        {"model": write_model, "train": train}[sys.argv[1]](Path(path))
+        {"model": write_model, "train": train, "pack": pack}[sys.argv[1]](Path(path))

@@ -7,7 +7,7 @@
 
 DPO and reward models: ``preferences``; PPO and GRPO: ``reinforcement``. Every method trains one kind of
 model (``model``, ``microbatches``, ``lora``) in one loop (``loop``), on the ranks of ``training``.
-``offline`` has the steps on stored answers.
+``offline`` has the steps on stored answers, and ``packed_batches`` their examples with TRL's packing.
 ``result`` collects the master weights. ``new_tokens`` supports adapters of a model with added tokens.
 ``heldout`` chooses the rows on which ``verdict`` says whether a training has helped.
 ``stages`` records a model's history, and ``adapter_base`` the weights that an adapter belongs to.

@@ -262,6 +262,11 @@ class TuningConfig(ModelOptions):
         """The batch size, or the largest that may be chosen."""
         return self.batch_size
 
+    @property
+    def batch_option(self) -> str:
+        """The name of the option that decides the size of a step."""
+        return "batch_size"
+
     def chosen(self, num_examples: int, hidden_size: int) -> "TuningConfig":
         """The config with numbers in place of ``auto``, for so many examples and a model so wide."""
         return self
@@ -310,19 +315,46 @@ class OfflineConfig(TuningConfig):
     batch_tokens: int = added(0)
     """Tokens of a step over all ranks, in place of ``batch_size``: a step takes the next examples that fit,
     and at least one. A prompt counts once for each of its answers. 0: ``batch_size`` counts."""
+    batch_sequences: int = added(0)
+    """Packed sequences of an SFT step over all ranks, in place of ``batch_size``, as with ``packing`` in TRL.
+    Every 1,000 examples are packed once, by best fit, into sequences of their ``max_tokens``. Each epoch
+    shuffles the sequences, and its last step takes those that are left. 0: ``batch_size`` counts."""
+    packing_shuffle: bool = added(True)
+    """With ``batch_sequences``: shuffle the examples before they are packed, as TRL's ``shuffle_dataset``."""
+    packing_parts: int = added(1)
+    """With ``batch_sequences``: divide the examples into so many parts that are packed apart, as TRL does
+    for the processes of ``dataset_num_proc``."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        check_range(self, "max_total_tokens", "batch_tokens", at_least=0, finite=True)
+        check_range(self, "max_total_tokens", "batch_tokens", "batch_sequences", at_least=0, finite=True)
+        check_range(self, "packing_parts", at_least=1)
+        if self.batch_tokens and self.batch_sequences:
+            raise ConfigError(
+                "the batch is given both in tokens and in packed sequences",
+                where="batch_tokens",
+                expected="batch_tokens or batch_sequences",
+                got=f"{self.batch_tokens} and {self.batch_sequences}",
+                fix="--set jobs.JOB.config.batch_tokens=0, or --set jobs.JOB.config.batch_sequences=0",
+            )
+
+    @property
+    def batch_option(self) -> str:
+        """The name of the option that decides the size of a step."""
+        if self.batch_sequences:
+            return "batch_sequences"
+        return "batch_tokens" if self.batch_tokens else "batch_size"
 
     def work(self, inputs: Collection[str]) -> Work:
         """Models and batches of SFT with these inputs."""
-        return replace(super().work(inputs), has_fused_loss=True, batch_tokens=self.batch_tokens)
+        work = replace(super().work(inputs), has_fused_loss=True)
+        return replace(work, batch_tokens=self.batch_tokens, batch_sequences=self.batch_sequences)
 
-    def within_tokens(self, num_examples: int, mean_tokens: float) -> "OfflineConfig":
+    def within_tokens(self, num_examples: int, mean_tokens: float, max_tokens: int = 0) -> "OfflineConfig":
         """The config with fewer epochs if examples of this mean length would pass ``max_total_tokens``.
 
-        With ``batch_tokens``, its ``batch_size`` is the number of such examples in a step.
+        With ``batch_tokens``, or ``batch_sequences`` of ``max_tokens`` each, its ``batch_size`` is the number
+        of such examples in a full step.
 
         >>> OfflineConfig(max_total_tokens=60_000).within_tokens(400, 100.0).num_epochs
         1.5
@@ -330,6 +362,9 @@ class OfflineConfig(TuningConfig):
         sized = self
         if self.batch_tokens:
             sized = replace(self, batch_size=max(1, int(self.batch_tokens / mean_tokens)))
+        elif self.batch_sequences:
+            per_sequence = max(1.0, max_tokens / mean_tokens)
+            sized = replace(self, batch_size=min(num_examples, int(self.batch_sequences * per_sequence)))
         most = self.max_total_tokens / (num_examples * mean_tokens)
         is_over = 0 < most < sized._length(num_examples)[1] and not self.num_steps
         return replace(sized, num_epochs=float(f"{most:.3g}")) if is_over else sized

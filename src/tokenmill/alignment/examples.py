@@ -38,6 +38,8 @@ PROMPT_SETTINGS = ("system_prompt", "chat_template_kwargs", "has_tools")
 _RECORDED_OPTIONS = ("source_weights", "template_date", "max_prompt_tokens")
 FORMAT_VERSION = 1
 Kind = Literal["conversations", "preferences", "labelled", "prompts"]
+Order = Callable[[int], npt.NDArray[np.int64]]
+"""Epoch -> the numbers of all examples, in place of their plain shuffle."""
 SPLITS = ("train", "heldout")
 _BLOCK_BYTES = 2**26
 """Ranks wait for the slowest and pad their messages to the longest, so they share blocks, not whole files."""
@@ -336,6 +338,10 @@ class Examples:
                     lengths += (Example.parse(line).num_tokens for line in itertools.islice(file, len(own)))
         return lengths
 
+    def find_max_tokens(self) -> int:
+        """Return ``max_tokens``; a file that does not record it is read for its longest example."""
+        return self.max_tokens or max_tokens_of(self._urls)
+
     def spread(self, count: int) -> list[Example]:
         """Evenly spaced examples, at most so many."""
         count = min(count, len(self))
@@ -345,10 +351,11 @@ class Examples:
         """Examples of a step, which counts from 1; every epoch has an order of its own."""
         return self.draw((step - 1) * size, step * size, seed)
 
-    def draw(self, start: int, end: int, seed: int) -> list[Example]:
+    def draw(self, start: int, end: int, seed: int, order: Order | None = None) -> list[Example]:
         """Examples between two places of the shuffled epochs, which follow each other without end."""
+        order = order or functools.partial(shuffle_epoch, len(self), seed)
         places = (divmod(number, len(self)) for number in range(start, end))
-        return self.read(int(_order(len(self), seed, epoch)[place]) for epoch, place in places)
+        return self.read(int(order(epoch)[place]) for epoch, place in places)
 
 
 def _read_line_ends(piece: Piece, start: int) -> bytes:
@@ -369,7 +376,7 @@ def cut_batches(lengths: npt.ArrayLike, batch_tokens: int, seed: int) -> Iterato
     [0, 2, 4, 6]
     """
     sizes = np.asarray(lengths)
-    epochs = (sizes[_order(len(sizes), seed, epoch)].tolist() for epoch in itertools.count())
+    epochs = (sizes[shuffle_epoch(len(sizes), seed, epoch)].tolist() for epoch in itertools.count())
     free = 0
     for place, size in enumerate(itertools.chain.from_iterable(epochs)):
         if size > free:
@@ -378,11 +385,14 @@ def cut_batches(lengths: npt.ArrayLike, batch_tokens: int, seed: int) -> Iterato
         free -= size
 
 
-def count_draws(num_examples: int, num_drawn: int, seed: int) -> npt.NDArray[np.int64]:
+def count_draws(
+    num_examples: int, num_drawn: int, seed: int, order: Order | None = None
+) -> npt.NDArray[np.int64]:
     """Return how often each example is among the first ``num_drawn`` of the batches of ``Examples``."""
     num_epochs, rest = divmod(num_drawn, num_examples)
     counts = np.full(num_examples, num_epochs, np.int64)
-    counts[_order(num_examples, seed, num_epochs)[:rest]] += 1
+    order = order or functools.partial(shuffle_epoch, num_examples, seed)
+    counts[order(num_epochs)[:rest]] += 1
     return counts
 
 
@@ -404,7 +414,8 @@ def _merge_origins(origins: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
 
 
 @functools.lru_cache(maxsize=2)
-def _order(size: int, seed: int, epoch: int) -> npt.NDArray[np.int64]:
+def shuffle_epoch(size: int, seed: int, epoch: int) -> npt.NDArray[np.int64]:
+    """Return the numbers below ``size`` in the order of an epoch."""
     return np.random.default_rng([seed, epoch]).permutation(size)
 
 

@@ -15,7 +15,7 @@ from typing import Any, Protocol
 from tokenmill import checkpoint, storage
 from tokenmill.alignment import adapters
 from tokenmill.alignment.adapter_base import take_fingerprint
-from tokenmill.alignment.configs import MIN_STEPS, OfflineConfig, TuningConfig
+from tokenmill.alignment.configs import MIN_STEPS, TuningConfig
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.monitor import Monitor
 from tokenmill.alignment.offline import Objective, Offline
@@ -232,7 +232,7 @@ def _describe_adapter(
 
 
 def _warn_of_few_steps(config: TuningConfig, task: Task, num_steps: int) -> None:
-    batch = "batch_tokens" if isinstance(config, OfflineConfig) and config.batch_tokens else "batch_size"
+    batch = config.batch_option
     text = (
         f"The examples last for only {num_steps} step{'s' * (num_steps > 1)}, so the model may learn little. "
         f"Add rows, lower {batch}, or repeat the rows: --steps {2 * MIN_STEPS}, or in a recipe with "

@@ -7,7 +7,7 @@ from typing import Any
 from torch import Tensor
 
 from tokenmill.alignment.configs import OfflineConfig, TuningConfig
-from tokenmill.alignment.examples import Example, Kind, cut_batches
+from tokenmill.alignment.examples import Example, Kind, Order, cut_batches
 from tokenmill.alignment.model import ExampleModel, Loss, MeanLikelihood, Terms
 from tokenmill.alignment.session import Session
 from tokenmill.alignment.updater import Updater
@@ -61,16 +61,22 @@ class Offline:
         self._train = session.examples("train", kind, is_collective=True)
         self._heldout = session.examples("heldout", kind)
         self._model = session.model(replace(role, learns=True, lora=config.lora))
-        self._batch_tokens = config.batch_tokens if isinstance(config, OfflineConfig) else 0
+        self._num_drawn: Sequence[int] = ()  # after each step, unless all steps have batch_size examples
+        self._order: Order | None = None
         limited = config
         lengths: list[int] = []
-        if isinstance(config, OfflineConfig) and (config.max_total_tokens or config.batch_tokens):
-            lengths = self._read_lengths()
-            limited = config.within_tokens(len(self._train), sum(lengths) / len(lengths))
+        is_by_length = config.batch_option != "batch_size"
+        max_tokens = self._train.find_max_tokens() if config.batch_option == "batch_sequences" else 0
+        if isinstance(config, OfflineConfig) and (config.max_total_tokens or is_by_length):
+            lengths = self._read_lengths(of_all=is_by_length)
+            limited = config.within_tokens(len(self._train), sum(lengths) / len(lengths), max_tokens)
         self._config = limited.chosen(len(self._train), self._model.config.hidden_size)
         self.num_steps = self._config.steps_for(len(self._train))
-        if self._batch_tokens:
-            self._num_drawn = self._count_drawn(lengths)
+        if isinstance(config, OfflineConfig) and is_by_length:
+            if config.batch_sequences:
+                self._num_drawn, self._order = self._pack(lengths, max_tokens, config)
+            else:
+                self._num_drawn = self._count_drawn(lengths, config.batch_tokens)
             self.num_steps = len(self._num_drawn) - 1
         overlap = takes_gpu_paths(self._model.device)
         self.updaters = [Updater(self._model, self._config, self.num_steps, overlap=overlap)]
@@ -86,20 +92,29 @@ class Offline:
             )
             self._task.alert("no_heldout", text, key=self._task.job_url.rpartition("/")[2])
 
-    def _read_lengths(self) -> list[int]:
-        """Return the tokens of some examples, or of all for batches in tokens; the ranks share that work."""
-        if not self._batch_tokens:
+    def _read_lengths(self, *, of_all: bool) -> list[int]:
+        """Return the tokens of some examples, or of all; the ranks share that work."""
+        if not of_all:
             return [example.num_tokens for example in self._train.spread(_MEASURED_EXAMPLES)]
         everyone = self._session.world.everyone
         size = -(-len(self._train) // everyone.size)
         own = self._train.read_lengths(everyone.rank * size, (everyone.rank + 1) * size)
         return [length for part in gather_objects(own, everyone) for length in part]
 
-    def _count_drawn(self, lengths: Sequence[int]) -> Sequence[int]:
+    def _pack(self, lengths: list[int], max_tokens: int, config: OfflineConfig) -> tuple[list[int], Order]:
+        """Return the number of examples that are drawn after each packed step, and their order."""
+        from tokenmill.alignment.packed_batches import PackedBatches  # deferred: few trainings pack
+
+        packed = PackedBatches(lengths, max_tokens, config)
+        self._task.log.info("packed into %d sequences of at most %d tokens", packed.num_sequences, max_tokens)
+        num_steps = config.num_steps or packed.count_steps(self._config.num_epochs)
+        return packed.count_drawn(num_steps), packed.order
+
+    def _count_drawn(self, lengths: Sequence[int], batch_tokens: int) -> Sequence[int]:
         """Return the number of examples that are drawn after each step in tokens, from step 0 to the last."""
         config = self._config
         counts = []
-        for step, count in enumerate(cut_batches(lengths, self._batch_tokens, config.seed)):
+        for step, count in enumerate(cut_batches(lengths, batch_tokens, config.seed)):
             counts.append(count)
             is_last = (
                 step == config.num_steps if config.num_steps else count >= config.num_epochs * len(lengths)
@@ -113,16 +128,16 @@ class Offline:
         if weights := self._heldout.origin.get("source_weights"):
             from tokenmill.alignment.planning.epochs import report_sources  # deferred: most rows have none
 
-            num_drawn = self._num_drawn[step] if self._batch_tokens else step * self._config.batch_size
+            num_drawn = self._num_drawn[step] if self._num_drawn else step * self._config.batch_size
             report_sources(self._task, weights, num_drawn / len(self._train))
 
     def _report_choice(self) -> None:
         config, count = self._config, len(self._train)
         heldout = f", and {len(self._heldout):,} held out" if len(self._heldout) else ""
-        batch = f"batch_size {config.batch_size}"
-        if self._batch_tokens:
+        batch = f"{config.batch_option} {getattr(config, config.batch_option)}"
+        if self._num_drawn:
             mean = self._num_drawn[-1] / self.num_steps
-            batch = f"batch_tokens {self._batch_tokens} (a mean of {mean:,.1f} examples)"
+            batch += f" (a mean of {mean:,.1f} examples)"
         text = (
             f"{count:,} examples{heldout}: {batch}, "
             f"num_epochs {config.num_epochs if not config.num_steps else 'not used'}, "
@@ -133,8 +148,9 @@ class Offline:
 
     def step(self, step: int) -> dict[str, Any]:
         """As ``Method.step``."""
-        if self._batch_tokens:
-            batch = self._train.draw(self._num_drawn[step - 1], self._num_drawn[step], self._config.seed)
+        if self._num_drawn:
+            start, end = self._num_drawn[step - 1 : step + 1]
+            batch = self._train.draw(start, end, self._config.seed, self._order)
         else:
             batch = self._train.batch(step, self._config.batch_size, self._config.seed)
         with self._task.doing("learning", f"step {step}", measure_work(batch)):

@@ -149,8 +149,6 @@ def describe_unused_values(values: config.Values, overrides: Sequence[Override])
             )
         elif name == "num_epochs" and (steps := written.get((*parent, "num_steps"))):
             notes.append(f"{override.key} has no effect, since num_steps is {steps}; --steps 0 counts epochs")
-        elif name == "batch_size" and (tokens := written.get((*parent, "batch_tokens"))):
-            notes.append(f"{override.key} has no effect, since batch_tokens is {tokens}")
         elif name == "warmup_share" and written.get((*parent, "num_warmup_steps")) is not None:
             notes.append(f"{override.key} has no effect, since --warmup-steps is given")
     return notes

@@ -20,7 +20,7 @@ from fractions import Fraction
 import numpy as np
 
 from tokenmill import storage
-from tokenmill.tokens.packing import cut
+from tokenmill.tokens.packing import cut, fit_pieces
 from tokenmill.tokens.ranges import NUM_READERS, map_reads
 from tokenmill.tokens.shards import TokenSource, count_documents, document_borders
 
@@ -30,7 +30,6 @@ _MAX_WHOLE_PIECES = 200_000
 _BLOCK_DOCUMENTS = 2048
 _MIN_BLOCK_SEQUENCES, _MAX_BLOCK_SEQUENCES = 64, 256
 _NUM_MEASURED = 16
-_NUMBER_BITS = 32
 
 _Piece = tuple[int, int]
 """Range [start, end) of ids in a shard."""
@@ -132,26 +131,8 @@ class BlockPacking:
         starts += first
         own = np.flatnonzero((starts >= start) & (starts < end))
         own = own[np.argsort(-lengths[own], kind="stable")]
-        return _best_fit(starts[own].tolist(), lengths[own].tolist(), self._seq_len + 1)
-
-
-def _best_fit(starts: Sequence[int], lengths: Sequence[int], capacity: int) -> list[list[_Piece]]:
-    """Pieces, the longest first, into sequences.
-
-    ``packing.pack`` places equal lengths as a group, which is slower when few are equal, as in a block.
-    """
-    sequences: list[list[_Piece]] = []
-    gaps: list[int] = []  # sorted: free positions in the high bits, the sequence in the low ones
-    for start, length in zip(starts, lengths, strict=True):
-        place = bisect.bisect_left(gaps, length << _NUMBER_BITS)
-        if place < len(gaps):
-            gap = gaps.pop(place)
-        else:
-            gap = capacity << _NUMBER_BITS | len(sequences)
-            sequences.append([])
-        sequences[gap & (1 << _NUMBER_BITS) - 1].append((start, start + length))
-        bisect.insort(gaps, gap - (length << _NUMBER_BITS))
-    return sequences
+        pieces = zip(starts[own].tolist(), (starts + lengths)[own].tolist(), strict=True)
+        return fit_pieces(pieces, lengths[own].tolist(), self._seq_len + 1)
 
 
 def _length(pieces: Sequence[_Piece]) -> int:

@@ -11,8 +11,10 @@ equal length are placed as a group, so the work grows with the sequence length, 
 documents.
 """
 
+import bisect
+from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -20,6 +22,8 @@ from numpy.typing import NDArray
 __all__ = ["Array", "BestFitPacking", "pack"]
 
 Array = NDArray[np.int64]
+_Piece = TypeVar("_Piece")
+_NUMBER_BITS = 32
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,6 +92,34 @@ def pack(ends: NDArray[Any], seq_len: int) -> BestFitPacking:
     return BestFitPacking(
         capacity=seq_len + 1, starts=starts[order], lengths=lengths[order], sequence_ends=sequence_ends
     )
+
+
+def fit_pieces(
+    pieces: Iterable[_Piece], lengths: Iterable[int], capacity: int, *, in_turn: bool = False
+) -> list[list[_Piece]]:
+    """Place pieces, which come the longest first, into sequences one by one.
+
+    ``pack`` places equal lengths as a group, which is slower when few are equal. Of equally full sequences
+    the oldest takes a piece, or with ``in_turn`` the one that has waited longest, as in TRL.
+    """
+    sequences: list[list[_Piece]] = []
+    queue: list[list[_Piece]] = []
+    gaps: list[int] = []  # sorted: free positions in the high bits, the place in the queue in the low ones
+    for piece, length in zip(pieces, lengths, strict=True):
+        place = bisect.bisect_left(gaps, length << _NUMBER_BITS)
+        if place < len(gaps):
+            gap = gaps.pop(place)
+        else:
+            gap = capacity << _NUMBER_BITS | len(queue)
+            sequences.append([])
+            queue.append(sequences[-1])
+        number = gap & (1 << _NUMBER_BITS) - 1
+        queue[number].append(piece)
+        if in_turn:
+            gap += len(queue) - number
+            queue.append(queue[number])
+        bisect.insort(gaps, gap - (length << _NUMBER_BITS))
+    return sequences
 
 
 def _best_fit(lengths: Array, capacity: int) -> Array:

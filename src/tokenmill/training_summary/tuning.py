@@ -9,7 +9,8 @@ import numpy.typing as npt
 
 from tokenmill import storage
 from tokenmill.alignment.configs import OfflineConfig
-from tokenmill.alignment.examples import Example, count_draws, cut_batches
+from tokenmill.alignment.examples import Example, count_draws, cut_batches, max_tokens_of
+from tokenmill.alignment.packed_batches import PackedBatches
 from tokenmill.errors import InputError
 from tokenmill.operations.curves.reading import CurveReader
 from tokenmill.run_folder.files.paths import has_manifest
@@ -67,8 +68,7 @@ def count_tuning(
         tally.note(f"The tokens of the job {job} are in no count, since {reason}.")
         tally.add_unknown(dataset, "examples", 0, None, None)
         return []
-    num_drawn = _count_drawn(folder, last_step, lengths)
-    times = count_draws(len(lengths), num_drawn, folder.job.config["seed"])
+    times = _count_times(folder, last_step, lengths)
     tokens = int(lengths @ times)
     tally.add_unknown(dataset, "examples", tokens, int(lengths[times > 0].sum()), int((times > 0).sum()))
     if is_on_policy(folder):
@@ -76,7 +76,7 @@ def count_tuning(
             f"Of the job {job} each drawn prompt counts once. The answers that the model wrote to them, and "
             "the replies of tools and environments, are not stored and are in no count."
         )
-    return [InputCount(name="examples", tokens=tokens, epochs=num_drawn / len(lengths))]
+    return [InputCount(name="examples", tokens=tokens, epochs=int(times.sum()) / len(lengths))]
 
 
 def is_on_policy(folder: JobFolder) -> bool:
@@ -119,6 +119,18 @@ def _read_lengths(folder: JobFolder) -> Iterator[int]:
             for number, num_tokens in examples:
                 lengths.insert(number, num_tokens)
         yield from lengths
+
+
+def _count_times(folder: JobFolder, last_step: int, lengths: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
+    """Return how often each example was read."""
+    config: Mapping[str, Any] = folder.job.config
+    if not config.get("batch_sequences"):
+        return count_draws(len(lengths), _count_drawn(folder, last_step, lengths), config["seed"])
+    # The whole config may name a user's classes, which need not be at hand.
+    names = config.keys() & {"batch_sequences", "packing_shuffle", "packing_parts", "seed"}
+    options = OfflineConfig(**{name: config[name] for name in names})
+    packed = PackedBatches(lengths, max_tokens_of(list_trained_examples(folder)), options)
+    return count_draws(len(lengths), packed.count_drawn(last_step)[-1], options.seed, packed.order)
 
 
 def _count_drawn(folder: JobFolder, last_step: int, lengths: npt.NDArray[np.int64]) -> int:

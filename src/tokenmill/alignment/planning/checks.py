@@ -1,6 +1,6 @@
 """Check before the queue that the models, the examples and the tokenizer of an alignment job fit together."""
 
-from tokenmill.alignment.configs import ModelOptions, TuningConfig
+from tokenmill.alignment.configs import ModelOptions, OfflineConfig, TuningConfig
 from tokenmill.alignment.examples import tokenizer_sha256_of
 from tokenmill.alignment.reinforcement.reward_trial import read_rows_at, try_rewards
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
@@ -27,7 +27,7 @@ def check_alignment(config: object, request: EstimateRequest) -> Findings:
     _check_whole_models(config, request)
     with naming_job(request.job):
         try_rewards(config, read_rows_at(request.origins.get("examples")), is_plan=True)
-    warnings = [*_check_lora(config, request), *_check_rules(config, request)]
+    warnings = [*_check_lora(config, request), *_check_rules(config, request), *_check_batch(config)]
     with naming_job(request.job):
         warnings += check_optimizer(config.optimizer) if isinstance(config, TuningConfig) else ()
     tokenizer = tokenizer_at(request.origins.get("tokenizer"))
@@ -62,6 +62,22 @@ def _check_whole_models(config: object, request: EstimateRequest) -> None:
         if sizes is not None and sizes.is_whole:
             with naming_job(request.job):
                 check(config.parallel, sizes, seq_len=1, num_microbatches=())
+
+
+def _check_batch(config: object) -> list[str]:
+    """Return a warning for each option of the batch that has no effect."""
+    if not isinstance(config, OfflineConfig):
+        return []
+    warnings = []
+    option = config.batch_option
+    if option != "batch_size" and config.batch_size != "auto":
+        warnings.append(
+            f"batch_size has no effect, since {option} is {getattr(config, option)}; "
+            f"set batch_size to auto, or {option} to 0"
+        )
+    if not config.batch_sequences and (config.packing_parts > 1 or not config.packing_shuffle):
+        warnings.append("packing_parts and packing_shuffle have no effect, since batch_sequences is 0")
+    return warnings
 
 
 def _check_lora(config: object, request: EstimateRequest) -> tuple[str, ...]:

@@ -55,7 +55,7 @@ def estimate_duration(
     if isinstance(config, TuningConfig):
         num_rows = max(1, round(num_tokens / row_tokens))
         if isinstance(config, OfflineConfig):
-            config = config.within_tokens(num_rows, row_tokens)
+            config = config.within_tokens(num_rows, row_tokens, setup.max_tokens)
         chosen = config.chosen(num_rows, model.hidden_size)
         num_steps = chosen.steps_for(num_rows)
         num_tokens = num_steps * chosen.batch_size * row_tokens

@@ -41,6 +41,8 @@ class Work:
     """Examples of an update, over all ranks."""
     batch_tokens: int = 0
     """Unless 0, the tokens of an update, from which ``setup_of`` derives ``num_learnt``."""
+    batch_sequences: int = 0
+    """Unless 0, the packed sequences of an update, from which ``setup_of`` derives ``batch_tokens``."""
     num_scored: int = 0
     """Examples of the largest batch that is read without gradients."""
     num_answers: int = 1

@@ -75,6 +75,14 @@ class DpoConfig(OfflineConfig):
         super().__post_init__()
         check_range(self, "beta", "desirable_weight", above=0, finite=True)
         check_range(self, "sft_weight", "simpo_gamma", at_least=0, finite=True)
+        if self.batch_sequences:
+            raise ConfigError(
+                "only SFT has batches of packed sequences",
+                where="batch_sequences",
+                expected="0",
+                got=str(self.batch_sequences),
+                fix="--set jobs.JOB.config.batch_sequences=0; batch_tokens gives a batch in tokens",
+            )
         if not isinstance(self.loss, str):
             probe_loss(self.loss)
         if self.label_smoothing and not (

@@ -65,9 +65,9 @@ def _list_options(subject: Subject, evidence: TuningEvidence) -> dict[str, Any]:
     options["num_steps"] = evidence.last_step
     if not config.num_steps and evidence.last_step == evidence.num_steps:
         options["num_epochs"] = config.num_epochs
-    if batch_tokens := getattr(config, "batch_tokens", 0):
+    if config.batch_option != "batch_size":
         del options["batch_size"]
-        options["batch_tokens"] = batch_tokens
+        options[config.batch_option] = getattr(config, config.batch_option)
     if config.keep_best:
         options["best_step"] = evidence.result_step
     if isinstance(loss_type := getattr(config, "loss_type", None), str):

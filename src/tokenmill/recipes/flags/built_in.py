@@ -22,7 +22,11 @@ class BuiltIn(NamedTuple):
 
 _ATTENTION = "attention uses torch's fused kernels, which include FlashAttention, wherever they fit"
 BUILT_IN = (
-    BuiltIn("packing padding-free", "examples", "rows are packed without padding where the model allows it"),
+    BuiltIn(
+        "packing padding-free",
+        "examples",
+        "rows are packed without padding where the model allows it; --batch-sequences N counts a batch as TRL does",
+    ),
     BuiltIn("packing", "pretraining", "documents are packed into sequences"),
     BuiltIn(
         "completion-only-loss assistant-only-loss",

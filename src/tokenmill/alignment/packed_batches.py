@@ -1,0 +1,80 @@
+"""Steps that hold a number of packed sequences, as with ``packing`` in TRL.
+
+    examples ──► shuffled once ──► parts ──► groups ──► best fit ──► sequences, shuffled in every epoch
+
+The sequences only decide which examples share a step. No example sees another, and none has a label at its
+first token, so ``microbatches`` may arrange a step as it does any other.
+
+Source: huggingface/trl 1.20, ``pack_dataset`` with the strategy ``bfd``, which was once called ``ffd``.
+"""
+
+import functools
+import itertools
+import math
+from collections.abc import Iterator
+
+import numpy as np
+import numpy.typing as npt
+
+from tokenmill.alignment.configs import OfflineConfig
+from tokenmill.alignment.examples import shuffle_epoch
+from tokenmill.tokens.packing import Array, fit_pieces
+
+__all__: list[str] = []
+
+_GROUP_EXAMPLES = 1000
+"""TRL packs each batch of ``Dataset.map`` alone, and leaves its size at this default."""
+
+
+def pack_examples(lengths: Array, max_tokens: int, config: OfflineConfig) -> Iterator[list[int]]:
+    """Yield the numbers of the examples in each sequence.
+
+    >>> list(pack_examples(np.array([2, 5, 3, 4]), 8, OfflineConfig(batch_sequences=1)))
+    [[1, 2], [3, 0]]
+    """
+    count = len(lengths)
+    numbers = shuffle_epoch(count, config.seed, 0) if config.packing_shuffle else np.arange(count)
+    for part in np.array_split(numbers, min(count, config.packing_parts)):
+        for start in range(0, len(part), _GROUP_EXAMPLES):
+            group = part[start : start + _GROUP_EXAMPLES]
+            group = group[np.argsort(-lengths[group], kind="stable")]
+            yield from fit_pieces(group.tolist(), lengths[group].tolist(), max_tokens, in_turn=True)
+
+
+class PackedBatches:
+    """The order of the examples and the ends of the steps; both follow from the lengths and the config.
+
+    Attributes:
+        num_sequences: of an epoch.
+        order: returns the numbers of all examples in the order of an epoch.
+    """
+
+    def __init__(self, lengths: npt.ArrayLike, max_tokens: int, config: OfflineConfig) -> None:
+        self._config = config
+        lengths = np.asarray(lengths)
+        self._numbers = np.empty(len(lengths), np.int64)
+        borders = [0]
+        for sequence in pack_examples(lengths, max_tokens, config):
+            borders.append(borders[-1] + len(sequence))
+            self._numbers[borders[-2] : borders[-1]] = sequence
+        self._ends = np.array(borders[1:])
+        self._sizes = np.diff(borders)
+        self.num_sequences = len(self._sizes)
+        self.order = functools.lru_cache(maxsize=1)(self._build_order)
+
+    def _build_order(self, epoch: int) -> Array:
+        sequences = shuffle_epoch(self.num_sequences, self._config.seed, epoch)
+        sizes = self._sizes[sequences]
+        shifts = np.repeat(self._ends[sequences] - np.cumsum(sizes), sizes)
+        return self._numbers[np.arange(len(shifts)) + shifts]
+
+    def count_steps(self, num_epochs: float) -> int:
+        """Return the steps of some epochs, each of which ends with a step of the sequences that are left."""
+        return math.ceil(num_epochs * math.ceil(self.num_sequences / self._config.batch_sequences))
+
+    def count_drawn(self, num_steps: int) -> list[int]:
+        """Return the number of examples that are drawn after each step, from step 0 to this one."""
+        firsts = np.arange(0, self.num_sequences, self._config.batch_sequences)
+        orders = (shuffle_epoch(self.num_sequences, self._config.seed, epoch) for epoch in itertools.count())
+        sizes = (size for each in orders for size in np.add.reduceat(self._sizes[each], firsts).tolist())
+        return [0, *itertools.accumulate(itertools.islice(sizes, num_steps))]

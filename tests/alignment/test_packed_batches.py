@@ -1,0 +1,79 @@
+"""Batches of packed sequences; tools/compare/converted_trainings compares them with TRL itself."""
+
+import itertools
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+from lib.alignment_jobs import metrics_of, run_job, run_task, task_of
+
+from tokenmill.alignment.configs import OfflineConfig
+from tokenmill.alignment.examples import Examples
+from tokenmill.alignment.packed_batches import PackedBatches, pack_examples
+from tokenmill.alignment.planning.checks import _check_batch
+from tokenmill.alignment.planning.fit import setup_of
+from tokenmill.alignment.preferences.dpo import DpoConfig
+from tokenmill.errors import ConfigError
+from tokenmill.models.presets import preset
+from tokenmill.run_folder.jobs.job import TaskStopped
+
+IN_ORDER = OfflineConfig(batch_sequences=3, packing_shuffle=False)
+
+
+def test_the_sequence_that_has_waited_longest_wins_a_tie():
+    assert list(pack_examples(np.array([7, 6, 3, 3]), 10, IN_ORDER)) == [[0, 2], [1, 3]]
+    assert list(pack_examples(np.array([14, 12, 7, 5, 1]), 20, IN_ORDER)) == [[0, 3], [1, 2, 4]]
+
+
+def test_parts_and_groups_are_packed_apart():
+    sequences = pack_examples(np.ones(2101, int), 5000, replace(IN_ORDER, packing_parts=2))
+    assert list(map(len, sequences)) == [1000, 51, 1000, 50]
+    assert list(pack_examples(np.ones(2, int), 9, replace(IN_ORDER, packing_parts=48))) == [[0], [1]]
+
+
+def test_steps_hold_whole_sequences_and_end_with_each_epoch():
+    lengths = np.array([9, 8, 7, 6, 10, 10, 5, 1, 2, 3, 2, 2])
+    config = OfflineConfig(batch_sequences=3)
+    sequences = list(map(set, pack_examples(lengths, 10, config)))
+    packed = PackedBatches(lengths, 10, config)
+    first, second = (packed.order(epoch).tolist() for epoch in range(2))
+    assert first != second
+    assert sorted(first) == sorted(second) == list(range(12))
+    borders = packed.count_drawn(packed.count_steps(1.5))
+    steps = [set((first + second)[start:end]) for start, end in itertools.pairwise(borders)]
+    assert [sum(each <= step for each in sequences) for step in steps] == [3, 3, 1, 3, 3]
+
+
+@pytest.mark.not_quick
+def test_a_stopped_training_has_the_same_bytes(small, tmp_path, monkeypatch):
+    monkeypatch.setattr(Examples, "find_max_tokens", lambda _: 100)
+    config = {"batch_sequences": 3, "num_epochs": 2, "heldout_examples": 0, "check_general_ability": False}
+    inputs = small["conversations"]
+    whole = run_job("sft", config, tmp_path / "a", **inputs)
+    stops = iter([False] * (len(metrics_of(whole)) - 1) + [True])
+    with pytest.raises(TaskStopped):
+        run_task("sft", config, replace(task_of(tmp_path / "b", inputs), stop_requested=stops.__next__))
+    resumed = run_job("sft", config, tmp_path / "b", **inputs)
+    for one, other in zip(whole["checkpoint"], resumed["checkpoint"], strict=True):
+        assert Path(one.url).read_bytes() == Path(other.url).read_bytes()
+
+
+def test_a_plan_counts_full_sequences():
+    setup = setup_of(IN_ORDER, {"checkpoint": preset("test", 320)}, max_tokens=64, world_size=1, is_gpu=True)
+    assert (setup.work.num_learnt, setup.work.batch_tokens) == (3, 192)
+    assert IN_ORDER.within_tokens(1000, 16.0, 64).batch_size == 12
+
+
+@pytest.mark.parametrize("option", ["batch_tokens", "batch_sequences"])
+def test_a_plan_warns_of_options_without_effect(option):
+    assert not _check_batch(OfflineConfig(**{option: 9}))
+    assert f"since {option} is 9" in _check_batch(OfflineConfig(batch_size=4, **{option: 9}))[0]
+    assert "packing_parts" in _check_batch(OfflineConfig(batch_size=4, packing_parts=2))[0]
+
+
+def test_options_without_a_meaning_are_refused():
+    with pytest.raises(ConfigError, match="both"):
+        replace(IN_ORDER, batch_tokens=9)
+    with pytest.raises(ConfigError, match="only SFT"):
+        DpoConfig(batch_sequences=1)
