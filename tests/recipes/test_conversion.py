@@ -93,6 +93,7 @@ def test_dpo_has_no_dropout_and_the_truncation_of_its_version():
         (SFT, "beta=0.1"),
         (SFT, "optim=adamw_bnb_8bit"),
         (SFT, "use_dora=true"),
+        (SFT, "assistant_only_loss=true"),
         (SFT, "max_length=null"),
         (SFT, "lora_target_modules=[q_proj, c_attn]"),
         ("sft/lora.yaml --trainer grpo --gpus 4", "reward_funcs=[mine]"),

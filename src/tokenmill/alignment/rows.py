@@ -26,7 +26,7 @@ from tokenmill.tokens.chat.row_formats import (
     RowError,
     row_errors,
 )
-from tokenmill.tokens.chat.turns import learned_sequences, num_shared, whole_sequence
+from tokenmill.tokens.chat.turns import learned_sequences, marked_sequence, num_shared, whole_sequence
 from tokenmill.tokens.prompts import prompt_ids, text_ids
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -48,7 +48,7 @@ _FOLLOWERS = {
     "tool": ("tool", "assistant", "user"),
 }
 _MARKER = re.compile(r"<\|\w+\|>|<start_of_turn>")
-LossOn = Literal["assistant", "completion", "all"]
+LossOn = Literal["assistant", "completion", "all", "generation"]
 _Messages = list[dict[str, Any]]
 _Masked = tuple[list[int], list[int]]
 """Ids, and for each 1 if it is learned."""
@@ -257,7 +257,8 @@ class RowEncoder:
         if self._loss_on == "assistant":
             sequences = learned_sequences(self._tokenizer, chat, places)
         else:
-            sequences = [whole_sequence(self._tokenizer, chat, first if has_prompt else 0)]
+            encode = marked_sequence if self._loss_on == "generation" else whole_sequence
+            sequences = [encode(self._tokenizer, chat, first if has_prompt else 0)]
             if places != turns:
                 self._row_unused["weight 0 of a message, which needs loss_on: assistant"] = None
         return [(self._fitting(ids), mask) for ids, mask in sequences]

@@ -29,10 +29,11 @@ class PrepareConfig:
     max_prompt_tokens: int = added(0)
     """A longer prompt loses its beginning before ``max_tokens`` applies, as with ``max_prompt_length`` in
     TRL 0.x. A row that is learned whole has no prompt. Not with an environment. 0: no limit."""
-    loss_on: Literal["assistant", "completion", "all"] = added("assistant")
+    loss_on: Literal["assistant", "completion", "all", "generation"] = added("assistant")
     """The learned tokens. ``assistant``: its turns, up to the token that ends each. ``completion``, TRL's
     default: all that the template writes after the prompt; a row of ``messages`` has no prompt, and is
-    learned whole. ``all``: the prompt too. The verdict treats a row that is learned whole as plain text."""
+    learned whole. ``all``: the prompt too. The verdict treats a row that is learned whole as plain text.
+    ``generation``, TRL's ``assistant_only_loss``: what the template's ``generation`` blocks write."""
     source_weights: Mapping[str, float] | tuple[float, ...] | None = added(None)
     """Source -> the fraction of its rows that is taken, as ``weight`` in the alignment handbook; 1 if it is
     not named. Above 1, training rows are repeated. Each entry of the input's list is a source, or each folder
@@ -118,6 +119,8 @@ class PrepareConfig:
                 fix=f"leave it out, and --set jobs.JOB.config.max_prompt_tokens={self.max_tokens}",
             )
         allowed = ["assistant"] if self.kind == "prompts" else ["assistant", "completion"]
+        if self.kind == "conversations":
+            allowed.insert(1, "generation")
         if self.loss_on not in allowed and (self.kind != "conversations" or self.max_prompt_tokens):
             raise ConfigError(
                 "a row that is learned whole has no prompt for max_prompt_tokens to cut"

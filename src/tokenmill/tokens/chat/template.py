@@ -24,6 +24,8 @@ _LITERAL, _CONTROL = "\ufdd0", "\ufdd1"
 the template."""
 _ESCAPED = re.compile(r"(\ufdd0|\\ufdd0)(\d+)\1")
 """A special token of a message, also after ``tojson(ensure_ascii=true)``."""
+GENERATION_MARK = f"{_CONTROL}generation{_CONTROL}"
+_MARK_VARIABLE = "_generation_mark"
 
 
 class ChatEncoder:
@@ -71,8 +73,10 @@ class ChatEncoder:
             for source in (self._special.chat_template, self._special.tool_template)
         }
 
-    def render(self, chat: Chat, *, is_prompt: bool = True) -> str:
+    def render(self, chat: Chat, *, is_prompt: bool = True, is_marked: bool = False) -> str:
         """A conversation as text, with placeholders for the template's special tokens.
+
+        With ``is_marked``, a ``GENERATION_MARK`` stands before and after each ``generation`` block.
 
         Raises:
             ChatError: the template would leave out a part of the conversation.
@@ -83,6 +87,7 @@ class ChatEncoder:
             chat = self._defaults.apply(chat)
         source = (chat.tools and self._special.tool_template) or self._special.chat_template
         variables = self._escape(self._dialects[source].variables(chat))
+        variables[_MARK_VARIABLE] = GENERATION_MARK if is_marked else ""
         text = self.control(self._apply(source, {**variables, "add_generation_prompt": is_prompt}))
         return _ESCAPED.sub(lambda match: self._text_of.get(int(match[2]), match[0]), text)
 
@@ -184,14 +189,15 @@ def _compile_template(source: str) -> Any:
 
 
 def _generation(jinja2: Any) -> Any:
-    """The ``generation`` block, which marks assistant output; here it only renders its content."""
+    """The ``generation`` block, which marks assistant output; unless asked, it only renders its content."""
     import jinja2.ext
 
     class Generation(jinja2.ext.Extension):  # type: ignore[misc]
         tags = frozenset({"generation"})
 
         def parse(self, parser: Any) -> Any:
-            next(parser.stream)
-            return parser.parse_statements(("name:endgeneration",), drop_needle=True)
+            line = next(parser.stream).lineno
+            mark = jinja2.nodes.Output([jinja2.nodes.Name(_MARK_VARIABLE, "load")]).set_lineno(line)
+            return [mark, *parser.parse_statements(("name:endgeneration",), drop_needle=True), mark]
 
     return Generation

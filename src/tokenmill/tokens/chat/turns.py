@@ -3,7 +3,9 @@
 They are just what the model has to write. Templates need no markers for this.
 """
 
+import bisect
 import functools
+import itertools
 import re
 from collections.abc import Sequence
 from dataclasses import replace
@@ -13,7 +15,7 @@ from tokenmill.errors import FormatError, InputError
 from tokenmill.tokens.chat.dialect import PROBE_CALLS
 from tokenmill.tokens.chat.formats import ReasoningMarks, reasoning_marks
 from tokenmill.tokens.chat.messages import Chat, ChatError, Message
-from tokenmill.tokens.chat.template import ChatEncoder, chat_encoder
+from tokenmill.tokens.chat.template import GENERATION_MARK, ChatEncoder, chat_encoder
 from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__ = ["answer_text", "ids_after_turn", "last_turn", "learned_sequences", "num_shared"]
@@ -92,6 +94,25 @@ def whole_sequence(tokenizer: Tokenizer, chat: Chat, first: int) -> tuple[list[i
             reason="template",
         )
     return ids, [0] * start + [1] * (len(ids) - start)
+
+
+def marked_sequence(tokenizer: Tokenizer, chat: Chat, first: int) -> tuple[list[int], list[int]]:
+    """Return ``whole_sequence``, of which only the template's ``generation`` blocks are learned."""
+    ids, allowed = whole_sequence(tokenizer, chat, first)
+    encoder = chat_encoder(tokenizer)
+    parts = encoder.render(chat, is_prompt=False, is_marked=True).split(GENERATION_MARK)
+    ends = encoder.token_ends("".join(parts))
+    borders = list(itertools.accumulate(map(len, parts)))
+    mask = [0] * len(ids)
+    for start, end in zip(borders[::2], borders[1::2], strict=False):
+        tokens = slice(bisect.bisect_right(ends, start), bisect.bisect_left(ends, end) + 1)
+        mask[tokens] = allowed[tokens]
+    if not any(mask):
+        raise ChatError(
+            "the chat template marks no answer with {% generation %}, so it needs loss_on: assistant",
+            reason="template",
+        )
+    return ids, mask
 
 
 def find_unstopped_ending(tokenizer: Tokenizer) -> str | None:
