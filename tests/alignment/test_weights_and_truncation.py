@@ -15,7 +15,7 @@ from tokenmill.alignment.microbatches import IGNORED, rows_of
 from tokenmill.alignment.preferences.reward_model import RewardModelConfig, objective, scored_at_end
 from tokenmill.alignment.prepare import PrepareConfig
 from tokenmill.alignment.preparing.sources import plan_sources
-from tokenmill.alignment.rows import RowEncoder
+from tokenmill.alignment.rows import RowEncoder, RowError
 from tokenmill.alignment.session import Session, load_dated_tokenizer
 from tokenmill.alignment.verdict.answers import choose_scored
 from tokenmill.cli import app
@@ -31,6 +31,11 @@ TOKENIZER = train(["a b c d"], vocab_size=262)
 END = TOKENIZER.token(TOKENIZER.end_id)
 TEMPLATE = "{% for each in messages %}{{ each.content }}{{ eos_token }};{% endfor %}"
 DATED = "{{ strftime_now('%Y-%m-%d') }}" + TEMPLATE
+MARKED = (
+    "{% for each in messages %}{% if each.role == 'user' %}{{ each.content + eos_token }};{% else %}"
+    "{% generation %}>{{ each.content + eos_token }};{% endgeneration %}{% endif %}{% endfor %}"
+    "{{ '>' if add_generation_prompt }}"
+)
 PAIR = {"prompt": "12345", "chosen": "xyz", "rejected": "w"}
 ANSWERED = {"prompt": "12345", "completion": "xyz"}
 
@@ -85,6 +90,9 @@ def test_the_model_reads_truncated_rows_and_they_are_counted(tmp_path, row, mode
     [
         (chat("12", "x", "3"), {}, ["x$"]),
         (chat("12", "x", "3"), {"loss_on": "completion"}, ["2$;x$;3$;"]),
+        (chat("12", "x", "3"), {"chat_template": MARKED}, ["x$"]),
+        (chat("1é", "éx", "3"), {"loss_on": "generation", "chat_template": MARKED}, [">éx$;"]),
+        (ANSWERED, {"loss_on": "generation", "chat_template": MARKED}, ["xyz$;"]),
         (ANSWERED, {"loss_on": "completion"}, ["xyz$;"]),
         (ANSWERED, {"loss_on": "all"}, ["2345$;xyz$;"]),
         (ANSWERED, {"loss_on": "all", "as_chat": False}, ["2345xyz$"]),
@@ -130,6 +138,11 @@ def test_the_verdict_scores_answers_up_to_their_end_token(loss_on):
 def test_a_reward_model_learns_from_answers_that_end_as_sampled_ones_do(loss_on):
     read, _ = objective(RewardModelConfig(), TOKENIZER.special, None, encode("preferences", [PAIR], loss_on))
     assert [decode(row.ids) for row in rows_of(read, "rows")] == ["12345$;xyz$", "12345$;w$"]
+
+
+def test_generation_needs_a_template_with_such_blocks():
+    with pytest.raises(RowError, match="marks no answer"):
+        encode("conversations", [ANSWERED], "generation")
 
 
 def prepare_prompts(folder, **options):

@@ -126,10 +126,12 @@ class Offline:
     def report_reads(self, step: int) -> None:
         """Report how often each weighted source has been read after a step."""
         if weights := self._heldout.origin.get("source_weights"):
-            from tokenmill.alignment.planning.epochs import report_sources  # deferred: most rows have none
+            # deferred: most rows have no weights
+            from tokenmill.training.samples.source_use import WeightedUse, report_sources
 
             num_drawn = self._num_drawn[step] if self._num_drawn else step * self._config.batch_size
-            report_sources(self._task, weights, num_drawn / len(self._train))
+            passes = num_drawn / len(self._train)
+            report_sources(self._task, {name: WeightedUse(each, passes) for name, each in weights.items()})
 
     def _report_choice(self) -> None:
         config, count = self._config, len(self._train)

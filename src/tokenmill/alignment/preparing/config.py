@@ -1,7 +1,6 @@
 """The options of the job that makes examples of rows."""
 
 import datetime
-import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
@@ -140,11 +139,4 @@ class PrepareConfig:
                 where="source_weights",
                 fix="--set jobs.JOB.config.max_total_tokens=0; the training has a limit of that name too",
             )
-        for weight in weights.values() if isinstance(weights, Mapping) else weights:
-            if not 0 <= weight < math.inf:
-                raise ConfigError(
-                    "not a fraction of a source's rows",
-                    where="source_weights",
-                    expected="a finite number of at least 0",
-                    got=str(weight),
-                )
+        check_range(self, "source_weights", at_least=0, finite=True)

@@ -25,7 +25,7 @@ BUILT_IN = (
     BuiltIn(
         "packing padding-free",
         "examples",
-        "rows are packed without padding where the model allows it; --batch-sequences N counts a batch as TRL does",
+        "rows are packed without padding where the model allows it; for TRL's batches: --batch-sequences N",
     ),
     BuiltIn("packing", "pretraining", "documents are packed into sequences"),
     BuiltIn(

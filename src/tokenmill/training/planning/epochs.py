@@ -9,19 +9,18 @@ from dataclasses import dataclass, field, replace
 from tokenmill import storage
 from tokenmill.checkpoint_index import INDEX_NAME, read_index, state_of
 from tokenmill.errors import TokenmillError
-from tokenmill.executors.planning.estimate import EstimateTable, InputOrigin, JobEstimate
+from tokenmill.executors.planning.estimate import InputOrigin, JobEstimate
 from tokenmill.tokens.origins import shards_at
 from tokenmill.training.mixing.weights import INPUT as WEIGHTS_INPUT
 from tokenmill.training.planning.text_size import estimate_tokens
 from tokenmill.training.samples.positions import build_mixture
 from tokenmill.training.samples.source_use import (
-    COLUMNS,
-    TITLE,
     SourceKey,
     SourceUse,
     count_tokens,
     identify,
     select_files,
+    with_sources,
 )
 from tokenmill.training.schedules.mixture import Share
 from tokenmill.training.trainer_config import SIZE_INPUT, TrainerConfig
@@ -53,15 +52,7 @@ def with_epochs(
         name: SourceUse(tokens, after.by_source[_identify(name, origins)] - tokens, _measure(name, origins))
         for name, tokens in own.items()
     }
-    rows = tuple(use.to_row(name) for name, use in uses.items())
-    table = EstimateTable(title=TITLE.lower(), columns=COLUMNS, rows=rows)
-    values = {name: {**use._asdict(), "epochs": use.epochs} for name, use in uses.items()}
-    return replace(
-        estimate,
-        tables=(*estimate.tables[:-1], table, *estimate.tables[-1:]),  # a problem refers to the last one
-        values={**estimate.values, "sources": values},
-        epochs={name: use.epochs for name, use in uses.items() if use.epochs},
-    )
+    return with_sources(estimate, uses)
 
 
 def _predict_training(

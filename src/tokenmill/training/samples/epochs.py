@@ -18,7 +18,7 @@ from tokenmill.run_folder.lineage import open_writers
 from tokenmill.training.samples.history import Stretch, read_stretches
 from tokenmill.training.samples.job_files import read_inputs
 from tokenmill.training.samples.positions import build_mixture
-from tokenmill.training.samples.source_use import COLUMNS, TITLE, SourceKey, SourceUse, count_tokens, identify
+from tokenmill.training.samples.source_use import SourceKey, SourceUse, count_tokens, identify, report_sources
 
 __all__: list[str] = []
 
@@ -39,7 +39,7 @@ def report_epochs(task: Task, num_steps: int, sizes: Mapping[str, int]) -> None:
         task.log.warning("the report does not say how often each source was read: %s", error)
         return
     uses = {name: SourceUse(own[name], total[keys[name]] - own[name], size) for name, size in sizes.items()}
-    task.report.table(TITLE, columns=COLUMNS, rows=[use.to_row(name) for name, use in uses.items()])
+    report_sources(task, uses)
 
 
 def count_recorded(files: Mapping[str, str]) -> Counter[SourceKey]:

@@ -1,15 +1,17 @@
-"""The table of a pretraining's sources, which its plan and its report share."""
+"""The table of a training's sources, which the plans and reports of pretraining and fine-tuning share."""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from typing import NamedTuple
 
+from tokenmill.executors.planning.estimate import EstimateTable, JobEstimate
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.mixture import StagedMixture
 
 __all__: list[str] = []
 
 TITLE = "Sources and how often they are read"
-COLUMNS = ("source", "tokens in it", "read here", "read before", "epochs")
 SourceKey = frozenset[str]
 """The URLs of a source's files, or a name if it has none yet."""
 
@@ -28,11 +30,62 @@ class SourceUse(NamedTuple):
         """Passes over the source at the end of the training; None if its size is unknown."""
         return (self.tokens + self.earlier_tokens) / self.source_tokens if self.source_tokens else None
 
-    def to_row(self, name: str) -> tuple[str, ...]:
-        """Return the cells below ``COLUMNS``."""
-        size = f"{self.source_tokens:,}" if self.source_tokens else "unknown"
-        epochs = "unknown" if self.epochs is None else f"{self.epochs:,.2f}"
-        return name, size, f"{self.tokens:,}", f"{self.earlier_tokens:,}", epochs
+    def to_cells(self) -> dict[str, str]:
+        """Return the cells of the source's row, by column."""
+        return {
+            "tokens in it": f"{self.source_tokens:,}" if self.source_tokens else "unknown",
+            "read here": f"{self.tokens:,}",
+            "read before": f"{self.earlier_tokens:,}",
+            "epochs": "unknown" if self.epochs is None else f"{self.epochs:,.2f}",
+        }
+
+
+class WeightedUse(NamedTuple):
+    """The rows that a fine-tuning reads from one source."""
+
+    weight: float
+    passes: float
+    """Over the rows that are taken; 0: unknown."""
+
+    @property
+    def epochs(self) -> float | None:
+        """As ``SourceUse.epochs``."""
+        return self.weight * self.passes if self.passes else None
+
+    def to_cells(self) -> dict[str, str]:
+        """As ``SourceUse.to_cells``."""
+        return {
+            "weight": f"{self.weight:g}",
+            "passes over the taken rows": f"{self.passes:.3g}" if self.passes else "unknown",
+            "epochs": f"{self.epochs:.3g}" if self.passes else "unknown",
+        }
+
+
+_Uses = Mapping[str, SourceUse | WeightedUse]
+
+
+def with_sources(estimate: JobEstimate, uses: _Uses) -> JobEstimate:
+    """Return an estimate with the table of sources."""
+    table = _build_table(uses)
+    values = {name: {**use._asdict(), "epochs": use.epochs} for name, use in uses.items()}
+    return replace(
+        estimate,
+        tables=(*estimate.tables[:-1], table, *estimate.tables[-1:]),  # a problem refers to the last one
+        values={**estimate.values, "sources": values},
+        epochs={name: use.epochs for name, use in uses.items() if use.epochs},
+    )
+
+
+def report_sources(task: Task, uses: _Uses) -> None:
+    """Add the table of sources to a training's report."""
+    table = _build_table(uses)
+    task.report.table(TITLE, columns=table.columns, rows=table.rows)
+
+
+def _build_table(uses: _Uses) -> EstimateTable:
+    cells = [{"source": name, **use.to_cells()} for name, use in uses.items()]
+    rows = tuple(tuple(each.values()) for each in cells)
+    return EstimateTable(title=TITLE.lower(), columns=tuple(cells[0] if cells else ()), rows=rows)
 
 
 def select_files(source: str, files: Mapping[str, str]) -> dict[str, str]:
