@@ -9,7 +9,7 @@ import pytest
 from lib.alignment_jobs import metrics_of, run_job, run_task, task_of
 
 from tokenmill.alignment.configs import OfflineConfig
-from tokenmill.alignment.examples import Examples
+from tokenmill.alignment.examples import Answer, Example, Examples, _count_tokens
 from tokenmill.alignment.packed_batches import PackedBatches, pack_examples
 from tokenmill.alignment.planning.checks import _check_batch
 from tokenmill.alignment.planning.fit import setup_of
@@ -57,6 +57,15 @@ def test_a_stopped_training_has_the_same_bytes(small, tmp_path, monkeypatch):
     resumed = run_job("sft", config, tmp_path / "b", **inputs)
     for one, other in zip(whole["checkpoint"], resumed["checkpoint"], strict=True):
         assert Path(one.url).read_bytes() == Path(other.url).read_bytes()
+
+
+@pytest.mark.parametrize("num_answers", [0, 1, 2])
+def test_lengths_are_counted_in_any_line(num_answers, monkeypatch):
+    example = Example([1, 22], [Answer([3, 44, 5], [1, 0, 1])] * num_answers, {"a": [{"ids": [1, 2]}]})
+    assert _count_tokens(example.line().replace(b",", b", ")) == example.num_tokens
+    if num_answers == 1:
+        monkeypatch.delattr(Example, "parse")
+    assert _count_tokens(example.line()) == example.num_tokens
 
 
 def test_a_plan_counts_full_sequences():

@@ -335,7 +335,7 @@ class Examples:
             if own := range(max(start, first), min(end, after)):
                 with storage.open_input(url) as file:
                     file.seek(self._offsets[place][own.start - first])
-                    lengths += (Example.parse(line).num_tokens for line in itertools.islice(file, len(own)))
+                    lengths += map(_count_tokens, itertools.islice(file, len(own)))
         return lengths
 
     def find_max_tokens(self) -> int:
@@ -356,6 +356,16 @@ class Examples:
         order = order or functools.partial(shuffle_epoch, len(self), seed)
         places = (divmod(number, len(self)) for number in range(start, end))
         return self.read(int(order(epoch)[place]) for epoch, place in places)
+
+
+def _count_tokens(line: bytes) -> int:
+    """Return ``num_tokens`` of a line; for one answer by counting commas, which is faster than parsing."""
+    prompt_end = line.find(b"]")
+    if line.startswith(b'{"prompt":[') and line.startswith(b'],"answers":[{"ids":[', prompt_end):
+        answer_end = line.find(b"]", prompt_end + 1)
+        if line.startswith(b"}]", line.find(b"}", answer_end)):
+            return line.count(b",", 0, answer_end) + 1
+    return Example.parse(line).num_tokens
 
 
 def _read_line_ends(piece: Piece, start: int) -> bytes:
