@@ -66,7 +66,8 @@ class PackedBatches:
         sequences = shuffle_epoch(self.num_sequences, self._config.seed, epoch)
         sizes = self._sizes[sequences]
         shifts = np.repeat(self._ends[sequences] - np.cumsum(sizes), sizes)
-        return self._numbers[np.arange(len(shifts)) + shifts]
+        order: Array = self._numbers[np.arange(len(shifts)) + shifts]
+        return order
 
     def count_steps(self, num_epochs: float) -> int:
         """Return the steps of some epochs, each of which ends with a step of the sequences that are left."""
