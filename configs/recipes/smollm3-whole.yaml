@@ -290,6 +290,7 @@ jobs:
     config: {kind: conversations, chat_template: chatml, loss_on: all, max_tokens: 32_768, truncation: keep_start,
              heldout_share: 0.0}
     sharding: {over: rows}
+    resources: {tasks: 256}
   mid:
     entry: tokenmill.alignment.sft.run
     inputs: {checkpoint: long64k.checkpoint, tokenizer: mid-examples.tokenizer, examples: mid-examples.examples}
@@ -301,7 +302,8 @@ jobs:
         min_ratio: 0.1
         optimizer: {beta2: 0.999, weight_decay: 0.0, max_gradient_norm: 0.2}
         seed: 42
-      batch_tokens: 4_194_304  # 128 packed sequences
+      batch_sequences: 128
+      packing_parts: 48
       num_epochs: 5
       learning_rate: 2e-5
       warmup_share: 0.03
@@ -314,17 +316,20 @@ jobs:
     config:
       kind: conversations
       source_weights: [0.5, 0.5, 0.4, 0.3, 0.02, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1]
+      loss_on: generation
       max_tokens: 65_536
       truncation: keep_start
       heldout_share: 0.0
     sharding: {over: rows}
+    resources: {tasks: 256}
   sft:
     entry: tokenmill.alignment.sft.run
     inputs: {checkpoint: mid.checkpoint, tokenizer: sft-examples.tokenizer, examples: sft-examples.examples}
     layout: gang
     config:
       <<: *tuning
-      batch_tokens: 8_388_608  # 128 packed sequences
+      batch_sequences: 128
+      packing_parts: 12
       num_epochs: 5
       learning_rate: 2e-5
       warmup_share: 0.03
@@ -436,9 +441,10 @@ options:
       jobs.long32k.config.mixture: *last
       jobs.long64k.config.mixture: *last
       jobs.mid-examples.config+: {max_tokens: 128, heldout_share: 0.05}
-      jobs.mid.config+: {batch_tokens: 320, learning_rate: 2e-3}
-      jobs.sft-examples.config+: {chat_template: chatml, source_weights: [1], max_tokens: 256, heldout_share: 0.05}
-      jobs.sft.config+: {batch_tokens: 320, learning_rate: 2e-3}
+      jobs.mid.config+: {batch_sequences: 3, packing_parts: 1, learning_rate: 2e-3}
+      jobs.sft-examples.config+: {chat_template: chatml, loss_on: assistant, source_weights: [1], max_tokens: 256,
+                                  heldout_share: 0.05}
+      jobs.sft.config+: {batch_sequences: 2, packing_parts: 1, learning_rate: 2e-3}
       jobs.pairs.config+: {source_weights: [0.5], max_tokens: 128, max_prompt_tokens: 64, heldout_share: 0.05}
       jobs.apo.config+: {batch_size: 2, num_epochs: 3, learning_rate: 1e-5, keep_checkpoints_every_steps: 15}
       jobs.export.config.context_len: 512
@@ -447,7 +453,9 @@ options:
       jobs.stage3.resources: {tasks: 1}
       jobs.long32k.resources: {tasks: 1}
       jobs.long64k.resources: {tasks: 1}
+      jobs.mid-examples.resources: {tasks: 1}
       jobs.mid.resources: {tasks: 1}
+      jobs.sft-examples.resources: {tasks: 1}
       jobs.sft.resources: {tasks: 1}
       jobs.reference.resources: {tasks: 1}
       jobs.apo.resources: {tasks: 1}

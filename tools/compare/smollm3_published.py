@@ -77,7 +77,9 @@ def _compare_rows(jobs: Mapping[str, Job], name: str, published: Any) -> Row:
     facts["cuts long rows"] = reading.truncation != "none", True
     facts["held out"] = reading.heldout_share, published["dataset_mixture"].get("test_split_size", 0)
     if published.get("packing"):
-        facts["batch"] = options.batch_tokens, published["batch_size"] * published["max_length"]
+        facts["batch"] = options.batch_sequences, published["batch_size"]
+        facts["packing parts"] = options.packing_parts, published["dataset_num_proc"]
+        facts["labels"] = reading.loss_on, "generation" if published.get("assistant_only_loss") else "all"
     else:
         facts["batch"] = options.batch_size, published["batch_size"]
     return _count_differences(f"tokens: {name}, {len(theirs)} weights, epochs, length and batch", facts)

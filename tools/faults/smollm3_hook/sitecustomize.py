@@ -17,7 +17,7 @@ from tokenmill import storage
 from tokenmill.run_folder.jobs.job import Task
 
 HELD_STEP = 4
-SHORTEST_SEQ_LEN = 64
+MIN_SEQ_LEN = 64
 MAX_SECONDS = 300
 NOTES = Path(os.environ["SMOLLM3_NOTES"])
 list_inputs = Task.inputs
@@ -50,8 +50,8 @@ def watch(task: Task) -> None:
         with reads.open("a") as file:
             for index, ids in zip(indices, batch.inputs.numpy(), strict=True):
                 source = loader._mixture.locate(index).source
-                size = (loader._streams[source].num_tokens - 1) // SHORTEST_SEQ_LEN
-                for piece in ids.reshape(-1, SHORTEST_SEQ_LEN):
+                size = (loader._streams[source].num_tokens - 1) // MIN_SEQ_LEN
+                for piece in ids.reshape(-1, MIN_SEQ_LEN):
                     print(source, size, hashlib.sha256(piece).hexdigest(), file=file)
         return batch
 
