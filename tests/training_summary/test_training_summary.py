@@ -28,6 +28,7 @@ from tokenmill.training.learner import Learner
 from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training_summary.facts import count_listed_domains
 from tokenmill.training_summary.routes import list_routes
+from tokenmill.training_summary.samples import SourceReading
 
 NUMBERS = range(1, 91)
 DOMAINS = {number: f"site{number % 23}.co.uk" for number in NUMBERS}
@@ -195,6 +196,17 @@ def test_an_extension_after_a_training_that_shuffles_blocks(corpus):
     corpus.note_order("merge.tokens")
     facts = corpus.check()
     assert facts["distinct_tokens"] == facts["tokens"]
+
+
+@pytest.mark.not_quick
+def test_workers_that_know_no_blocks_can_count_the_usual_order(corpus, monkeypatch):
+    monkeypatch.setattr(
+        "tokenmill.training_summary.steps.SourceReading",
+        lambda size, num_epochs, parts: SourceReading(size, num_epochs, parts),
+    )
+    corpus.run(train=training())
+    corpus.note_order()
+    corpus.check()
 
 
 @pytest.mark.not_quick

@@ -115,7 +115,9 @@ class PretrainingCount:
     def count(self, runner: StepRunner) -> None:
         """Add all documents that were read to the tally."""
         attribution = Attribution(self._tally, self._finder, runner)
-        results = runner.run(run_count, self._readings, [read.to_item() for read in self._shards.values()])
+        # As in ``to_item``, frozen workers may lack the last field.
+        readings = [each if each.block_size > 1 else each[:-1] for each in self._readings]
+        results = runner.run(run_count, readings, [read.to_item() for read in self._shards.values()])
         for read, result in zip(self._shards.values(), results, strict=True):
             for tokens, (_, _, count) in zip(result["tokens"], read.readings, strict=True):
                 count.tokens += tokens
