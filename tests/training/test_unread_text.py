@@ -5,8 +5,11 @@ import pytest
 from training_programs import SHA256, VOCAB_SIZE, changed
 from training_runs import one
 
+from tokenmill.executors.planning.estimate import EstimateRequest, InputOrigin
 from tokenmill.tokens.shards import ShardWriter
 from tokenmill.training.loader import Loader
+from tokenmill.training.planning.checks import check_training
+from tokenmill.training.trainer_config import TrainerConfig
 
 pytestmark = pytest.mark.not_quick
 
@@ -59,10 +62,28 @@ def test_extensions_repeat_no_text_even_of_a_source_that_paused(tmp_path, inputs
     assert (len(set(pieces)) == len(pieces)) == bool(shuffle_len)
 
 
-def test_other_files_under_the_same_name_are_read_from_their_first_sample(tmp_path, inputs, pieces, caplog):
-    options = {"shuffle_len": 64, "num_steps": 2}
-    fewer = {"tokens": inputs["tokens"][:1]}
-    train(tmp_path / "alone", fewer, **options)
-    train(tmp_path / "second", train(tmp_path / "first", inputs, **options) | fewer, **options)
-    assert pieces[:4] == pieces[-4:]
-    assert "so it is read from its first sample" in caplog.text
+def test_a_source_that_has_grown_keeps_its_position(tmp_path, inputs, pieces, caplog):
+    options = {"shuffle_len": 64, "num_steps": 4}
+    first = train(tmp_path / "first", {"tokens": inputs["tokens"][:1]}, **options)
+    train(tmp_path / "second", first | inputs, **options)
+    train(tmp_path / "alone", inputs, **options | {"num_steps": 8})
+    assert pieces[8:16] == pieces[-8:]
+    assert "so some text may come again" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({"seq_len": 32}, ""),
+        ({"seed": 9}, "seed was 0 and is 9"),
+        ({"shuffle_len": 128}, "shuffle_len was 64 and is 128"),
+        ({"seq_len": 48}, "--set jobs.long.config.shuffle_len=192"),
+    ],
+)
+def test_the_plan_warns_if_text_may_come_again(options, expected):
+    before = {"preset": "test", "seq_len": 16, "shuffle_len": 64, "seed": 0}
+    parent = InputOrigin(job="train", entry="tokenmill.training.trainer.run", config=before)
+    request = EstimateRequest(job="long", num_tasks=1, hardware=None, origins={"checkpoint": parent})
+    warnings = " ".join(check_training(TrainerConfig(**before | options), request).warnings)
+    assert expected in warnings
+    assert ("shuffle" in warnings) == bool(expected)

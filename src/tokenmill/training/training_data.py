@@ -187,12 +187,12 @@ class TrainingData:
         options = vars(self._config)
         self._follow_packing(state)
         self._earlier_tokens = state.extra["counters"].get(SOURCE_TOKENS, {})
-        sizes = self.source_tokens
-        resized = [name for name, size in sizes.items() if self._earlier_tokens.get(name, size) != size]
-        for name in resized:
-            message = "the source %s had %d tokens and has %d, so it is read from its first sample"
-            self._log.warning(message, name, self._earlier_tokens[name], sizes[name])
-        self.loader.set_offsets(find_offsets(state, options, first_sample, resized))
+        for name, size in self.source_tokens.items():
+            # It keeps its position, since a slightly different size gives nearly the same order.
+            if self._earlier_tokens.get(name, size) != size:
+                message = "the source %s had %d tokens and has %d, so some text may come again or be left out"
+                self._log.warning(message, name, self._earlier_tokens[name], size)
+        self.loader.set_offsets(find_offsets(state, options, first_sample))
         positions = build_mixture(options, self.counters()).counts(first_sample)
         listed = ", ".join(f"{name} {positions[name]}" for name in self._sources)
         self._log.info("sequences of each source before this stage: %s", listed)

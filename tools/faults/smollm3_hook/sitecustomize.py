@@ -55,7 +55,7 @@ def watch(task: Task) -> None:
                     print(source, size, hashlib.sha256(piece).hexdigest(), file=file)
         return batch
 
-    def draw_and_record(examples: Examples, *args: int) -> Any:
+    def draw_and_record(examples: Examples, *args: Any) -> Any:
         batch = draw(examples, *args)
         digests = (hashlib.sha256(repr(each).encode()).hexdigest() for each in batch)
         drawn.extend(f"rows {len(examples)} {digest}\n" for digest in digests)

@@ -11,7 +11,7 @@ a context extension.
 """
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from tokenmill.checkpoint_index import State
@@ -58,13 +58,8 @@ def build_mixture(
     )
 
 
-def find_offsets(
-    parent: State, options: Mapping[str, Any], first_sample: int, restarted: Collection[str] = ()
-) -> dict[str, int]:
-    """Return the offsets with which a stage, from its first sample on, continues a checkpoint's sources.
-
-    The sources in ``restarted`` begin with their first sample instead.
-    """
+def find_offsets(parent: State, options: Mapping[str, Any], first_sample: int) -> dict[str, int]:
+    """Return the offsets with which a stage, from its first sample on, continues a checkpoint's sources."""
     before = parent.extra["config"]
     if find_shuffle_len(options) and not describe_new_order(before, options):
         positions = _find_unread(parent, options)
@@ -75,7 +70,6 @@ def find_offsets(
         scaled = {name: offset * before["seq_len"] // seq_len for name, offset in inherited.items()}
         mixture = build_mixture({**before, "seq_len": seq_len}, {SOURCE_OFFSETS: scaled})
         positions = mixture.counts(first_sample)
-    positions |= dict.fromkeys(restarted, 0)
     own = build_mixture(options, {}).counts(first_sample)
     offsets = {name: max(0, positions.get(name, 0)) - own.get(name, 0) for name in sorted(positions | own)}
     return {name: offset for name, offset in offsets.items() if offset}
