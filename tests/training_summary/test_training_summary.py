@@ -202,7 +202,7 @@ def test_an_extension_after_a_training_that_shuffles_blocks(corpus):
 def test_workers_that_know_no_blocks_can_count_the_usual_order(corpus, monkeypatch):
     monkeypatch.setattr(
         "tokenmill.training_summary.steps.SourceReading",
-        lambda size, num_epochs, parts: SourceReading(size, num_epochs, parts),
+        lambda size, num_epochs, parts: SourceReading(size, num_epochs, parts, block_size=1),
     )
     corpus.run(train=training())
     corpus.note_order()
