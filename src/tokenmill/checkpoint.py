@@ -63,8 +63,16 @@ __all__ = [
 
 Shape = tuple[int, ...]
 
-_DTYPES: dict[str, torch.dtype] = {name: getattr(torch, name) for name in STORED_DTYPES}
-_CODES = {"float64": "F64", "float32": "F32", "bfloat16": "BF16", "float16": "F16", "int64": "I64"}
+_DTYPES: dict[str, torch.dtype] = {name: getattr(torch, name) for name in (*STORED_DTYPES, "uint8")}
+"""Bytes are only for the state of optimizers."""
+_CODES = {
+    "float64": "F64",
+    "float32": "F32",
+    "bfloat16": "BF16",
+    "float16": "F16",
+    "int64": "I64",
+    "uint8": "U8",
+}
 _MAX_MAPPED_BYTES = 64 << 20
 """Pages that were read count as resident memory until their file is unmapped."""
 _NAMES = {code: name for name, code in _CODES.items()}

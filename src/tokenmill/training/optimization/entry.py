@@ -1,6 +1,7 @@
 """An entry of the table of optimizers, and the size of its state. Does not import torch."""
 
 import math
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -13,6 +14,9 @@ PROBE_SHAPES: tuple[Shape, ...] = ((7,), (7, 11), (13, 7, 11))
 """Parameters of one, two and three dims. Their sizes are primes, which can be recognised in their state."""
 ADAMW_MOMENTS = 2
 _LARGE_MATRIX = (4096, 4096)
+_EMBEDDINGS = r"(^|\.)(embed|positions)\.weight$"
+_BYTE_SHARE = 1 / 4 + 1 / 256
+"""Size of an 8-bit moment over that of a float32 one: bitsandbytes adds a scale to each block."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -36,9 +40,14 @@ class OptimizerEntry:
     """The class has ``train()`` and ``eval()``, so that it has a second set of weights."""
     has_ema: bool = False
     """The training keeps a moving average of the weights beside the optimizer's state."""
+    is_8bit: bool = False
+    """Its moments are bytes. AdamW updates the embeddings, whose rare rows they would make unstable
+    (arXiv:2110.02861)."""
 
     def updates(self, name: str, shape: Shape) -> bool:
         """Return whether it updates a parameter itself."""
+        if self.is_8bit:
+            return not re.search(_EMBEDDINGS, name)
         return not self.hidden_only or is_hidden_matrix(name, shape)
 
     def state_values(self, name: str, shape: Shape) -> int:
@@ -49,6 +58,8 @@ class OptimizerEntry:
     def _own_values(self, name: str, shape: Shape) -> int:
         if not self.updates(name, shape):
             return ADAMW_MOMENTS * math.prod(shape)
+        if self.is_8bit:
+            return math.ceil(ADAMW_MOMENTS * _BYTE_SHARE * math.prod(shape))
         if len(shape) > 3 or is_expert_stack(name, shape):
             return shape[0] * self._own_values(name, shape[1:])
         sizes = dict(zip(PROBE_SHAPES[len(shape) - 1], shape, strict=True))

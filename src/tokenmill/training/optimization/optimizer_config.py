@@ -12,7 +12,7 @@ from tokenmill.values import added, check_range, nearest
 
 __all__ = ["OptimizerConfig", "ParameterRule"]
 
-_BUILT_IN = ("adamw", "muon")
+_BUILT_IN = ("adamw", "adamw_8bit", "muon")
 """The keys of ``table.OPTIMIZERS``."""
 
 
@@ -67,7 +67,8 @@ class OptimizerConfig:
 
     kind: str = added("adamw")
     """adamw; muon: Muon for the matrices of the blocks, AdamW for embedding, output layer, routers and
-    vectors; or the dotted name of a ``torch.optim.Optimizer``, such as torch.optim.SGD or mine.optim.Lion."""
+    vectors; or the dotted name of a ``torch.optim.Optimizer``, such as torch.optim.SGD or mine.optim.Lion.
+    adamw_8bit needs the package bitsandbytes, and keeps 8-bit moments for all but the embeddings."""
     options: Mapping[str, Any] | None = added(None)
     """Arguments of that class, which ``tokenmill fields CLASS`` lists. It gets ``lr`` and ``weight_decay``
     at every step, and not ``beta1``, ``beta2`` or ``eps``, which are AdamW's."""

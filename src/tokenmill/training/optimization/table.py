@@ -1,10 +1,13 @@
 """The table of optimizers: how each is built, and what a plan needs to know of it. Does not import torch.
 
-AdamW and Muon are listed here. The entry of a class that a recipe names is measured by ``probe``.
+The built-in ones are listed here. The entry of a class that a recipe names is measured by ``probe``.
 """
 
+import importlib.util
 from collections.abc import Mapping
 
+from tokenmill.errors import ConfigError
+from tokenmill.installer import install_hint
 from tokenmill.training.optimization.entry import ADAMW_MOMENTS, PROBE_SHAPES, OptimizerEntry
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 
@@ -15,6 +18,15 @@ OPTIMIZERS: Mapping[str, OptimizerEntry] = {
         name="AdamW",
         builder="tokenmill.training.optimization.optimizer:AdamW.of_rows",
         state=tuple((shape,) * ADAMW_MOMENTS for shape in PROBE_SHAPES),
+    ),
+    "adamw_8bit": OptimizerEntry(
+        name="AdamW8bit",
+        builder="tokenmill.training.optimization.torch_optimizer:TorchOptimizer",
+        state=tuple((shape,) * ADAMW_MOMENTS for shape in PROBE_SHAPES),
+        needs_whole=True,  # so that the blocks that share a scale are the same in every layout
+        is_custom=True,
+        scales_decay=True,
+        is_8bit=True,
     ),
     "muon": OptimizerEntry(
         name="Muon",
@@ -43,8 +55,13 @@ def entry_of(optimizer: OptimizerConfig | OptimizerEntry | str) -> OptimizerEntr
 
 
 def check_optimizer(config: OptimizerConfig) -> tuple[str, ...]:
-    """Raise what ``entry_of`` raises, and return a warning for each option that has no effect."""
-    entry_of(config)
+    """Raise ConfigError if it cannot run, and return a warning for each option that has no effect."""
+    if entry_of(config).is_8bit and importlib.util.find_spec("bitsandbytes") is None:
+        raise ConfigError(
+            f"{config.kind} needs bitsandbytes, which is not installed",
+            where="optimizer.kind",
+            fix=f"{install_hint('bitsandbytes')}; or --set jobs.JOB.config.optimizer.kind=adamw",
+        )
     return tuple(
         f"optimizer.{name} has no effect on {config.kind}, whose arguments are in optimizer.options; "
         f"tokenmill fields {config.kind} lists them"

@@ -7,6 +7,7 @@ Master weights stay divided by rows in both cases.
 """
 
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 
 import torch
 from torch import Tensor
@@ -36,6 +37,9 @@ class TorchOptimizer(AdamW):
 
     def __init__(self, rows: Mapping[str, ParameterRows], config: OptimizerConfig, everyone: Group) -> None:
         entry = entry_of(config)
+        if entry.is_8bit:
+            options = {"betas": [config.beta1, config.beta2], "eps": config.eps}
+            config = replace(config, kind="bitsandbytes.optim.AdamW8bit", options=options)
         self._class = find_optimizer(config.kind)
         self._scales_decay = entry.scales_decay
         self._everyone = everyone

@@ -261,7 +261,7 @@ def _stage(layout: TrainingLayout, rank: int) -> StageMemory:
     gathered = states["parameters"] // (layout.mesh.dp * layout.mesh.cp)
     update = layout.update_bytes(rank)
     entry = entry_of(layout.optimizer)
-    has_adamw = entry.hidden_only or not entry.is_custom
+    has_adamw = entry.hidden_only or entry.is_8bit or not entry.is_custom
     if has_adamw and not layout.is_gpu:  # AdamW's temporary is as large as one of its two or three states
         update = max(update, states["optimizer"] // (3 if bytes_of(layout.dtype) < 4 else 2))
     candidates.append(dict.fromkeys(_TRANSIENT, 0) | {"messages": gathered, "working": update})
