@@ -56,6 +56,15 @@ def compare_values(answer: str, accepted: Sequence[str]) -> tuple[str, bool | No
     return _decimal(text) or text, is_right
 
 
+def compare_solutions(answer: str, solution: str) -> bool | None:
+    """Return whether two written solutions have the same result; None if none is found in the second.
+
+    An answer that exceeds the limits is wrong.
+    """
+    reply = _WORKER.ask(answer, [solution], is_prose=True)
+    return False if reply is None else reply[1]
+
+
 def _decimal(text: str) -> str | None:
     """A decimal number without needless signs and zeros; None for any other text."""
     if not _DECIMAL.fullmatch(text := text.strip()):
@@ -73,8 +82,11 @@ class _Worker:
         self._lock = threading.Lock()
         atexit.register(self.close)
 
-    def ask(self, answer: str, accepted: Sequence[str]) -> tuple[str, bool] | None:
+    def ask(
+        self, answer: str, accepted: Sequence[str], *, is_prose: bool = False
+    ) -> tuple[str, bool | None] | None:
         request = {"answer": answer, "accepted": list(accepted), "cpu_seconds": MAX_CPU_SECONDS}
+        request["is_prose"] = is_prose
         with self._lock:
             if self._process is None or self._process.poll() is not None:
                 self._start()

@@ -2,6 +2,8 @@
 
     {"answer": LATEX, "accepted": [LATEX], "cpu_seconds": 5} ──▶ {"value": TEXT, "right": true}
 
+With ``"is_prose": true`` both are written solutions, and "right" is null if the accepted one has no result.
+
 It imports nothing of tokenmill. An answer that exceeds its CPU time or the memory ends the process; unlike
 math-verify's own alarm, that limit does not depend on the load of the machine, and works from any thread.
 """
@@ -14,6 +16,7 @@ import re
 import resource
 import signal
 import sys
+from dataclasses import replace
 from typing import Any
 
 __all__ = ["main"]
@@ -44,6 +47,19 @@ def _compare(answer: str, accepted: list[str]) -> dict[str, Any]:
     return {"value": answer, "right": is_right}
 
 
+def _compare_prose(answer: str, accepted: list[str]) -> dict[str, Any]:
+    import math_verify
+
+    search = functools.partial(math_verify.parse, extraction_mode="first_match", parsing_timeout=None)
+    if not (result := search(accepted[0])):
+        return {"value": "", "right": None}
+    latex = math_verify.LatexExtractionConfig(boxed_match_priority=0, try_extract_without_anchor=False)
+    # A policy gets no credit for malformed LaTeX. Of a chain of equations, the end counts.
+    repairs = replace(latex.normalization_config, malformed_operators=False, nits=False, equations=True)
+    found = search(answer, [replace(latex, normalization_config=repairs)])
+    return {"value": "", "right": math_verify.verify(result, found, timeout_seconds=None)}
+
+
 def main() -> None:
     """Answer requests until the input ends."""
     logging.disable()
@@ -54,7 +70,8 @@ def main() -> None:
     print("ready", flush=True)
     for request in map(json.loads, sys.stdin):
         signal.setitimer(signal.ITIMER_PROF, request["cpu_seconds"])
-        print(json.dumps(_compare(request["answer"], request["accepted"])), flush=True)
+        compare = _compare_prose if request.get("is_prose") else _compare
+        print(json.dumps(compare(request["answer"], request["accepted"])), flush=True)
 
 
 if __name__ == "__main__":
