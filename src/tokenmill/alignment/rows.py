@@ -85,6 +85,8 @@ class RowEncoder:
         max_tokens: longest prompt with an answer.
         options: for the chat template, unless a row has its own.
         loss_on: as in ``PrepareConfig``.
+        system_prompt: likewise.
+        keep_flawed_rows: likewise.
 
     Attributes:
         unused: column, key of a message or option of the template -> rows with examples that left it unused.
@@ -100,7 +102,11 @@ class RowEncoder:
         max_tokens: int,
         options: Mapping[str, Any] | None = None,
         loss_on: LossOn = "assistant",
+        system_prompt: str = "",
+        keep_flawed_rows: bool = False,
     ) -> None:
+        self._system_prompt = system_prompt
+        self._drops_flawed = not keep_flawed_rows
         self._loss_on = loss_on
         self._tokenizer, self._as_chat, self._max_tokens = tokenizer, as_chat, max_tokens
         self._options, special = options or {}, tokenizer.special
@@ -162,7 +168,7 @@ class RowEncoder:
             if isinstance(prompt, str) and (not self._as_chat or self._has_template(prompt)):
                 return [Example(self._text_ids(prompt), (), columns)]
             turns = _as_turn(prompt, "user")
-            messages = [*source.opening(turns), *turns]
+            messages = [*self._opening(source, turns), *turns]
             chat = self._chat(source, messages, is_prompt=True)
             if len(messages) > 1 or not isinstance(prompt, str):
                 columns["prompt"] = [each.as_dict() for each in chat.messages]
@@ -184,6 +190,13 @@ class RowEncoder:
 
     def _note(self, text: str) -> None:
         self._row_notes[text] = None
+
+    def _opening(self, source: PublishedRow, messages: _Messages) -> _Messages:
+        """Return the messages that come before a row's own."""
+        opening = source.opening(messages)
+        if self._system_prompt and (opening or messages)[0]["role"] not in ("system", "developer"):
+            return [{"role": "system", "content": self._system_prompt}, *opening]
+        return opening
 
     def _parts(self, source: PublishedRow, *names: str, is_whole: bool = False) -> tuple[Content, Content]:
         """Prompt and answer, the latter from the first of some columns, or the last of the row's messages."""
@@ -210,7 +223,7 @@ class RowEncoder:
             cut = num_shared(prompt, other)
             parts = [(own[:cut], [*own[cut:], *_as_turn(answer, "assistant")]) for own, answer in parts]
         sides = [self._side(source, *each, is_good=not place) for place, each in enumerate(parts)]
-        if sides[0][0] == sides[1][0]:
+        if self._drops_flawed and sides[0][0] == sides[1][0]:
             raise RowError("equal_answers", "chosen equals rejected")
         shared = max(1, min(num_shared(sides[0][0], sides[1][0]), *(mask.index(1) for _, mask in sides)))
         margin = source.margin()
@@ -237,7 +250,7 @@ class RowEncoder:
         Some templates rewrite earlier turns, to drop their reasoning; such turns are sequences of their own.
         """
         has_prompt = first > 0 and self._loss_on != "all"
-        opening = source.opening(messages)
+        opening = self._opening(source, messages)
         messages, first = [*opening, *messages], first + len(opening)
         turns = [place for place in range(first, len(messages)) if messages[place]["role"] == "assistant"]
         places = [place for place in turns if messages[place].get("weight", 1)]
@@ -249,7 +262,7 @@ class RowEncoder:
         if end < len(messages):
             self._row_unused["messages after the last learned answer"] = None
         chat = self._chat(source, messages[:end], is_prompt=False)
-        for answer in (chat.messages[place] for place in places):
+        for answer in (chat.messages[place] for place in places if self._drops_flawed):
             if not (answer.content.strip() or answer.tool_calls):
                 raise RowError("empty_answer", "an answer without text")
             if is_good and answer.content.lstrip().startswith("<think>") and "</think>" not in answer.content:
@@ -265,9 +278,10 @@ class RowEncoder:
     def _chat(self, source: PublishedRow, messages: _Messages, *, is_prompt: bool) -> Chat:
         """Checked messages, with the row's tools and options."""
         plain = [{key: value for key, value in each.items() if key != "weight"} for each in messages]
-        _check_roles([each["role"] for each in plain] + ["assistant"] * is_prompt)
-        if not any(each["content"].strip() for each in plain[: len(plain) - (not is_prompt)]):
-            raise RowError("empty_prompt", "a prompt without text")
+        if self._drops_flawed:
+            _check_roles([each["role"] for each in plain] + ["assistant"] * is_prompt)
+            if not any(each["content"].strip() for each in plain[: len(plain) - (not is_prompt)]):
+                raise RowError("empty_prompt", "a prompt without text")
         if any(each["role"] == "user" and not each["content"].strip() for each in plain):
             self._note(EMPTY_QUESTION_WARNING)
         self._check_size(sum(len(each["content"]) for each in plain))
@@ -305,6 +319,8 @@ class RowEncoder:
     def _text_ids(self, text: str) -> list[int]:
         """Ids of a text that may have its template: special tokens are such, and one begin token leads."""
         self._check_size(len(text))
+        if self._system_prompt:
+            self._row_unused["system_prompt, since the row is plain text"] = None
         if marker := next(
             (each for each in _MARKER.findall(text) if self._exact.token_to_id(each) is None), ""
         ):

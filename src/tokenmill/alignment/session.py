@@ -18,7 +18,7 @@ from tokenmill.alignment.new_tokens import check_new_rows
 from tokenmill.alignment.planning.fit import Fit, choose, refusal, setup_of
 from tokenmill.alignment.weights import SCORE, Role
 from tokenmill.checkpoint_index import NEW_TOKENS_KEY
-from tokenmill.errors import ConfigError, IdentityError, InputError
+from tokenmill.errors import IdentityError, InputError
 from tokenmill.evaluation.grading.sandbox_warnings import report_isolations
 from tokenmill.kernels.checking.fast_paths import job_scope
 from tokenmill.models.transformer_config import TransformerConfig
@@ -68,12 +68,8 @@ class Session:
             examples = Examples(pieces, split, kinds, self.tokenizer.sha256)
         else:
             examples = Examples(pieces, split, kinds, self.tokenizer.sha256, map_blocks=self._map_together)
-        if "max_prompt_tokens" in examples.origin and getattr(self.options, "environment", None):
-            raise ConfigError(
-                "an environment renders each prompt again and in full, so max_prompt_tokens cannot cut it",
-                where=f"job {self.task.job.name}, input examples",
-                fix="--set max_prompt_tokens=0, which drops the prompts beyond --max-length",
-            )
+        if "max_prompt_tokens" in examples.origin:
+            self.options.check_cut_prompts(self.task.job.name)
         return examples
 
     def _map_together(self, read: Callable[[T], bytes], blocks: Sequence[T]) -> Iterator[bytes]:

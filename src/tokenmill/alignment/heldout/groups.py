@@ -61,6 +61,8 @@ class HeldoutAmount(NamedTuple):
 
     share: float
     minimum: int = 0
+    num_rows: int = 0
+    """In their place: a number of single rows, each of which has a spelling of its own."""
 
     def count(self, ranks: Array) -> int:
         """Return the number of groups to hold out; neither none nor all, unless the share is 0 or 1."""
@@ -106,6 +108,10 @@ def choose_sides(table: Array, amount: HeldoutAmount) -> Array:
     """
     if not len(table):
         return np.zeros((1 + len(RowSide._fields), 0), np.uint64)
+    if amount.num_rows:
+        own = np.unique(table[table[:, IS_GIVEN] == 0, SPELLING])
+        own = own[: min(amount.num_rows, len(own) // 2)]
+        return np.stack([own, np.ones_like(own), np.zeros_like(own), np.arange(len(own), dtype=np.uint64)])
     order = np.argsort(table[:, ANSWER])  # of a question's answers, the same one counts in any order of rows
     spellings, firsts = np.unique(table[order, SPELLING], return_index=True)
     firsts = order[firsts]

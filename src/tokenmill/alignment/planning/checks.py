@@ -25,8 +25,16 @@ def check_alignment(config: object, request: EstimateRequest) -> Findings:
         InputError: the job's rewards cannot read the first rows.
     """
     _check_whole_models(config, request)
+    examples = request.origins.get("examples")
+    if (
+        isinstance(config, ModelOptions)
+        and examples
+        and examples.role.name == "examples"
+        and examples.option("max_prompt_tokens", 0)
+    ):
+        config.check_cut_prompts(request.job)
     with naming_job(request.job):
-        try_rewards(config, read_rows_at(request.origins.get("examples")), is_plan=True)
+        try_rewards(config, read_rows_at(examples), is_plan=True)
     warnings = [*_check_lora(config, request), *_check_rules(config, request)]
     with naming_job(request.job):
         warnings += check_optimizer(config.optimizer) if isinstance(config, TuningConfig) else ()
@@ -35,7 +43,7 @@ def check_alignment(config: object, request: EstimateRequest) -> Findings:
         return Findings(warnings=tuple(warnings))
     models = {name: model_at(request.origins.get(name)) for name in _model_inputs(config, request)}
     others = {name: model.tokenizer for name, model in models.items() if model}
-    others["examples"] = _find_tokenizer_of_examples(request.origins.get("examples"))
+    others["examples"] = _find_tokenizer_of_examples(examples)
     for name, other in others.items():
         if other is None or not other.differs(tokenizer):
             continue

@@ -33,6 +33,11 @@ class PrepareConfig:
     """The learned tokens. ``assistant``: its turns, up to the token that ends each. ``completion``, TRL's
     default: all that the template writes after the prompt; a row of ``messages`` has no prompt, and is
     learned whole. ``all``: the prompt too. The verdict treats a row that is learned whole as plain text."""
+    keep_flawed_rows: bool = added(False)
+    """Also train on conversations with an empty message, unfinished reasoning or roles out of turn, and on
+    pairs of equal answers, as TRL does. Otherwise they are dropped and counted."""
+    system_prompt: str = added("")
+    """The system message of each conversation that has none of its own."""
     source_weights: Mapping[str, float] | tuple[float, ...] | None = added(None)
     """Source -> the fraction of its rows that is taken, as ``weight`` in the alignment handbook; 1 if it is
     not named. Above 1, training rows are repeated. Each entry of the input's list is a source, or each folder
@@ -66,6 +71,9 @@ class PrepareConfig:
     min_heldout_questions: int = added(0)
     """Groups of near-copies that are held out even if ``heldout_share`` chooses fewer: at most a sixth of
     all, but 6 if there are 24. New runs have 50, unless you set the share."""
+    num_heldout_rows: int = added(0)
+    """Random rows that are held out in place of ``heldout_share``, as by ``train_test_split`` of datasets; at
+    most half of all. Their copies stay in the training, so the validation may look better than it is."""
     use_validation_split: bool = added(False)
     """Hold out the files of a validation split that are beside those of a training split, in place of
     ``heldout_share``. New runs do so, unless you set the share."""
@@ -76,6 +84,7 @@ class PrepareConfig:
         check_range(self, "max_tokens", above=0, finite=True)
         check_range(self, "max_total_tokens", "min_heldout_questions", at_least=0, finite=True)
         check_range(self, "heldout_share", at_least=0, at_most=1)
+        self._check_heldout_rows()
         self._check_learned()
         self._check_weights()
         self.parse_date()
@@ -108,6 +117,17 @@ class PrepareConfig:
             raise ConfigError(
                 "not a date", where="template_date", expected="YYYY-MM-DD", got=self.template_date
             ) from None
+
+    def _check_heldout_rows(self) -> None:
+        check_range(self, "num_heldout_rows", at_least=0)
+        if self.num_heldout_rows and (self.heldout_share or self.heldout_column):
+            raise ConfigError(
+                "the held-out rows are chosen in two ways",
+                where="num_heldout_rows",
+                expected="heldout_share 0 and no heldout_column beside it",
+                got=self.heldout_column or f"heldout_share {self.heldout_share:g}",
+                fix="--set jobs.JOB.config.num_heldout_rows=0, or --set jobs.JOB.config.heldout_share=0",
+            )
 
     def _check_learned(self) -> None:
         check_range(self, "max_prompt_tokens", at_least=0)

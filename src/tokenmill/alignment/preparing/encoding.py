@@ -100,6 +100,8 @@ def encode_rows(
         max_tokens=sys.maxsize if config.cuts_rows else config.max_tokens,
         options=config.chat_template_kwargs,
         loss_on=config.loss_on,
+        system_prompt=config.system_prompt,
+        keep_flawed_rows=config.keep_flawed_rows,
     )
     encode, counts, firsts = getattr(encoder, config.kind), Counter[str](), dict[str, str]()
     for place, published, num_copies in _take_rows(task, pieces, read):
@@ -110,7 +112,7 @@ def encode_rows(
             with renaming(published, config.columns) as row:
                 encoder.prompt_settings = dict(_NO_PROMPT_SETTINGS)
                 found = encode(_without_learned_label(config, row))
-                question = find_question(config, row, is_given=is_given)
+                question = find_question(config, row, place, is_given=is_given)
             if config.cuts_rows:
                 found = _truncate(config, task, found, encoder.notes)
         except RowError as error:
@@ -150,8 +152,10 @@ def report_notes(task: Task, title: str, notes: Counter[str]) -> None:
         task.log.warning("%s: %s", title, "; ".join(name for name, _ in notes.most_common(_MAX_NAMES)))
 
 
-def find_question(config: PrepareConfig, row: Row, *, is_given: bool) -> RowQuestion:
+def find_question(config: PrepareConfig, row: Row, place: str, *, is_given: bool) -> RowQuestion:
     """Return what decides a row's side of the split; raises RowError."""
+    if config.num_heldout_rows and not is_given:
+        return RowQuestion(place, is_exact=True)
     if config.heldout_column and config.heldout_column in row:
         return RowQuestion(str(row[config.heldout_column]), is_exact=True)
     if config.heldout_column and not is_given:

@@ -54,7 +54,7 @@ def split_examples(
     if files.has_given and find_output_revision(task) >= HISTORY_REVISION:
         origin["has_eval_data"] = True
     if files.validation:
-        config = replace(config, heldout_share=0.0)
+        config = replace(config, heldout_share=0.0, num_heldout_rows=0)
     read: ReadRows = functools.partial(read_unweighted, config)
     if config.source_weights:
         from tokenmill.alignment.preparing.sources import WeightedSources  # deferred: most jobs have none
@@ -95,9 +95,11 @@ def _split_rows(
     survey = functools.partial(_survey_shard, config, task, files, read)
     given: Iterable[EncodedRow] = encode(pieces, read_given, is_given=True) if pieces else ()
     is_grouped = config.heldout_by == "near_copies"
-    amount = HeldoutAmount(config.heldout_share if is_grouped else 0.0, config.min_heldout_questions)
+    amount = HeldoutAmount(
+        config.heldout_share if is_grouped else 0.0, config.min_heldout_questions, config.num_heldout_rows
+    )
     num_bytes = sum(piece.num_bytes for piece in (*files.list_training(task.shard), *pieces))
-    if not (amount.share or files.has_given):
+    if not (amount.share or amount.num_rows or files.has_given):
         sides = None
     elif task.num_shards == 1 and num_bytes <= _MAX_BUFFERED_BYTES and not config.max_total_tokens:
         rows = list(rows)
@@ -133,16 +135,18 @@ def _survey_shard(
         with contextlib.suppress(FormatError, InputError):
             account = Account(is_removed=is_skipped)
             rows = read_unweighted(config, pieces, account) if is_given else read(pieces, account)
-            taken = (row for _, row, _, num_copies in rows if num_copies)
+            taken = ((place, row) for place, row, _, num_copies in rows if num_copies)
             yield from _read_questions(config, task, taken, is_given=is_given)
 
 
-def _read_questions(config: PrepareConfig, task: Task, rows: Iterable[Row], *, is_given: bool) -> Questions:
+def _read_questions(
+    config: PrepareConfig, task: Task, rows: Iterable[tuple[str, Row]], *, is_given: bool
+) -> Questions:
     room = _SURVEYED_CHARACTERS * config.max_total_tokens / task.num_shards
-    for row in rows:
+    for place, row in rows:
         task.signs += 1
         with contextlib.suppress(RowError):
-            yield find_question(config, renamed(row, config.columns), is_given=is_given), is_given
+            yield find_question(config, renamed(row, config.columns), place, is_given=is_given), is_given
         if config.max_total_tokens and not is_given:
             room -= min(len(str(row)), config.max_tokens) * (1 - config.heldout_share)
         if room < 0:

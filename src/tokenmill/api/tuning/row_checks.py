@@ -139,7 +139,7 @@ def _check_job(node: Node, tokenizer: "Tokenizer", earlier: "Tuning", warn: Call
     files = input_files(node.sources["rows"], "rows")
     is_sample = sum(file.num_bytes for file in files) > _MAX_BYTES
     if is_sample:
-        options = replace(options, heldout_share=0.0, use_validation_split=False)
+        options = replace(options, heldout_share=0.0, num_heldout_rows=0, use_validation_split=False)
         files = files[:_MAX_FILES]
         share = max(_SAMPLE_BROKEN_SHARE, job.tolerance.broken_share)
         job = replace(job, tolerance=replace(job.tolerance, broken_share=share))
@@ -191,7 +191,9 @@ def _list_disabled_verdicts(recipe: Recipe) -> Iterator[str]:
             yield f"{_NO_VERDICT}, since jobs.{job.name}.config.heldout_examples is 0"
     for job in filter(_makes_examples, recipe.jobs if tunings else ()):
         may_have_given = "heldout_rows" in job.inputs or job.config.get("use_validation_split")
-        if job.config.get("heldout_share") == 0 and not may_have_given:
+        if job.config.get("heldout_share") == 0 and not (
+            may_have_given or job.config.get("num_heldout_rows")
+        ):
             yield f"{_NO_VERDICT}, since {job.name} holds out no rows. To get one: --validation-share 0.05"
 
 

@@ -56,6 +56,7 @@ _OWN_NAMES = {
 _OWN_VALUES = {
     ("optimizer", "adamw_torch"): "adamw",
     ("optimizer", "adamw_torch_fused"): "adamw",
+    ("optimizer", "adamw_bnb_8bit"): "adamw_8bit",
     ("schedule", "constant_with_warmup"): "constant",
 }
 _PEFT_LAYERS = {
@@ -436,7 +437,7 @@ class _Translator:
             self.corrections[flag] = ["--max-epochs", *flag.words]
             fix = "--max-epochs N limits the passes over the data; --minutes N or --steps N sets the length"
         if name in ("system", "system-prompt", "system-message") and self.outline.select_jobs("examples"):
-            fix = "give your rows a column named system, or begin their messages with a system message"
+            fix = "--set 'system_prompt=TEXT', or give your rows a column named system"
         if not fix and near:
             self.corrections[flag] = [near[0], *flag.words]
             fix = f"did you mean {replace(flag, name=near[0].lstrip('-'))}?"
