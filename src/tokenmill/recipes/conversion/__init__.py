@@ -2,7 +2,7 @@
 
 ::
 
-    config ── keys ──▶ nanotron, nanotron_data; trl, trl_rows ──▶ Conversion ── writing ──▶ the recipe's text
+    config ── keys ──▶ nanotron*, trl* ──▶ Conversion ── writing ──▶ the recipe's text
 
 A key is carried over by being read. So a key that no code knows is reported as lost.
 ``datasets`` finds the files of the splits that a config names.

@@ -152,11 +152,13 @@ def _convert_model(result: Conversion, tp: int, *, is_new: bool) -> dict[str, An
             fix="begin with a shipped recipe, as in: tokenmill recipes mamba-2 --copy mine.yaml",
         )
     given.ignore(
-        "bos_token_id eos_token_id pad_token_id initializer_range max_position_embeddings pretraining_tp "
+        "bos_token_id eos_token_id initializer_range max_position_embeddings pretraining_tp "
         "use_cache _attn_implementation _fused_rms_norm _fused_rotary_emb _use_qkv_packed log_attn_probs "
         "ring_attn_heads_k_stride"
     )
     given.require(is_llama_config=True, is_qwen2_config=True, flex_attention_mask=None)
+    if given.take("pad_token_id", int, None) is not None:
+        given.lose("pad_token_id", "the embedding of this token learns like any other")
     multiple = tp * outer.take_positive("make_vocab_size_divisible_by", 1)
     hidden_size = given.take_positive("hidden_size", 4096)
     num_heads = given.take_positive("num_attention_heads", 32)

@@ -114,6 +114,7 @@ def _read_texts(given: Section) -> dict[_Source, float]:
     names = given.take(key, dict) if is_mixture else dict.fromkeys(given.take_list(key), 1)
     if list(names.values()) != [1]:
         given.lose(key, "the data sets are read whole, in equal shares")
+    given.lose(key, "nanotron drops less than a sequence after every 1,000 texts; here it is read")
     column = given.take("text_column_name", str, "text")
     configuration = given.take("hf_dataset_config_name", str, None)
     split, *others = given.take_list("hf_dataset_splits") or ["train"]
@@ -132,9 +133,6 @@ def _add_source(result: Conversion, source: _Source, tokenizer: str, revision: s
     if source.column:
         if "tokenizer" not in result.inputs:
             result.add_input("tokenizer", f"{tokenizer}@{revision}" if revision else tokenizer)
-            result.notes.append(
-                "nanotron drops less than a sequence after every 1,000 texts; here it is read."
-            )
         name = result.add_datasets(label, Dataset(source.path, source.configuration, source.split))
         result.jobs[f"{name}-tokens"] = {
             "entry": "tokenmill.data.tokenize.run",

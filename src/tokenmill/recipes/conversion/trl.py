@@ -1,14 +1,14 @@
 """A config of TRL, the alignment handbook or open-r1 as a fine-tuning.
 
-Defaults are those of huggingface/trl 1.9 (trainer/*_config.py) and of transformers' TrainingArguments. Keys
+Defaults are those of huggingface/trl 1.20 (trainer/*_config.py) and of transformers' TrainingArguments. Keys
 that TRL has removed mean what they did in 0.19, for which the handbook was written.
 """
 
-import re
 from typing import Any
 
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.conversion.keys import NO_CLIPPING, Conversion, Section
+from tokenmill.recipes.conversion.trl_policy import convert_policy
 from tokenmill.recipes.conversion.trl_rows import build_examples_job
 from tokenmill.recipes.references import Reference
 from tokenmill.values import unknown
@@ -47,6 +47,9 @@ _OPTIMIZERS = {
     "adamw_torch": "adamw",
     "adamw_torch_fused": "adamw",
     "paged_adamw_32bit": "adamw",
+    "adamw_8bit": "adamw_8bit",
+    "adamw_bnb_8bit": "adamw_8bit",
+    "paged_adamw_8bit": "adamw_8bit",
     "rmsprop": "torch.optim.RMSprop",
     "sgd": "torch.optim.SGD",
 }
@@ -68,7 +71,7 @@ def convert_trl(config: Section, num_gpus: int | None, trainer: str | None) -> C
         ConfigError: a value is wrong, or the config does not show what is given as None.
     """
     trainer, num_gpus = _complete_launch(config, trainer, num_gpus)
-    result = Conversion(config=config, peer=f"TRL's {trainer.upper()}Trainer")
+    result = Conversion(config=config, peer=f"TRL 1.20's {trainer.upper()}Trainer")
     config.ignore(_WITHOUT_EFFECT)
     if config.values.get("callbacks") == ["push_to_hub_revision"]:
         config.ignore("callbacks")
@@ -76,10 +79,10 @@ def convert_trl(config: Section, num_gpus: int | None, trainer: str | None) -> C
     result.jobs["examples"] = build_examples_job(result, trainer)
     precision = _convert_precision(config)
     options = {
-        **_convert_loss(config, trainer),
+        **_convert_loss(result, trainer),
         **_convert_length(result, trainer, num_gpus),
         **_convert_schedule(config, 2e-5 if trainer == "sft" else 1e-6),
-        "optimizer": _convert_optimizer(config),
+        "optimizer": _convert_optimizer(result),
         **_convert_lora(result, trainer),
         **precision,
         **_convert_saving(result),
@@ -227,13 +230,15 @@ def _convert_schedule(config: Section, default_rate: float) -> dict[str, Any]:
     return options | {"warmup_share": warmup or config.take("warmup_ratio", float, 0.0)}
 
 
-def _convert_optimizer(config: Section) -> dict[str, Any]:
-    if re.fullmatch("(paged_)?adamw(_bnb)?_8bit", str(config.values.get("optim"))):
-        # The class of bitsandbytes alone would differ too: transformers exempts the embedding from it.
-        config.lose("optim", "AdamW's moments have 32 bits, not 8, which takes 6 more bytes per parameter")
+def _convert_optimizer(result: Conversion) -> dict[str, Any]:
+    config = result.config
     options = {"kind": config.choose("optim", _OPTIMIZERS, "adamw_torch")}
     config.ignore("adam_beta1 adam_beta2 adam_epsilon")
-    if options["kind"] == "adamw":
+    if options["kind"] == "adamw_8bit":
+        result.to_do.append("Install the package bitsandbytes, which has the 8-bit optimizer")
+    if str(config.values.get("optim")).startswith("paged_"):
+        result.notes.append("The optimizer's state is not paged to the host, but sharded over the GPUs.")
+    if options["kind"] in ("adamw", "adamw_8bit"):
         options |= {
             "beta1": config.take("adam_beta1", float, 0.9),
             "beta2": config.take("adam_beta2", float, 0.999),
@@ -286,15 +291,20 @@ def _rename(config: Section, key: str, names: dict[str, str]) -> list[str]:
     return [names[name] for name in given if name in names]
 
 
-def _convert_loss(config: Section, trainer: str) -> dict[str, Any]:
+def _convert_loss(result: Conversion, trainer: str) -> dict[str, Any]:
+    config = result.config
     config.require(average_tokens_across_devices=True, label_smoothing_factor=0.0, sync_ref_model=False)
     if trainer == "sft":
         config.choose("loss_type", dict.fromkeys(("nll", "chunked_nll")), "nll")
         return {}
     if trainer == "grpo":
-        return _convert_policy(config)
+        return convert_policy(result)
     beta = config.take("beta", float, 0.1)
     if trainer == "orpo":
+        config.lose("chat_template", "ORPOTrainer adds a begin and an end token where the template has none")
+        config.lose(
+            "per_device_train_batch_size", "the likelihood is a mean over a step's tokens, not a GPU's"
+        )
         return {"loss": "orpo", "beta": beta}
     config.require(f_divergence_type="reverse_kl", reference_free=False, use_weighting=False)
     losses = {name: name for name in ("sigmoid", "hinge", "ipo", "robust", "apo_zero")}
@@ -303,34 +313,3 @@ def _convert_loss(config: Section, trainer: str) -> dict[str, Any]:
         return options | {"label_smoothing": config.take("label_smoothing", float, 0.0)}
     config.require(label_smoothing=0.0)  # its effect on sigmoid depends on the version of TRL
     return options
-
-
-def _convert_policy(config: Section) -> dict[str, Any]:
-    config.lose(
-        "reward_funcs", "they are Python code; replace the recipe's rewards, which check a boxed answer"
-    )
-    for key in ("reward_weights", "code_language", "code_eval_scoring_mode", "code_eval_test_batch_size"):
-        if key in config.values:
-            config.lose(key, "it belongs to the reward functions")
-    config.require(top_p=1.0, top_k=None, repetition_penalty=1.0, num_iterations=1)
-    if isinstance(config.values.get("scale_rewards"), bool):
-        scale = "group" if config.take("scale_rewards", bool) else "none"
-    else:
-        scale = config.take("scale_rewards", str, "group")
-    return {
-        "method": "grpo",
-        "rewards": [{"kind": "checker", "checker": "boxed", "column": "answer"}],
-        "loss_type": config.choose(
-            "loss_type", {name: name for name in ("dapo", "grpo", "dr_grpo", "cispo")}, "dapo"
-        ),
-        "beta": config.take("beta", float, 0.0),
-        "kl_loss": "k3_ratio" if config.take("use_bias_correction_kl", bool, False) else "k3",
-        "clip": config.take("epsilon", float, 0.2),
-        "clip_high": config.take("epsilon_high", float, None),
-        "scale_rewards": scale,
-        "importance_sampling_level": config.take("importance_sampling_level", str, "token"),
-        "mask_truncated_completions": config.take("mask_truncated_completions", bool, False),
-        "num_samples": config.take_positive("num_generations", 8),
-        "max_new_tokens": config.take_positive("max_completion_length", 512),
-        "temperature": config.take("temperature", float, 1.0),
-    }

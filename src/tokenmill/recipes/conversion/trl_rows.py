@@ -5,7 +5,7 @@ Mixtures are those of huggingface/alignment-handbook, src/alignment/data.py, and
 
 from typing import Any
 
-from tokenmill.listing.split_names import find_split
+from tokenmill.listing.split_names import find_split, find_untrained
 from tokenmill.recipes.conversion.datasets import Dataset
 from tokenmill.recipes.conversion.keys import Conversion, Section
 
@@ -14,8 +14,6 @@ __all__: list[str] = []
 _KINDS = {"sft": "conversations", "dpo": "preferences", "orpo": "preferences", "grpo": "prompts"}
 _LONG_TOKENS = 32768
 """The limit where TRL has none; memory is planned for one."""
-_TINY_SHARE = 1e-9
-"""Leaves the choice to ``min_heldout_questions``, whereas 0 would hold out nothing."""
 
 
 def build_examples_job(result: Conversion, trainer: str) -> dict[str, Any]:
@@ -37,8 +35,16 @@ def build_examples_job(result: Conversion, trainer: str) -> dict[str, Any]:
         options |= _convert_column(config, "dataset_prompt_column", "prompt")
     else:
         options["loss_on"] = "completion"
-    if config.take("system_prompt", str, ""):
-        config.lose("system_prompt", "add it to the rows as their first message")
+    if system_prompt := config.take("system_prompt", str, ""):
+        if trainer == "grpo":
+            options["system_prompt"] = system_prompt
+        else:
+            config.lose("system_prompt", "open-r1 adds it only in GRPO; to add it: --set system_prompt=TEXT")
+    options["keep_flawed_rows"] = True
+    result.notes.append(
+        "Unlike in TRL, a special token within a message is plain text, and columns such as system and "
+        "label take effect. The job examples reports such tokens, and each row that it drops."
+    )
     if template := config.take("chat_template", str, ""):
         options["chat_template"] = template
     result.inputs.setdefault("eval_data", [])
@@ -100,8 +106,9 @@ def _add_listed(result: Conversion) -> dict[str, Any]:
 def _add_rows(result: Conversion, datasets: list[Dataset]) -> dict[str, Any]:
     """Add the splits to train on. Test splits stay unread, in other --data too, unless one is among them."""
     result.add_datasets("rows", *datasets)
-    splits = {find_split(text) for each in datasets for text in (each.split, each.locate())}
-    if not splits & {"test", "validation"}:
+    names_test = any(find_split(each.split) in ("test", "validation") for each in datasets)
+    # A path such as dev/chats.jsonl is taken for a split only beside one such as train/chats.jsonl.
+    if not names_test and not find_untrained(each.locate() for each in datasets):
         return {}
     result.notes.append(
         "The config trains on a test or validation split, so the recipe has all_splits: true. "
@@ -128,10 +135,7 @@ def _add_members(result: Conversion, mixture: Section, datasets: list[Dataset]) 
     size = mixture.take("test_split_size", float, 0.0)
     if size < 1:
         return options | {"heldout_share": size}
-    result.notes.append(
-        f"{size:.0f} questions are held out with their near-copies, but at most a sixth of all."
-    )
-    return options | {"heldout_share": _TINY_SHARE, "min_heldout_questions": int(size)}
+    return options | {"num_heldout_rows": int(size)}
 
 
 def _add_mixer(result: Conversion) -> dict[str, Any]:
@@ -163,12 +167,8 @@ def _convert_truncation(result: Conversion, trainer: str) -> dict[str, Any]:
         options["max_tokens"] = _LONG_TOKENS
     mode = "keep_start"
     if trainer == "orpo":
-        config.lose(
-            "max_length",
-            "a long pair is cut at its end, whereas ORPOTrainer shortens prompt and answers apart",
-        )
         if "max_prompt_length" in config.values:
-            config.lose("max_prompt_length", "prompts are not shortened")
+            config.lose("max_prompt_length", "a long pair is cut at its end, and its prompt is not shortened")
     elif trainer == "dpo" and config.values.keys() & {"max_prompt_length", "torch_dtype"}:
         mode = "keep_end"  # only TRL 0.x has these keys, and it has other defaults
         result.notes.append("The keys are those of TRL 0.19, so its defaults for truncation apply.")

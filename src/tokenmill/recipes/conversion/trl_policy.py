@@ -1,0 +1,62 @@
+"""The loss, sampling and rewards of a config of TRL's GRPOTrainer. Rewards have their names in open-r1."""
+
+from typing import Any
+
+from tokenmill.recipes.conversion.keys import Conversion, Section
+
+__all__: list[str] = []
+
+_REWARDS = {"accuracy": "accuracy", "format": "tag_format", "tag_count": "tag_count"}
+_REWARDS_MODULE = "tokenmill.alignment.reinforcement.r1_rewards"
+_STAND_IN = {"kind": "checker", "checker": "boxed", "column": "answer"}
+
+
+def convert_policy(result: Conversion) -> dict[str, Any]:
+    """Return the options that only reinforcement learning has."""
+    config = result.config
+    config.require(top_p=1.0, top_k=None, repetition_penalty=1.0, num_iterations=1, shuffle_dataset=True)
+    if "max_prompt_length" in config.values and not {"beta", "loss_type"} <= config.values.keys():
+        result.notes.append(
+            "The config is older than these defaults, beta 0 and loss_type dapo. The release that open-r1 "
+            "pins had beta 0.04, and averaged over the tokens of each microbatch. For its KL term: "
+            "--set beta=0.04 --set kl_loss=k3"
+        )
+    if isinstance(config.values.get("scale_rewards"), bool):
+        scale = "group" if config.take("scale_rewards", bool) else "none"
+    else:
+        scale = config.take("scale_rewards", str, "group")
+    return {
+        "method": "grpo",
+        "rewards": _convert_rewards(config),
+        "loss_type": config.choose(
+            "loss_type", {name: name for name in ("dapo", "grpo", "dr_grpo", "cispo")}, "dapo"
+        ),
+        "beta": config.take("beta", float, 0.0),
+        "kl_loss": "k3_ratio" if config.take("use_bias_correction_kl", bool, True) else "k3",
+        "clip": config.take("epsilon", float, 0.2),
+        "clip_high": config.take("epsilon_high", float, None),
+        "scale_rewards": scale,
+        "importance_sampling_level": config.take("importance_sampling_level", str, "token"),
+        "mask_truncated_completions": config.take("mask_truncated_completions", bool, False),
+        "num_samples": config.take_positive("num_generations", 8),
+        "max_new_tokens": config.take_positive("max_completion_length", 512),
+        "temperature": config.take("temperature", float, 1.0),
+    }
+
+
+def _convert_rewards(config: Section) -> list[dict[str, Any]]:
+    for key in ("code_language", "code_eval_scoring_mode", "code_eval_test_batch_size"):
+        if key in config.values:
+            config.lose(key, "it belongs to the reward functions")
+    weights = config.take_list("reward_weights", float)
+    names = config.take_list("reward_funcs") or ["those of the script"] * max(1, len(weights))
+    if weights and len(weights) != len(names):
+        raise config.refuse("reward_weights", f"{len(names)} numbers, one for each of reward_funcs")
+    if others := dict.fromkeys(name for name in names if name not in _REWARDS):
+        reason = "Python code; replace the checker of a boxed answer that the recipe has for each"
+        config.lose("reward_funcs", f"{', '.join(others)}: {reason}")
+    known = {
+        name: {"kind": "function", "function": f"{_REWARDS_MODULE}.{own}"} for name, own in _REWARDS.items()
+    }
+    pairs = zip(names, weights or [1.0] * len(names), strict=True)
+    return [{**known.get(name, _STAND_IN), "weight": weight} for name, weight in pairs]
