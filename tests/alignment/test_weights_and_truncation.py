@@ -155,6 +155,63 @@ def test_an_environment_refuses_cut_prompts(tmp_path):
         Session(SimpleNamespace(environment="any"), task, None, TOKENIZER).examples("heldout", "prompts")
 
 
+@pytest.mark.not_quick
+def test_the_plan_refuses_cut_prompts_with_an_environment(tmp_path):
+    write_model(tmp_path)
+    write_rows(tmp_path / "a.jsonl", [{"prompt": "1", "answer": "1"}])
+    settings = ["max_prompt_tokens=3", "policy.environment={factory: lib.alignment_jobs.Ladder}"]
+    settings += ["chat_template=plain", f"inputs.tokenizer={tmp_path}/tokenizer.json"]
+    words = ["plan", "grpo", f"--model={tmp_path}/model", f"--data={tmp_path}/a.jsonl"]
+    done = CliRunner().invoke(app, [*words, *(f"--set={each}" for each in settings)])
+    assert "an environment renders each prompt" in done.output, done.output
+    assert done.exit_code
+
+
+@pytest.mark.parametrize(
+    ("row", "wanted"),
+    [
+        (chat("1", "2"), "S$;1$;2"),
+        (ANSWERED | {"system": "own"}, "own$;12345$;xyz"),
+        (chat("own", "1", "2", roles=("system", "user", "assistant")), "own$;1$;2"),
+    ],
+)
+def test_the_system_prompt_is_for_rows_without_one(tmp_path, row, wanted):
+    [(read, _)], _ = prepare(tmp_path, row, system_prompt="S")
+    assert read == wanted
+
+
+@pytest.mark.parametrize("loss_on", ["assistant", "completion"])
+@pytest.mark.parametrize(
+    "row",
+    [
+        PAIR | {"rejected": "xyz"},
+        PAIR | {"rejected": ""},
+        chat("1", "<think>2"),
+        chat("", "2"),
+        chat("1", "2", "3", roles=("user", "user", "assistant")),
+    ],
+)
+def test_flawed_rows_can_be_kept(tmp_path, row, loss_on):
+    sequences, _ = prepare(tmp_path, row, keep_flawed_rows=True, loss_on=loss_on)
+    assert len(sequences) == 1 + ("chosen" in row)
+
+
+@pytest.mark.parametrize("buffered_bytes", [0, 10**6])
+@pytest.mark.parametrize(("asked", "wanted"), [(7, 7), (99, 10)])
+def test_a_number_of_rows_is_held_out_even_of_copies(tmp_path, monkeypatch, buffered_bytes, asked, wanted):
+    monkeypatch.setattr("tokenmill.alignment.preparing.splitting._MAX_BUFFERED_BYTES", buffered_bytes)
+    (tmp_path / "tokenizer.json").write_bytes(TOKENIZER.data)
+    rows = write_rows(tmp_path / "a.jsonl", [ANSWERED] * 20)
+    task = task_of(tmp_path / "job", {"tokenizer": files(tmp_path / "tokenizer.json"), "rows": rows})
+    run_task("prepare", {"chat_template": TEMPLATE, "heldout_share": 0, "num_heldout_rows": asked}, task)
+    assert [task.counters.values[f"{side}_examples"] for side in ("heldout", "train")] == [
+        wanted,
+        20 - wanted,
+    ]
+    with pytest.raises(ConfigError, match="two ways"):
+        PrepareConfig(num_heldout_rows=asked)
+
+
 def test_a_split_that_is_not_trained_on_has_neither_a_weight_nor_epochs(tmp_path):
     for name in ("train", "test"):
         write_rows(tmp_path / f"{name}.jsonl", [ANSWERED])

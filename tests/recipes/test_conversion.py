@@ -24,6 +24,7 @@ from tokenmill.tokens.tokenizer import Tokenizer
 NANOTRON = "nanotron.yaml"
 SFT = "sft/lora.yaml --trainer sft --gpus 4"
 DPO = "dpo/mixture.yaml --trainer dpo --gpus 4"
+GRPO = "sft/lora.yaml --trainer grpo --gpus 4"
 RECIPE = Path("peer-recipe.yaml")
 
 
@@ -80,7 +81,7 @@ def test_dpo_has_no_dropout_and_the_truncation_of_its_version():
     [
         (SFT, "novelty=1"),
         (SFT, "beta=0.1"),
-        (SFT, "optim=adamw_bnb_8bit"),
+        (SFT, "optim=lion_8bit"),
         (SFT, "use_dora=true"),
         (SFT, "max_length=null"),
         (SFT, "lora_target_modules=[q_proj, c_attn]"),
@@ -89,6 +90,8 @@ def test_dpo_has_no_dropout_and_the_truncation_of_its_version():
         (DPO, "lr_scheduler_kwargs.num_cycles=2"),
         (DPO, "dataset_mixture.datasets.1.novelty=1"),
         (NANOTRON, "model.model_config.moe_config.layers=[1]"),
+        (NANOTRON, "model.model_config.pad_token_id=0"),
+        (GRPO, "shuffle_dataset=false"),
         (NANOTRON, "data_stages.1.sequence_length=32"),
         (NANOTRON, "model.model_config.rope_scaling={rope_type: yarn}"),
     ],
@@ -171,7 +174,8 @@ def run_on_texts(folder, *flags, resumes):
         data_stages=[stage],
         checkpoints={"checkpoints_path": folder, "resume_checkpoint_path": resumes, "checkpoint_interval": 6},
     )
-    assert "lost keys: 0" in said
+    assert "lost keys: 1" in said
+    assert "hf_dataset_or_datasets: nanotron drops" in said
     words = ["run", f"{folder}.yaml", "--output", folder, "--set", "jobs.train.resources.gpus=0", *flags]
     done = CliRunner().invoke(app, words)
     assert not done.exit_code, done.output
@@ -229,9 +233,34 @@ def read_inputs():
 def test_only_the_named_split_of_a_folder_is_trained_on(line, change, folder):
     write_rows(f"{folder}/train.jsonl", f"{folder}/test.jsonl")
     said = convert(line, change.replace("FOLDER", folder))
-    assert f"lost keys: {int('mixer' in change)}" in said  # no trainer takes dataset_name beside a mixer
+    # No trainer takes dataset_name beside a mixer, and nanotron drops a part of raw texts.
+    assert f"lost keys: {int('mixer' in change or line == NANOTRON)}" in said
     assert read_inputs()["rows" if line == SFT else "data_a"] == f"{folder}/train.jsonl"
     assert "all_splits" not in RECIPE.read_text()
+
+
+@pytest.mark.parametrize("names", [["dev/chats.jsonl"], ["dev/chats.jsonl", "train/chats.jsonl"]])
+def test_a_path_is_taken_for_a_split_only_beside_a_training_split(names):
+    write_rows(*names)
+    convert(SFT, datasets=[{"path": "json", "data_files": name} for name in names])
+    assert ("all_splits" in RECIPE.read_text()) == (len(names) > 1)
+
+
+def test_grpo_has_the_rewards_and_the_system_prompt_of_open_r1():
+    keys = {"reward_funcs": ["accuracy", "format"], "system_prompt": "Think.", "max_prompt_length": 9}
+    assert "2 numbers" in convert(GRPO, reward_weights=[1], code=1, **keys)
+    assert "- reward_funcs: " not in convert(GRPO, reward_weights=[1, 0.5], **keys)
+    terms = [
+        (each["function"].rpartition(".")[2], each["weight"]) for each in load_options("grpo")["rewards"]
+    ]
+    assert terms == [("accuracy", 1), ("tag_format", 0.5)]
+    assert load_options("examples")["system_prompt"] == "Think."
+
+
+def test_8_bit_moments_are_converted_without_their_package():
+    assert "lost keys: 0" in convert(SFT, "optim=paged_adamw_8bit")
+    own = load_options("sft")["optimizer"]
+    assert (own["kind"], own["beta2"]) == ("adamw_8bit", 0.999)
 
 
 def test_a_saved_data_set_is_its_tables_and_not_its_descriptions():

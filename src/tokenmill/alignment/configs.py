@@ -95,18 +95,19 @@ class ModelOptions:
                 expected="false",
             )
 
-    def check_cut_prompts(self, job: str) -> None:
-        """Raise ConfigError if the job cannot take examples that were made with ``max_prompt_tokens``."""
-        if getattr(self, "environment", None):
-            raise ConfigError(
-                "an environment renders each prompt again and in full, so max_prompt_tokens cannot cut it",
-                where=f"job {job}, input examples",
-                fix="--set max_prompt_tokens=0, which drops the prompts beyond --max-length",
-            )
-
     def work(self, inputs: Collection[str]) -> Work:
         """Models and batches of a job with these inputs; here of one that scores pairs of answers."""
         return Work(models=(HeldModel(label="model"),), num_scored=PART_EXAMPLES, num_answers=2)
+
+
+def check_cut_prompts(options: object, job: str) -> None:
+    """Raise ConfigError if a job cannot take examples that were made with ``max_prompt_tokens``."""
+    if getattr(options, "environment", None):
+        raise ConfigError(
+            "an environment renders each prompt again and in full, so max_prompt_tokens cannot cut it",
+            where=f"job {job}, input examples",
+            fix="--set max_prompt_tokens=0, which drops the prompts beyond --max-length",
+        )
 
 
 @dataclass(frozen=True, kw_only=True)

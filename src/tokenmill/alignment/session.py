@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 import torch
 
 from tokenmill import checkpoint, storage
-from tokenmill.alignment.configs import ModelOptions
+from tokenmill.alignment.configs import ModelOptions, check_cut_prompts
 from tokenmill.alignment.examples import Examples, Kind, max_tokens_of, read_origin
 from tokenmill.alignment.first_step import open_checks
 from tokenmill.alignment.lora import with_default_layers
@@ -69,7 +69,7 @@ class Session:
         else:
             examples = Examples(pieces, split, kinds, self.tokenizer.sha256, map_blocks=self._map_together)
         if "max_prompt_tokens" in examples.origin:
-            self.options.check_cut_prompts(self.task.job.name)
+            check_cut_prompts(self.options, self.task.job.name)
         return examples
 
     def _map_together(self, read: Callable[[T], bytes], blocks: Sequence[T]) -> Iterator[bytes]:

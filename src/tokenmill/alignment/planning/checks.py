@@ -1,6 +1,6 @@
 """Check before the queue that the models, the examples and the tokenizer of an alignment job fit together."""
 
-from tokenmill.alignment.configs import ModelOptions, TuningConfig
+from tokenmill.alignment.configs import ModelOptions, TuningConfig, check_cut_prompts
 from tokenmill.alignment.examples import tokenizer_sha256_of
 from tokenmill.alignment.reinforcement.reward_trial import read_rows_at, try_rewards
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
@@ -26,13 +26,8 @@ def check_alignment(config: object, request: EstimateRequest) -> Findings:
     """
     _check_whole_models(config, request)
     examples = request.origins.get("examples")
-    if (
-        isinstance(config, ModelOptions)
-        and examples
-        and examples.role.name == "examples"
-        and examples.option("max_prompt_tokens", 0)
-    ):
-        config.check_cut_prompts(request.job)
+    if examples and examples.role.name == "examples" and examples.option("max_prompt_tokens", 0):
+        check_cut_prompts(config, request.job)
     with naming_job(request.job):
         try_rewards(config, read_rows_at(examples), is_plan=True)
     warnings = [*_check_lora(config, request), *_check_rules(config, request)]
