@@ -193,7 +193,8 @@ def test_the_system_prompt_is_for_rows_without_one(tmp_path, row, wanted):
 )
 def test_flawed_rows_can_be_kept(tmp_path, row, loss_on):
     sequences, _ = prepare(tmp_path, row, keep_flawed_rows=True, loss_on=loss_on)
-    assert len(sequences) == 1 + ("chosen" in row)
+    is_dropped = loss_on == "assistant" and row.get("rejected") == ""
+    assert len(sequences) == (0 if is_dropped else 1 + ("chosen" in row))
 
 
 @pytest.mark.parametrize("buffered_bytes", [0, 10**6])

@@ -334,11 +334,16 @@ class OfflineConfig(TuningConfig):
     packing_parts: int = added(1)
     """With ``batch_sequences``: divide the examples into so many parts that are packed apart, as TRL does
     for the processes of ``dataset_num_proc``."""
+    last_batch_multiple: int = added(0)
+    """Each epoch ends with a smaller step, which repeats the epoch's first examples or packed sequences up to
+    a multiple of this number. In TRL it is GPUs × ``per_device_train_batch_size``, or 1 on one GPU.
+    0: a step of ``batch_size`` continues into the next epoch."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
         check_range(self, "max_total_tokens", "batch_tokens", "batch_sequences", at_least=0, finite=True)
         check_range(self, "packing_parts", at_least=1)
+        check_range(self, "last_batch_multiple", at_least=0)
         if self.batch_tokens and self.batch_sequences:
             raise ConfigError(
                 "the batch is given both in tokens and in packed sequences",
@@ -387,6 +392,8 @@ class OfflineConfig(TuningConfig):
     def steps_for(self, num_examples: int) -> int:
         """Number of steps."""
         batch_size, num_epochs = self._length(num_examples)
+        if self.last_batch_multiple:
+            num_examples += -num_examples % batch_size
         return self.num_steps or math.ceil(num_epochs * num_examples / batch_size)
 
     def _length(self, num_examples: int) -> tuple[int, float]:

@@ -347,9 +347,13 @@ class Examples:
         count = min(count, len(self))
         return self.read(place * len(self) // count for place in range(count))
 
-    def batch(self, step: int, size: int, seed: int) -> list[Example]:
+    def batch(self, step: int, size: int, seed: int, *, drop_last: bool = False) -> list[Example]:
         """Examples of a step, which counts from 1; every epoch has an order of its own."""
-        return self.draw((step - 1) * size, step * size, seed)
+        start = (step - 1) * size
+        if drop_last and size <= len(self):
+            epoch, place = divmod(step - 1, len(self) // size)
+            start = epoch * len(self) + place * size
+        return self.draw(start, start + size, seed)
 
     def draw(self, start: int, end: int, seed: int, order: Order | None = None) -> list[Example]:
         """Examples between two places of the shuffled epochs, which follow each other without end."""
@@ -383,6 +387,15 @@ def cut_batches(lengths: npt.ArrayLike, batch_tokens: int, seed: int) -> Iterato
             yield place
             free = batch_tokens
         free -= size
+
+
+def count_whole_draws(num_examples: int, num_drawn: int, seed: int, size: int) -> npt.NDArray[np.int64]:
+    """As ``count_draws``, for batches of a size with ``drop_last``."""
+    per_epoch = num_examples // size * size or num_examples
+    counts = np.zeros(num_examples, np.int64)
+    for epoch, first in enumerate(range(0, num_drawn, per_epoch)):
+        counts[shuffle_epoch(num_examples, seed, epoch)[: min(per_epoch, num_drawn - first)]] += 1
+    return counts
 
 
 def count_draws(

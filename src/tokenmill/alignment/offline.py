@@ -63,6 +63,7 @@ class Offline:
         self._model = session.model(replace(role, learns=True, lora=config.lora))
         self._num_drawn: Sequence[int] = ()  # after each step, unless all steps have batch_size examples
         self._order: Order | None = None
+        self._list_repeated: Callable[[int], list[int]] = lambda _: []
         limited = config
         lengths: list[int] = []
         is_by_length = config.batch_option != "batch_size"
@@ -72,11 +73,11 @@ class Offline:
             limited = config.within_tokens(len(self._train), sum(lengths) / len(lengths), max_tokens)
         self._config = limited.chosen(len(self._train), self._model.config.hidden_size)
         self.num_steps = self._config.steps_for(len(self._train))
-        if isinstance(config, OfflineConfig) and is_by_length:
-            if config.batch_sequences:
-                self._num_drawn, self._order = self._pack(lengths, max_tokens, config)
-            else:
+        if isinstance(config, OfflineConfig) and (is_by_length or config.last_batch_multiple):
+            if config.batch_tokens:
                 self._num_drawn = self._count_drawn(lengths, config.batch_tokens)
+            else:
+                self._pack(lengths if is_by_length else [1] * len(self._train), max_tokens, config)
             self.num_steps = len(self._num_drawn) - 1
         overlap = takes_gpu_paths(self._model.device)
         self.updaters = [Updater(self._model, self._config, self.num_steps, overlap=overlap)]
@@ -101,14 +102,19 @@ class Offline:
         own = self._train.read_lengths(everyone.rank * size, (everyone.rank + 1) * size)
         return [length for part in gather_objects(own, everyone) for length in part]
 
-    def _pack(self, lengths: list[int], max_tokens: int, config: OfflineConfig) -> tuple[list[int], Order]:
-        """Return the number of examples that are drawn after each packed step, and their order."""
+    def _pack(self, lengths: list[int], max_tokens: int, config: OfflineConfig) -> None:
+        """Choose the examples of steps that end with their epoch, as packed ones always do."""
         from tokenmill.alignment.packed_batches import PackedBatches  # deferred: few trainings pack
 
-        packed = PackedBatches(lengths, max_tokens, config)
-        self._task.log.info("packed into %d sequences of at most %d tokens", packed.num_sequences, max_tokens)
+        packed = PackedBatches(lengths, max_tokens, replace(config, batch_size=self._config.batch_size))
+        if config.batch_sequences:
+            self._task.log.info(
+                "packed into %d sequences of at most %d tokens", packed.num_sequences, max_tokens
+            )
         num_steps = config.num_steps or packed.count_steps(self._config.num_epochs)
-        return packed.count_drawn(num_steps), packed.order
+        self._num_drawn = packed.count_drawn(num_steps)
+        self._order = packed.order
+        self._list_repeated = packed.list_repeated
 
     def _count_drawn(self, lengths: Sequence[int], batch_tokens: int) -> Sequence[int]:
         """Return the number of examples that are drawn after each step in tokens, from step 0 to the last."""
@@ -151,6 +157,7 @@ class Offline:
         if self._num_drawn:
             start, end = self._num_drawn[step - 1 : step + 1]
             batch = self._train.draw(start, end, self._config.seed, self._order)
+            batch += self._train.read(self._list_repeated(step))
         else:
             batch = self._train.batch(step, self._config.batch_size, self._config.seed)
         with self._task.doing("learning", f"step {step}", measure_work(batch)):

@@ -33,6 +33,9 @@ def pack_examples(lengths: Array, max_tokens: int, config: OfflineConfig) -> Ite
     [[1, 2], [3, 0]]
     """
     count = len(lengths)
+    if not config.batch_sequences:
+        yield from ([number] for number in range(count))
+        return
     numbers = shuffle_epoch(count, config.seed, 0) if config.packing_shuffle else np.arange(count)
     for part in np.array_split(numbers, min(count, config.packing_parts)):
         for start in range(0, len(part), _GROUP_EXAMPLES):
@@ -44,6 +47,8 @@ def pack_examples(lengths: Array, max_tokens: int, config: OfflineConfig) -> Ite
 class PackedBatches:
     """The order of the examples and the ends of the steps; both follow from the lengths and the config.
 
+    Without ``batch_sequences`` every example is a sequence, and only the number of the lengths matters.
+
     Attributes:
         num_sequences: of an epoch.
         order: returns the numbers of all examples in the order of an epoch.
@@ -51,6 +56,7 @@ class PackedBatches:
 
     def __init__(self, lengths: npt.ArrayLike, max_tokens: int, config: OfflineConfig) -> None:
         self._config = config
+        self._batch_size = config.batch_sequences or config.max_batch_size
         lengths = np.asarray(lengths)
         self._numbers = np.empty(len(lengths), np.int64)
         borders = [0]
@@ -63,18 +69,30 @@ class PackedBatches:
         self.order = functools.lru_cache(maxsize=1)(self._build_order)
 
     def _build_order(self, epoch: int) -> Array:
-        sequences = shuffle_epoch(self.num_sequences, self._config.seed, epoch)
+        return self._list_examples(shuffle_epoch(self.num_sequences, self._config.seed, epoch))
+
+    def list_repeated(self, step: int) -> list[int]:
+        """Return the numbers of the examples that a step takes again, for ``last_batch_multiple``."""
+        num_epochs, place = divmod(step, self.count_steps(1))
+        if place or not self._config.last_batch_multiple:
+            return []
+        rest = self.num_sequences % self._batch_size
+        count = min(-rest % self._config.last_batch_multiple, self._batch_size - rest)
+        sequences = shuffle_epoch(self.num_sequences, self._config.seed, num_epochs - 1)
+        return list(map(int, self._list_examples(np.resize(sequences, count))))
+
+    def _list_examples(self, sequences: Array) -> Array:
         sizes = self._sizes[sequences]
         shifts = np.repeat(self._ends[sequences] - np.cumsum(sizes), sizes)
         return self._numbers[np.arange(len(shifts)) + shifts]
 
     def count_steps(self, num_epochs: float) -> int:
         """Return the steps of some epochs, each of which ends with a step of the sequences that are left."""
-        return math.ceil(num_epochs * math.ceil(self.num_sequences / self._config.batch_sequences))
+        return math.ceil(num_epochs * math.ceil(self.num_sequences / self._batch_size))
 
     def count_drawn(self, num_steps: int) -> list[int]:
         """Return the number of examples that are drawn after each step, from step 0 to this one."""
-        firsts = np.arange(0, self.num_sequences, self._config.batch_sequences)
+        firsts = np.arange(0, self.num_sequences, self._batch_size)
         orders = (shuffle_epoch(self.num_sequences, self._config.seed, epoch) for epoch in itertools.count())
         sizes = (size for each in orders for size in np.add.reduceat(self._sizes[each], firsts).tolist())
         return [0, *itertools.accumulate(itertools.islice(sizes, num_steps))]

@@ -262,10 +262,16 @@ class RowEncoder:
         if end < len(messages):
             self._row_unused["messages after the last learned answer"] = None
         chat = self._chat(source, messages[:end], is_prompt=False)
-        for answer in (chat.messages[place] for place in places if self._drops_flawed):
-            if not (answer.content.strip() or answer.tool_calls):
+        needs_text = self._drops_flawed or self._loss_on == "assistant"
+        needs_result = self._drops_flawed and is_good
+        for answer in (chat.messages[place] for place in places):
+            if needs_text and not (answer.content.strip() or answer.tool_calls):
                 raise RowError("empty_answer", "an answer without text")
-            if is_good and answer.content.lstrip().startswith("<think>") and "</think>" not in answer.content:
+            if (
+                needs_result
+                and answer.content.lstrip().startswith("<think>")
+                and "</think>" not in answer.content
+            ):
                 raise RowError("unfinished_reasoning", "<think> without </think>")
         if self._loss_on == "assistant":
             sequences = learned_sequences(self._tokenizer, chat, places)

@@ -9,7 +9,7 @@ import numpy.typing as npt
 
 from tokenmill import storage
 from tokenmill.alignment.configs import OfflineConfig
-from tokenmill.alignment.examples import Example, count_draws, cut_batches, max_tokens_of
+from tokenmill.alignment.examples import Example, count_draws, count_whole_draws, cut_batches, max_tokens_of
 from tokenmill.alignment.packed_batches import PackedBatches
 from tokenmill.errors import InputError
 from tokenmill.operations.curves.reading import CurveReader
@@ -124,13 +124,21 @@ def _read_lengths(folder: JobFolder) -> Iterator[int]:
 def _count_times(folder: JobFolder, last_step: int, lengths: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
     """Return how often each example was read."""
     config: Mapping[str, Any] = folder.job.config
-    if not config.get("batch_sequences"):
+    if config.get("drop_last_batch"):
+        size = config["batch_size"] // config["num_samples"]
+        return count_whole_draws(len(lengths), _count_drawn(folder, last_step, lengths), config["seed"], size)
+    if config.get("batch_tokens") or not (config.get("batch_sequences") or config.get("last_batch_multiple")):
         return count_draws(len(lengths), _count_drawn(folder, last_step, lengths), config["seed"])
     # The whole config may name a user's classes, which need not be at hand.
-    names = config.keys() & {"batch_sequences", "packing_shuffle", "packing_parts", "seed"}
-    options = OfflineConfig(**{name: config[name] for name in names})
+    names = config.keys() & {"batch_sequences", "packing_shuffle", "packing_parts", "last_batch_multiple"}
+    size = OfflineConfig(batch_size=config["batch_size"]).chosen(len(lengths), hidden_size=1).batch_size
+    options = OfflineConfig(batch_size=size, seed=config["seed"], **{name: config[name] for name in names})
     packed = PackedBatches(lengths, max_tokens_of(list_trained_examples(folder)), options)
-    return count_draws(len(lengths), packed.count_drawn(last_step)[-1], options.seed, packed.order)
+    times = count_draws(len(lengths), packed.count_drawn(last_step)[-1], options.seed, packed.order)
+    for step in range(1, last_step + 1):
+        for number in packed.list_repeated(step):
+            times[number] += 1
+    return times
 
 
 def _count_drawn(folder: JobFolder, last_step: int, lengths: npt.NDArray[np.int64]) -> int:

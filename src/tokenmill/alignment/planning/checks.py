@@ -78,6 +78,8 @@ def _check_batch(config: object) -> list[str]:
             f"batch_size has no effect, since {option} is {getattr(config, option)}; "
             f"set batch_size to auto, or {option} to 0"
         )
+    if config.batch_tokens and config.last_batch_multiple:
+        warnings.append("last_batch_multiple has no effect, since the batch is given in batch_tokens")
     if not config.batch_sequences and (config.packing_parts > 1 or not config.packing_shuffle):
         warnings.append("packing_parts and packing_shuffle have no effect, since batch_sequences is 0")
     return warnings

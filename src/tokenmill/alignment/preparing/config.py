@@ -36,7 +36,7 @@ class PrepareConfig:
     ``generation``, TRL's ``assistant_only_loss``: what the template's ``generation`` blocks write."""
     keep_flawed_rows: bool = added(False)
     """Also train on conversations with an empty message, unfinished reasoning or roles out of turn, and on
-    pairs of equal answers, as TRL does. Otherwise they are dropped and counted."""
+    pairs of equal answers, as TRL does. With ``loss_on: assistant`` an empty answer is still dropped."""
     system_prompt: str = added("")
     """The system message of each conversation that has none of its own."""
     source_weights: Mapping[str, float] | tuple[float, ...] | None = added(None)

@@ -241,7 +241,8 @@ class OnPolicy:
     def _prompts(self, number: int) -> list[Example]:
         """Prompts of a batch; batches count from 1, and are the steps unless dynamic sampling draws more."""
         config = self._config
-        return self._train.batch(number, config.batch_size // config.num_samples, config.seed)
+        size = config.batch_size // config.num_samples
+        return self._train.batch(number, size, config.seed, drop_last=config.drop_last_batch)
 
     def _request(self, name: str, prompts: Sequence[Example]) -> SampleRequest:
         return SampleRequest.of(

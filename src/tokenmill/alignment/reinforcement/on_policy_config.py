@@ -106,6 +106,8 @@ class OnPolicyConfig(TuningConfig, SamplingOptions):
     """Most batches that dynamic sampling draws for one step, which then learns from the prompts it has."""
     mask_truncated_completions: bool = added(False)
     """Answers that are cut off carry no loss; their rewards still count in the advantages of the others."""
+    drop_last_batch: bool = added(False)
+    """Skip the prompts at the end of each epoch that do not fill a step, as TRL does, unless that is all."""
     num_minibatches: int = 1
     """Updates into which the prompts of a step are divided."""
     num_passes: int = 1
@@ -247,6 +249,12 @@ class OnPolicyConfig(TuningConfig, SamplingOptions):
     def max_answer_tokens(self) -> int:
         """Most tokens that sampling adds to a stored prompt, those of an environment included."""
         return self.max_new_tokens + max_added_tokens(self.environment)
+
+    def steps_for(self, num_examples: int) -> int:
+        """Number of steps, if an epoch has so many answers."""
+        if self.drop_last_batch and num_examples > self.batch_size:
+            num_examples -= num_examples % self.batch_size
+        return super().steps_for(num_examples)
 
     def reference_input(self, inputs: Collection[str]) -> str | None:
         """Input with the reference or the teacher, of a job with these inputs; None: none is held."""

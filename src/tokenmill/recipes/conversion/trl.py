@@ -197,23 +197,22 @@ def _convert_length(result: Conversion, trainer: str, num_gpus: int) -> dict[str
     options = {"batch_size": size}
     config.ignore("packing_strategy")
     if trainer == "sft" and config.take("packing", bool, False):
-        options = _convert_packing(result, size, num_gpus)
+        options = _convert_packing(result, size)
+    if trainer == "grpo":
+        options["drop_last_batch"] = True
+    else:
+        options["last_batch_multiple"] = num_gpus * per_gpu if num_gpus > 1 else 1
     if (num_steps := config.take("max_steps", int, -1)) > 0:
         config.ignore("num_train_epochs")
         return options | {"num_steps": num_steps}
     return options | {"num_epochs": config.take_positive("num_train_epochs", 3.0, float)}
 
 
-def _convert_packing(result: Conversion, size: int, num_gpus: int) -> dict[str, Any]:
+def _convert_packing(result: Conversion, size: int) -> dict[str, Any]:
     config = result.config
     # ffd was best fit under an older name; wrapped and bfd_split cut a row into several.
     config.choose("packing_strategy", dict.fromkeys(("bfd", "ffd")), "bfd")
     result.jobs["examples"]["config"]["truncation"] = "keep_start"  # packing ignores truncation_mode
-    if num_gpus > 1:
-        result.notes.append(
-            "An epoch's last step has the sequences that are left. TRL repeats some, so that all GPUs have "
-            "equally many."
-        )
     is_mixed = bool(config.values.get("dataset_mixture") or config.values.get("dataset_mixer"))
     return {
         "batch_sequences": size,
