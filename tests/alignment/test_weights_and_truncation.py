@@ -13,24 +13,33 @@ from typer.testing import CliRunner
 from tokenmill.alignment.examples import CutAnswer, Example, read_file
 from tokenmill.alignment.microbatches import IGNORED, rows_of
 from tokenmill.alignment.preferences.reward_model import RewardModelConfig, objective, scored_at_end
-from tokenmill.alignment.prepare import PrepareConfig
+from tokenmill.alignment.prepare import PrepareConfig, list_warnings, try_rows
 from tokenmill.alignment.preparing.sources import plan_sources
-from tokenmill.alignment.rows import RowEncoder
+from tokenmill.alignment.rows import RowEncoder, RowError
 from tokenmill.alignment.session import Session, load_dated_tokenizer
+from tokenmill.alignment.stages import record_of_revision
 from tokenmill.alignment.verdict.answers import choose_scored
+from tokenmill.checkpoint_index import State
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError
+from tokenmill.models.tuning import MergePart, Tuning
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.reading import folders_of, locate_run_file
 from tokenmill.run_folder.record.stored import RECORD_JSON, read_record, write_record
 from tokenmill.tokens.prompts import prompt_ids
 from tokenmill.tokens.special import TEMPLATE_NAME
 from tokenmill.tokens.tokenizer import Tokenizer, train
+from tokenmill.training.checkpointing.model_card import build_card
 
 TOKENIZER = train(["a b c d"], vocab_size=262)
 END = TOKENIZER.token(TOKENIZER.end_id)
 TEMPLATE = "{% for each in messages %}{{ each.content }}{{ eos_token }};{% endfor %}"
 DATED = "{{ strftime_now('%Y-%m-%d') }}" + TEMPLATE
+MARKED = (
+    "{% for each in messages %}{% if each.role == 'user' %}{{ each.content + eos_token }};{% else %}"
+    "{% generation %}>{{ each.content + eos_token }};{% endgeneration %}{% endif %}{% endfor %}"
+    "{{ '>' if add_generation_prompt }}"
+)
 PAIR = {"prompt": "12345", "chosen": "xyz", "rejected": "w"}
 ANSWERED = {"prompt": "12345", "completion": "xyz"}
 
@@ -85,6 +94,9 @@ def test_the_model_reads_truncated_rows_and_they_are_counted(tmp_path, row, mode
     [
         (chat("12", "x", "3"), {}, ["x$"]),
         (chat("12", "x", "3"), {"loss_on": "completion"}, ["2$;x$;3$;"]),
+        (chat("12", "x", "3"), {"chat_template": MARKED}, ["x$"]),
+        (chat("1é", "éx", "3"), {"loss_on": "generation", "chat_template": MARKED}, [">éx$;"]),
+        (ANSWERED, {"loss_on": "generation", "chat_template": MARKED}, ["xyz$;"]),
         (ANSWERED, {"loss_on": "completion"}, ["xyz$;"]),
         (ANSWERED, {"loss_on": "all"}, ["2345$;xyz$;"]),
         (ANSWERED, {"loss_on": "all", "as_chat": False}, ["2345xyz$"]),
@@ -130,6 +142,11 @@ def test_the_verdict_scores_answers_up_to_their_end_token(loss_on):
 def test_a_reward_model_learns_from_answers_that_end_as_sampled_ones_do(loss_on):
     read, _ = objective(RewardModelConfig(), TOKENIZER.special, None, encode("preferences", [PAIR], loss_on))
     assert [decode(row.ids) for row in rows_of(read, "rows")] == ["12345$;xyz$", "12345$;w$"]
+
+
+def test_generation_needs_a_template_with_such_blocks():
+    with pytest.raises(RowError, match="marks no answer"):
+        encode("conversations", [ANSWERED], "generation")
 
 
 def prepare_prompts(folder, **options):
@@ -346,6 +363,33 @@ def test_plan_and_report_of_weighted_and_cut_pairs_have_the_epochs_of_each_sourc
     assert "'xx'" in refused.output
     words.append("--set=examples.source_weights={x: 0.5, y: 2}")
     assert "4.0 epochs of y" in invoke("plan", *words)
-    assert "truncated" in invoke("run", *words)
+    output = " ".join(invoke("run", *words).split())
+    assert "truncated to max_tokens=24 (20 rows, 100 %)" in output
+    invoke("export", tmp_path / "run", tmp_path / "exported")
+    assert "Sources: x (weight 0.5), y (weight 2)" in (tmp_path / "exported/README.md").read_text()
     report = json.dumps(json.loads((tmp_path / "run/report.json").read_text()))
     assert json.dumps([["x", "0.5", "2", "1"], ["y", "2", "2", "4"]]) in report
+
+
+@pytest.mark.parametrize(
+    ("options", "limit"),
+    [
+        ({"truncation": "keep_end", "max_tokens": 9}, "max_tokens=9"),
+        ({"max_prompt_tokens": 4}, "max_prompt_tokens=4"),
+    ],
+)
+def test_the_warning_before_a_run_has_the_limit_and_the_share(tmp_path, options, limit):
+    rows = [ANSWERED, *({"prompt": each, "completion": "x"} for each in "123")]
+    task = task_of(tmp_path / "job", {"rows": write_rows(tmp_path / "a.jsonl", rows)})
+    config = PrepareConfig(chat_template=TEMPLATE, heldout_share=0, **options)
+    try_rows(config, task, TOKENIZER)
+    warnings = list_warnings(config, task, TOKENIZER)
+    assert f"Some rows are truncated to {limit} (1 of 4 checked rows, 25 %)" in warnings
+
+
+def test_weights_reach_the_card_of_a_merge_but_not_the_record_of_a_begun_job():
+    record = {"method": "SFT", "source_weights": {"x": 0.5}}
+    source = State(step=0, consumed_tokens=0, model={}, extra={})
+    assert "source_weights" not in record_of_revision(record, source, 8)
+    part = MergePart(share=1, step=1, history=Tuning.from_record(record_of_revision(record, source, 9)))
+    assert b"sources of SFT: x (weight 0.5)" in build_card("", "", {}, Tuning(merge_of=(part,)))

@@ -84,7 +84,8 @@ class PackedBatches:
     def _list_examples(self, sequences: Array) -> Array:
         sizes = self._sizes[sequences]
         shifts = np.repeat(self._ends[sequences] - np.cumsum(sizes), sizes)
-        return self._numbers[np.arange(len(shifts)) + shifts]
+        order: Array = self._numbers[np.arange(len(shifts)) + shifts]
+        return order
 
     def count_steps(self, num_epochs: float) -> int:
         """Return the steps of some epochs, each of which ends with a step of the sequences that are left."""
