@@ -176,7 +176,7 @@ def test_an_environment_refuses_cut_prompts(tmp_path):
 def test_the_plan_refuses_cut_prompts_with_an_environment(tmp_path):
     write_model(tmp_path)
     write_rows(tmp_path / "a.jsonl", [{"prompt": "1", "answer": "1"}])
-    settings = ["max_prompt_tokens=3", "policy.environment={factory: lib.alignment_jobs.Ladder}"]
+    settings = ["max_prompt_tokens=3", "jobs.policy.config.environment={factory: lib.alignment_jobs.Ladder}"]
     settings += ["chat_template=plain", f"inputs.tokenizer={tmp_path}/tokenizer.json"]
     words = ["plan", "grpo", f"--model={tmp_path}/model", f"--data={tmp_path}/a.jsonl"]
     done = CliRunner().invoke(app, [*words, *(f"--set={each}" for each in settings)])

@@ -19,7 +19,6 @@ from markdown_it import MarkdownIt
 from typer.testing import CliRunner
 
 from tokenmill import cli
-from tokenmill.alignment.examples import Examples
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.tokens.shards import TokenShard
@@ -311,7 +310,9 @@ def test_several_models_need_a_name_and_their_average_has_both(corpus):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("option", [{}, {"batch_tokens": 50}, {"batch_sequences": 4}])
+@pytest.mark.parametrize(
+    "option", [{}, {"batch_tokens": 50}, {"batch_sequences": 4}, {"last_batch_multiple": 3}]
+)
 def test_fine_tuning_of_an_external_model_on_generated_answers(option, corpus, monkeypatch):
     export = {"checkpoint": "train.checkpoint", "tokenizer": "tokenizer"}
     corpus.run(
@@ -325,14 +326,12 @@ def test_fine_tuning_of_an_external_model_on_generated_answers(option, corpus, m
     questions = [json.dumps({"text": f"w{number} " * (1 + number % 4)}) + "\n" for number in range(1, 12)]
     (corpus.folder / "questions.jsonl").write_text("".join(questions))
     lengths = []
-    batch = Examples.draw
 
-    def batching(*arguments):
-        examples = batch(*arguments)
+    def measure_work(examples):
         lengths.extend(len(each.prompt) + len(each.answers[0].ids) for each in examples)
-        return examples
+        return 1
 
-    monkeypatch.setattr(Examples, "draw", batching)
+    monkeypatch.setattr("tokenmill.alignment.offline.measure_work", measure_work)
     corpus.run_dir = corpus.folder / "tuned"
     corpus.inputs = {"model": str(published), "questions": str(corpus.folder / "questions.jsonl")}
     model = {"checkpoint": "base.checkpoint", "tokenizer": "base.tokenizer"}
@@ -353,7 +352,7 @@ def test_fine_tuning_of_an_external_model_on_generated_answers(option, corpus, m
     corpus.run(sft=gang("alignment.sft", model | {"examples": "examples.examples"}, **options))
     facts = corpus.summarize()
     assert facts["tokens"] == sum(lengths)
-    assert len(lengths) > 15 if option else len(lengths) == 15
+    assert len(lengths) > 15 if option.keys() - {"last_batch_multiple"} else len(lengths) == 15
     assert facts["external_models"] == ["published-model"]
     [dataset] = facts["datasets"]
     assert (dataset["name"], dataset["section"]) == ("questions.jsonl", "2.5")
