@@ -1,6 +1,6 @@
 """Check before the queue that the models, the examples and the tokenizer of an alignment job fit together."""
 
-from tokenmill.alignment.configs import ModelOptions, OfflineConfig, TuningConfig
+from tokenmill.alignment.configs import ModelOptions, OfflineConfig, TuningConfig, check_cut_prompts
 from tokenmill.alignment.examples import tokenizer_sha256_of
 from tokenmill.alignment.reinforcement.reward_trial import read_rows_at, try_rewards
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
@@ -25,8 +25,11 @@ def check_alignment(config: object, request: EstimateRequest) -> Findings:
         InputError: the job's rewards cannot read the first rows.
     """
     _check_whole_models(config, request)
+    examples = request.origins.get("examples")
+    if examples and examples.role.name == "examples" and examples.option("max_prompt_tokens", 0):
+        check_cut_prompts(config, request.job)
     with naming_job(request.job):
-        try_rewards(config, read_rows_at(request.origins.get("examples")), is_plan=True)
+        try_rewards(config, read_rows_at(examples), is_plan=True)
     warnings = [*_check_lora(config, request), *_check_rules(config, request), *_check_batch(config)]
     with naming_job(request.job):
         warnings += check_optimizer(config.optimizer) if isinstance(config, TuningConfig) else ()
@@ -35,7 +38,7 @@ def check_alignment(config: object, request: EstimateRequest) -> Findings:
         return Findings(warnings=tuple(warnings))
     models = {name: model_at(request.origins.get(name)) for name in _model_inputs(config, request)}
     others = {name: model.tokenizer for name, model in models.items() if model}
-    others["examples"] = _find_tokenizer_of_examples(request.origins.get("examples"))
+    others["examples"] = _find_tokenizer_of_examples(examples)
     for name, other in others.items():
         if other is None or not other.differs(tokenizer):
             continue
@@ -75,6 +78,8 @@ def _check_batch(config: object) -> list[str]:
             f"batch_size has no effect, since {option} is {getattr(config, option)}; "
             f"set batch_size to auto, or {option} to 0"
         )
+    if config.batch_tokens and config.last_batch_multiple:
+        warnings.append("last_batch_multiple has no effect, since the batch is given in batch_tokens")
     if not config.batch_sequences and (config.packing_parts > 1 or not config.packing_shuffle):
         warnings.append("packing_parts and packing_shuffle have no effect, since batch_sequences is 0")
     return warnings
