@@ -67,6 +67,24 @@ def test_jobs_without_nccl_take_none(has_slingshot, monkeypatch, entry, layout, 
     assert (FLAG in start.call_args.args[0]) == (has_slingshot and not needs_fabric)
 
 
+def build_executor(monkeypatch, switch, srun_args=()):
+    monkeypatch.delenv("SLURM_NETWORK", raising=False)
+    monkeypatch.setattr(allocation, "read_config", lambda: {"SwitchParameters": switch})
+    executor = AllocationExecutor(Site(name="s", srun_args=srun_args))
+    executor.held = Mock(nodes=dict.fromkeys("ab", NodeSize(cores=8, memory_bytes=0, gpus=8)))
+    return executor
+
+
+def fill(executor, gpus, num_nodes):
+    """Return the shares of as many equal gangs as there is room for."""
+    resources = Resources(tasks=num_nodes, tasks_per_node=1, gpus=gpus, cpus=1)
+    job = Job(name="a", entry=BUILT_IN, layout="gang", resources=resources)
+    taken = []
+    for _ in range(16):
+        taken += executor._place(job, 1, taken, [])
+    return taken
+
+
 @pytest.mark.parametrize(
     ("gpus", "num_nodes", "switch", "is_counted"),
     [
@@ -80,13 +98,33 @@ def test_jobs_without_nccl_take_none(has_slingshot, monkeypatch, entry, layout, 
 def test_a_fourth_step_takes_another_node_or_waits(
     has_slingshot, monkeypatch, gpus, num_nodes, switch, is_counted
 ):
-    monkeypatch.setattr(allocation, "read_config", lambda: {"SwitchParameters": switch})
-    executor = AllocationExecutor()
-    executor.held = Mock(nodes=dict.fromkeys("ab", NodeSize(cores=8, memory_bytes=0, gpus=8)))
-    resources = Resources(tasks=num_nodes, tasks_per_node=1, gpus=gpus, cpus=1)
-    job = Job(name="a", entry=BUILT_IN, layout="gang", resources=resources)
-    taken = []
-    for _ in range(16):
-        taken += executor._place(job, 1, taken, [])
+    taken = fill(build_executor(monkeypatch, switch), gpus, num_nodes)
     num_steps = 3 if has_slingshot and is_counted else 8
     assert sorted(share.node for share in taken) == sorted("ab" * num_steps)
+
+
+def test_trainers_that_hold_all_networks_leave_a_node_to_their_sampler(has_slingshot, monkeypatch):
+    executor = build_executor(monkeypatch, "(null)")
+    taken = fill(executor, gpus=1, num_nodes=2)[:6]
+    sampler = Job(name="sampler", entry=BUILT_IN, resources=Resources(gpus=2, cpus=1))
+    shares = executor._place(sampler, 4, taken, [])
+    assert [share.node for share in shares] == (["a"] if has_slingshot else ["a", "b"])
+    assert not any(share.has_vni for share in shares)
+
+
+@pytest.mark.parametrize(
+    ("gpus", "num_nodes", "srun_args", "inherited", "is_counted"),
+    [
+        (1, 1, ("--network=job_vni,single_node_vni",), "", True),
+        (1, 1, (), "single_node_vni", True),
+        (0, 1, (), "single_node_vni", False),
+        (0, 2, ("--network=disable_rdzv_get",), "", True),
+        (1, 2, (FLAG,), "", False),
+    ],
+)
+def test_the_users_own_network_option_decides(
+    has_slingshot, monkeypatch, gpus, num_nodes, srun_args, inherited, is_counted
+):
+    executor = build_executor(monkeypatch, "single_node_vni=user", srun_args)
+    monkeypatch.setenv("SLURM_NETWORK", inherited)
+    assert len(fill(executor, gpus, num_nodes)) == (6 if has_slingshot and is_counted else 16)

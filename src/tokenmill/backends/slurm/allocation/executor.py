@@ -14,7 +14,7 @@ from functools import cached_property
 
 from tokenmill import storage
 from tokenmill.backends.slurm.allocation.held import HeldAllocation
-from tokenmill.backends.slurm.allocation.steps import LaunchSteps, cancel_orphans, may_use_fabric
+from tokenmill.backends.slurm.allocation.steps import LaunchSteps, cancel_orphans, list_site_flags
 from tokenmill.backends.slurm.commands.client import check_programs
 from tokenmill.backends.slurm.executor import check_folder
 from tokenmill.backends.slurm.scripts.arithmetic import NodeSize
@@ -199,12 +199,16 @@ class AllocationExecutor:
         is_gang = job.layout == "gang"
         count = max(1, job.resources.tasks) if is_gang else num_tasks
         shares = place_tasks(nodes, taken, job.resources, count, is_gang=is_gang)
-        if not takes_vni(len(shares), may_use_fabric=may_use_fabric(job)):
+        flags = list_site_flags(job, self.site.for_job(job.resources))
+        if not takes_vni(len(shares), flags):
             return shares
         num_steps = Counter(share.node for share in taken if share.has_vni)
         nodes = {name: size for name, size in nodes.items() if num_steps[name] < MAX_VNI_STEPS}
-        shares = place_tasks(nodes, taken, job.resources, count, is_gang=is_gang)
-        return [replace(share, has_vni=True) for share in shares]
+        if allowed := place_tasks(nodes, taken, job.resources, count, is_gang=is_gang):
+            has_vni = takes_vni(len(allowed), flags)
+            return [replace(share, has_vni=has_vni) for share in allowed]
+        # One node may need no network. A sampler must take it: its trainer waits for it, and frees none.
+        return [] if is_gang or takes_vni(1, flags) else shares[:1]
 
     def _check_size(self, jobs: Sequence[Job]) -> None:
         """Raise SubmissionError unless the empty allocation holds these jobs at once."""

@@ -94,9 +94,8 @@ class LaunchSteps:
         flags = ["--no-kill", "--kill-on-bad-exit=0", "--wait=0"]
         if self.job.layout == "gang":
             per_node = shares[0].num_tasks
-            flags = ["--kill-on-bad-exit=1", "--distribution=block", *site.srun_args]
-        if not may_use_fabric(self.job):  # the site's own --network comes later, and so wins
-            flags = [*no_fabric_flags(), *flags]
+            flags = ["--kill-on-bad-exit=1", "--distribution=block"]
+        flags += list_site_flags(self.job, site)
         has_memory = any(flag.startswith(("--mem=", "--mem-per")) for flag in flags)  # srun refuses two
         words = ["srun", *(OVERLAP[:1] if has_memory else OVERLAP), "--cpu-bind=none"]
         words += [f"--job-name={_name_step(self._launch.token)}", f"--nodes={len(shares)}"]
@@ -215,9 +214,11 @@ class LaunchSteps:
         return kind
 
 
-def may_use_fabric(job: Job) -> bool:
-    """Return whether a job may need more than TCP; custom code may use MPI."""
-    return may_use_nccl(job) or job.kind.is_custom_code
+def list_site_flags(job: Job, site: Site) -> list[str]:
+    """Return the flags of srun that depend on the cluster; the site's own come last, and so win."""
+    may_use_fabric = may_use_nccl(job) or job.kind.is_custom_code  # custom code may use MPI
+    flags = [] if may_use_fabric else no_fabric_flags()
+    return [*flags, *site.srun_args] if job.layout == "gang" else flags
 
 
 def build_prologue(shares: Sequence[NodeShare]) -> str:

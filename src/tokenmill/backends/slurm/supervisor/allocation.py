@@ -113,11 +113,15 @@ def no_fabric_flags() -> list[str]:
     return ["--network=no_vni"] if find_fabric() == "Slingshot" and _knows_no_vni() else []
 
 
-def takes_vni(num_nodes: int, *, may_use_fabric: bool) -> bool:
-    """Return whether a step counts against ``MAX_VNI_STEPS`` on its nodes."""
-    if find_fabric() != "Slingshot" or (not may_use_fabric and _knows_no_vni()):
+def takes_vni(num_nodes: int, flags: Sequence[str]) -> bool:
+    """Return whether a step with these flags of srun counts against ``MAX_VNI_STEPS`` on its nodes."""
+    if find_fabric() != "Slingshot":
         return False
-    return num_nodes > 1 or _has_single_node_vni()
+    given = re.findall(r"--network[= ](\S+)", " ".join(flags))
+    options = (given[-1] if given else variable("SLURM_NETWORK")).split(",")
+    if "no_vni" in options:
+        return False
+    return num_nodes > 1 or "single_node_vni" in options or _has_single_node_vni()
 
 
 @functools.cache
