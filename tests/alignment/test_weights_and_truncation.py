@@ -17,12 +17,12 @@ from tokenmill.alignment.prepare import PrepareConfig, list_warnings, try_rows
 from tokenmill.alignment.preparing.sources import plan_sources
 from tokenmill.alignment.rows import RowEncoder, RowError
 from tokenmill.alignment.session import Session, load_dated_tokenizer
-from tokenmill.alignment.stages import record_of_revision
 from tokenmill.alignment.verdict.answers import choose_scored
-from tokenmill.checkpoint_index import State
 from tokenmill.cli import app
+from tokenmill.data.source_names import _name_entries
 from tokenmill.errors import ConfigError
 from tokenmill.models.tuning import MergePart, Tuning
+from tokenmill.run_folder import ledger
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.reading import folders_of, locate_run_file
 from tokenmill.run_folder.record.stored import RECORD_JSON, read_record, write_record
@@ -329,9 +329,43 @@ def test_the_warning_before_a_run_has_the_limit_and_the_share(tmp_path, options,
     assert f"Some rows are truncated to {limit} (1 of 4 checked rows, 25 %)" in warnings
 
 
-def test_weights_reach_the_card_of_a_merge_but_not_the_record_of_a_begun_job():
+def test_weights_reach_the_card_of_a_merge():
     record = {"method": "SFT", "source_weights": {"x": 0.5}}
-    source = State(step=0, consumed_tokens=0, model={}, extra={})
-    assert "source_weights" not in record_of_revision(record, source, 8)
-    part = MergePart(share=1, step=1, history=Tuning.from_record(record_of_revision(record, source, 9)))
+    part = MergePart(share=1, step=1, history=Tuning.from_record(record))
     assert b"sources of SFT: x (weight 0.5)" in build_card("", "", {}, Tuning(merge_of=(part,)))
+
+
+@pytest.mark.parametrize(
+    ("paths", "names"),
+    [
+        (["https://bob:secret@a.invalid/train.jsonl", "/home/bob/train.jsonl"], ["train", "train-2"]),
+        (["/home/bob/rows#split=x", "/data/rows#split=y"], ["rows-split-x", "rows-split-y"]),
+        (["hf://datasets/a/rows", "hf://datasets/b/rows"], ["a-rows", "b-rows"]),
+    ],
+)
+def test_public_names_of_sources_have_no_folders_or_passwords(paths, names):
+    entries = [Source(paths=(path,)) for path in paths]
+    assert _name_entries(entries, [[path] for path in paths], is_public=True) == names
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("revision", [8, 9])
+def test_a_card_has_no_folders_of_sources_and_that_of_a_begun_run_no_weights(tmp_path, monkeypatch, revision):
+    monkeypatch.setattr(ledger, "_REVISION", revision)
+    model = write_model(tmp_path)
+    paths = [tmp_path / name / "train.jsonl" for name in ("private-a", "private-b")]
+    for path in paths:
+        path.parent.mkdir()
+        write_rows(path, [ANSWERED] * 4)
+    settings = [
+        f"inputs.model={Path(model['checkpoint'][0].url).parent}",
+        f"inputs.tokenizer={Path(model['tokenizer'][0].url).parent}",
+        *("examples.heldout_share=0", "examples.source_weights=[0.5, 2]"),
+    ]
+    words = ["sft", "--data", paths[0], "--data", paths[1], "-o", tmp_path / "run", "--executor", "local"]
+    words += ["--max-length", 64, "--chat-template", "plain"]
+    invoke("run", *words, *(f"--set={each}" for each in settings))
+    invoke("export", tmp_path / "run", tmp_path / "exported")
+    card = (tmp_path / "exported/README.md").read_text()
+    assert "private-" not in card
+    assert ("Sources: train (weight 0.5), train-2 (weight 2)" in card) == (revision == 9)

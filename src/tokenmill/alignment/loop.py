@@ -21,7 +21,7 @@ from tokenmill.alignment.monitor import Monitor
 from tokenmill.alignment.offline import Objective, Offline
 from tokenmill.alignment.result import TunedWeights, local_parameters
 from tokenmill.alignment.session import Session
-from tokenmill.alignment.stages import record_of_revision
+from tokenmill.alignment.stages import add_history
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.verdict.answers import has_long_answers
 from tokenmill.alignment.verdict.assessor import Assessed, Assessor
@@ -216,7 +216,8 @@ def _describe_start(method: Method) -> dict[str, Any] | None:
 
 
 def _with_history(task: Task, model: ExampleModel, record: dict[str, Any] | None) -> dict[str, Any] | None:
-    return record_of_revision(record, model.source.state, find_output_revision(task))
+    is_recorded = find_output_revision(task) >= HISTORY_REVISION
+    return add_history(record, model.source.state) if is_recorded else record
 
 
 def _describe_adapter(

@@ -6,7 +6,7 @@ from typing import Any
 
 from tokenmill.alignment.adapter_base import Likeness
 from tokenmill.checkpoint_index import State
-from tokenmill.models.tuning import HISTORY_REVISION, SOURCES_REVISION, Tuning, TuningStage
+from tokenmill.models.tuning import Tuning, TuningStage
 from tokenmill.training.checkpointing.pretrained_config import CHANGE_KEY
 
 __all__: list[str] = []
@@ -23,13 +23,6 @@ def add_history(record: Mapping[str, Any] | None, source: State) -> dict[str, An
     """Return the record of a training with the base and the stages of the model that it began with."""
     own = Tuning.from_record(record or {"method": "a custom method"})
     return {**(record or {}), **_continue_history(source, own).to_record()}
-
-
-def record_of_revision(record: dict[str, Any] | None, source: State, revision: int) -> dict[str, Any] | None:
-    """Return the record of a training as a job stores it that began at a revision of the ledger."""
-    if record and revision < SOURCES_REVISION:
-        record = {key: value for key, value in record.items() if key != "source_weights"}
-    return add_history(record, source) if revision >= HISTORY_REVISION else record
 
 
 def describe_merge(adapter: Tuning, source: State, likeness: Likeness) -> Tuning:

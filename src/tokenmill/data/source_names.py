@@ -5,6 +5,7 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 
+from tokenmill import storage
 from tokenmill.errors import InputError
 from tokenmill.listing.options import split_options
 from tokenmill.run_folder.files.paths import parse_latest_path, split_job_url
@@ -43,17 +44,26 @@ def name_top(file_name: str) -> str:
     return top if is_folder else re.sub(r"(?<=.)\.\w+(\.(gz|zst|xz|bz2))?$", "", top, count=1)
 
 
-@functools.lru_cache(maxsize=1)  # it lists all input, and a worker has one folder for all its shards
-def find_listed_sources(folder: JobFolder, name: str) -> dict[str, str]:
-    """Return the name of each file's source, by the file's URL."""
+@functools.lru_cache(maxsize=2)  # it lists all input, and a worker has one folder for all its shards
+def find_listed_sources(folder: JobFolder, name: str, *, is_public: bool = False) -> dict[str, str]:
+    """Return the name of each file's source, by the file's URL.
+
+    If ``is_public``, equal names are told apart by a number, not by paths, which may hold a password.
+    """
     # The names are those of the job's first start, so that all its shards agree after a rename.
     first = recorded_source(folder.record.get("first_sources", folder.record["sources"])[name])
     where = f"job {folder.job.name}, input {name}"
-    return name_listed_sources(folder.sources[name], name, where, folder.run_url, first)
+    return name_listed_sources(folder.sources[name], name, where, folder.run_url, first, is_public=is_public)
 
 
 def name_listed_sources(
-    whole: Source, name: str, where: str, run_url: str = "", as_begun: Source | None = None
+    whole: Source,
+    name: str,
+    where: str,
+    run_url: str = "",
+    as_begun: Source | None = None,
+    *,
+    is_public: bool = False,
 ) -> dict[str, str]:
     """Return the name of each file's source by the file's URL, in the order of the input's list."""
     entries = list_entries(whole)
@@ -61,7 +71,7 @@ def name_listed_sources(
     named = first if list(map(_identify, first)) == list(map(_identify, entries)) else entries
     urls = [[file.url for file in input_files(entry, name, run_url)] for entry in entries]
     found: dict[str, str] = {}
-    for source, own in zip(_name_entries(named, urls), urls, strict=True):
+    for source, own in zip(_name_entries(named, urls, is_public=is_public), urls, strict=True):
         if shared := next((url for url in own if url in found), ""):
             raise InputError(
                 "a file is in two of the listed sources",
@@ -84,7 +94,7 @@ def _identify(entry: Source) -> tuple[str, str]:
     return split_job_url(entry.folder).folder_name, entry.port
 
 
-def _name_entries(entries: Sequence[Source], urls: Sequence[Sequence[str]]) -> list[str]:
+def _name_entries(entries: Sequence[Source], urls: Sequence[Sequence[str]], *, is_public: bool) -> list[str]:
     """Return distinct names: that of the folder, file or run, else the parts in which the paths differ."""
     # The query of a URL may hold a key.
     paths = [
@@ -94,6 +104,11 @@ def _name_entries(entries: Sequence[Source], urls: Sequence[Sequence[str]]) -> l
         split_job_url(entry.folder).run_url.rpartition("/")[2] if entry.folder else _name_path(path, own)
         for entry, path, own in zip(entries, paths, urls, strict=True)
     ]
+    if is_public:
+        paths = [
+            path if storage.is_hub(path) else name + path.removeprefix(split_options(path)[0])
+            for name, path in zip(names, paths, strict=True)
+        ]
     for name, count in Counter(names).items():
         alike = [index for index, each in enumerate(names) if each == name] if count > 1 else []
         for index, rest in zip(

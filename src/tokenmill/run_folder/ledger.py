@@ -108,7 +108,7 @@ examples record that validation rows were given, and that all rows have tools;
 tools are rendered without an added description.
 8: a README below the top of a folder of documents is read, and the encodings of its text files are guessed;
 a sentence of wikitext that lacks the words of a template is left out.
-9: a tuned model records the weights of its sources."""
+9: examples record the weights of their sources for the card of a model that is tuned on them."""
 
 
 class JobFolder:

@@ -100,6 +100,7 @@ class WeightedSources:
 
     Attributes:
         weights: of the sources that are trained on, by name.
+        public_weights: the same, by names that a model's card may show.
     """
 
     def __init__(self, config: PrepareConfig, task: Task, files: RowFiles) -> None:
@@ -112,10 +113,14 @@ class WeightedSources:
         planned = folder.planned_files("rows")
         if _is_listed(weights, folder.sources["rows"], where):
             self._sources = find_listed_sources(folder, "rows")
+            public = find_listed_sources(folder, "rows", is_public=True)
         else:
-            self._sources = _name_tops(planned)
+            self._sources = public = _name_tops(planned)
         trained = _list_trained(planned, all_splits=config.all_splits)
         self.weights = _name_weights(weights, self._sources, trained, where)
+        self.public_weights = {
+            public[url]: self.weights[name] for url, name in self._sources.items() if name in self.weights
+        }
         self._sampled = [name for name, weight in self.weights.items() if weight % 1]
         self._limits = dict(zip(self._sampled, self._find_limits(), strict=True)) if self._sampled else {}
 

@@ -28,7 +28,7 @@ from tokenmill.alignment.rows import RowError
 from tokenmill.data.document import Document
 from tokenmill.data.readers import Account, account_of
 from tokenmill.errors import FormatError, InputError
-from tokenmill.models.tuning import HISTORY_REVISION
+from tokenmill.models.tuning import HISTORY_REVISION, SOURCES_REVISION
 from tokenmill.run_folder.jobs.job import Shard, Task
 from tokenmill.run_folder.reading import find_output_revision
 from tokenmill.tokens.chat.row_formats import Row, renamed
@@ -61,6 +61,8 @@ def split_examples(
 
         sources = WeightedSources(config, task, files)
         origin["source_weights"] = sources.weights
+        if find_output_revision(task) >= SOURCES_REVISION:
+            origin["public_weights"] = sources.public_weights
         read = sources.read
     notes = Counter[str]()
     heldout_settings = []

@@ -34,7 +34,9 @@ def describe_start(subject: Subject, source: State) -> dict[str, Any]:
         tuning["base"] = base
     if origin.get("files"):
         tuning["data"] = origin["files"]
-    return tuning | {name: origin[name] for name in (*PROMPT_SETTINGS, "source_weights") if name in origin}
+    if "public_weights" in origin:
+        tuning["source_weights"] = origin["public_weights"]
+    return tuning | {name: origin[name] for name in PROMPT_SETTINGS if name in origin}
 
 
 def describe_tuning(subject: Subject, evidence: TuningEvidence, source: State) -> dict[str, Any]:
