@@ -288,7 +288,7 @@ jobs:
     entry: tokenmill.alignment.prepare.run
     inputs: {rows: reasoning, tokenizer: tokenizer.tokenizer}
     config: {kind: conversations, chat_template: chatml, loss_on: all, max_tokens: 32_768, truncation: keep_start,
-             heldout_share: 0.0}
+             keep_flawed_rows: true, heldout_share: 0.0}
     sharding: {over: rows}
     resources: {tasks: 256}
   mid:
@@ -304,6 +304,7 @@ jobs:
         seed: 42
       batch_sequences: 128
       packing_parts: 48
+      last_batch_multiple: 64  # the published GPUs, among which TRL divides an epoch's last step evenly
       num_epochs: 5
       learning_rate: 2e-5
       warmup_share: 0.03
@@ -319,6 +320,7 @@ jobs:
       loss_on: generation
       max_tokens: 65_536
       truncation: keep_start
+      keep_flawed_rows: true
       heldout_share: 0.0
     sharding: {over: rows}
     resources: {tasks: 256}
@@ -330,6 +332,7 @@ jobs:
       <<: *tuning
       batch_sequences: 128
       packing_parts: 12
+      last_batch_multiple: 64
       num_epochs: 5
       learning_rate: 2e-5
       warmup_share: 0.03
@@ -343,6 +346,7 @@ jobs:
       kind: preferences
       source_weights: [0.5, 0.25]
       max_tokens: 24_576
+      keep_flawed_rows: true
       heldout_share: 0.0
       # The published config leaves these three to the defaults of TRL 0.x.
       max_prompt_tokens: 512
@@ -363,6 +367,7 @@ jobs:
       loss: apo_zero
       beta: 0.05
       batch_size: 32
+      last_batch_multiple: 16
       num_epochs: 1
       learning_rate: 1e-6
       warmup_share: 0.1
@@ -441,12 +446,13 @@ options:
       jobs.long32k.config.mixture: *last
       jobs.long64k.config.mixture: *last
       jobs.mid-examples.config+: {max_tokens: 128, heldout_share: 0.05}
-      jobs.mid.config+: {batch_sequences: 3, packing_parts: 1, learning_rate: 2e-3}
+      jobs.mid.config+: {batch_sequences: 3, packing_parts: 1, last_batch_multiple: 1, learning_rate: 2e-3}
       jobs.sft-examples.config+: {chat_template: chatml, loss_on: assistant, source_weights: [1], max_tokens: 256,
                                   heldout_share: 0.05}
-      jobs.sft.config+: {batch_sequences: 2, packing_parts: 1, learning_rate: 2e-3}
+      jobs.sft.config+: {batch_sequences: 2, packing_parts: 1, last_batch_multiple: 1, learning_rate: 2e-3}
       jobs.pairs.config+: {source_weights: [0.5], max_tokens: 128, max_prompt_tokens: 64, heldout_share: 0.05}
-      jobs.apo.config+: {batch_size: 2, num_epochs: 3, learning_rate: 1e-5, keep_checkpoints_every_steps: 15}
+      jobs.apo.config+: {batch_size: 2, last_batch_multiple: 1, num_epochs: 3, learning_rate: 1e-5,
+                         keep_checkpoints_every_steps: 15}
       jobs.export.config.context_len: 512
       jobs.stage1.resources: {tasks: 1}
       jobs.stage2.resources: {tasks: 1}

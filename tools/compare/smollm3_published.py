@@ -76,6 +76,9 @@ def _compare_rows(jobs: Mapping[str, Job], name: str, published: Any) -> Row:
     facts["length"] = reading.max_tokens, published["max_length"]
     facts["cuts long rows"] = reading.truncation != "none", True
     facts["held out"] = reading.heldout_share, published["dataset_mixture"].get("test_split_size", 0)
+    facts["keeps flawed rows"] = reading.keep_flawed_rows, True
+    per_pass = published["batch_size"] // published["gradient_accumulation_steps"]
+    facts["last batch"] = options.last_batch_multiple, per_pass
     if published.get("packing"):
         facts["batch"] = options.batch_sequences, published["batch_size"]
         facts["packing parts"] = options.packing_parts, published["dataset_num_proc"]

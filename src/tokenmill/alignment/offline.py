@@ -154,14 +154,17 @@ class Offline:
         self._task.log.info("%s", text)
         self._task.report.note(f"Options of {self._task.job.name}", text)
 
+    def _draw(self, step: int) -> list[Example]:
+        """Return all examples of a step."""
+        if not self._num_drawn:
+            return self._train.batch(step, self._config.batch_size, self._config.seed)
+        start, end = self._num_drawn[step - 1 : step + 1]
+        batch = self._train.draw(start, end, self._config.seed, self._order)
+        return batch + self._train.read(self._list_repeated(step))
+
     def step(self, step: int) -> dict[str, Any]:
         """As ``Method.step``."""
-        if self._num_drawn:
-            start, end = self._num_drawn[step - 1 : step + 1]
-            batch = self._train.draw(start, end, self._config.seed, self._order)
-            batch += self._train.read(self._list_repeated(step))
-        else:
-            batch = self._train.batch(step, self._config.batch_size, self._config.seed)
+        batch = self._draw(step)
         with self._task.doing("learning", f"step {step}", measure_work(batch)):
             metrics = self._model.run(*self._objective(self._model, batch), learn=True)
             return self.updaters[0].update(step, metrics)

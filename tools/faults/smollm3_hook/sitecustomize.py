@@ -25,11 +25,11 @@ list_inputs = Task.inputs
 
 def watch(task: Task) -> None:
     """Wrap the optimizer and the readers of this process."""
-    from tokenmill.alignment.examples import Examples
+    from tokenmill.alignment.offline import Offline
     from tokenmill.training.loader import Loader
     from tokenmill.training.optimization.optimizer import AdamW
 
-    step, load, draw = AdamW.step, Loader.batch, Examples.draw
+    step, load, draw = AdamW.step, Loader.batch, Offline._draw
     steps = itertools.count(1)
     reads = NOTES / f"{task.job.name}.reads"
     drawn: list[str] = []
@@ -55,13 +55,13 @@ def watch(task: Task) -> None:
                     print(source, size, hashlib.sha256(piece).hexdigest(), file=file)
         return batch
 
-    def draw_and_record(examples: Examples, *args: Any) -> Any:
-        batch = draw(examples, *args)
+    def draw_and_record(method: Offline, number: int) -> Any:
+        batch = draw(method, number)
         digests = (hashlib.sha256(repr(each).encode()).hexdigest() for each in batch)
-        drawn.extend(f"rows {len(examples)} {digest}\n" for digest in digests)
+        drawn.extend(f"rows {len(method._train)} {digest}\n" for digest in digests)
         return batch
 
-    AdamW.step, Loader.batch, Examples.draw = hold_and_step, load_and_record, draw_and_record
+    AdamW.step, Loader.batch, Offline._draw = hold_and_step, load_and_record, draw_and_record
 
 
 def watch_and_list_inputs(task: Task, name: str) -> Any:
