@@ -81,8 +81,16 @@ def test_a_plan_warns_of_options_without_effect(option):
     assert "packing_parts" in _check_batch(OfflineConfig(batch_size=4, packing_parts=2))[0]
 
 
-def test_options_without_a_meaning_are_refused():
-    with pytest.raises(ConfigError, match="both"):
-        replace(IN_ORDER, batch_tokens=9)
+def test_batch_tokens_prevails():
+    alone = OfflineConfig(batch_tokens=640)
+    both = replace(alone, batch_sequences=3, last_batch_multiple=2)
+    assert both.batch_option == "batch_tokens"
+    assert both.within_tokens(41, 16.0, 64).steps_for(41) == alone.within_tokens(41, 16.0).steps_for(41)
+    setup = setup_of(both, {"checkpoint": preset("test", 320)}, max_tokens=64, world_size=1, is_gpu=True)
+    assert setup.work.batch_tokens == 640
+    assert [text.split()[0] for text in _check_batch(both)] == ["batch_sequences", "last_batch_multiple"]
+
+
+def test_pairs_are_not_packed():
     with pytest.raises(ConfigError, match="only SFT"):
         DpoConfig(batch_sequences=1)

@@ -12,15 +12,18 @@ from typer.testing import CliRunner
 
 from tokenmill.alignment.examples import CutAnswer, Example, read_file
 from tokenmill.alignment.microbatches import IGNORED, rows_of
+from tokenmill.alignment.planning.checks import _check_generation_blocks
 from tokenmill.alignment.preferences.reward_model import RewardModelConfig, objective, scored_at_end
 from tokenmill.alignment.prepare import PrepareConfig, list_warnings, try_rows
 from tokenmill.alignment.preparing.sources import plan_sources
+from tokenmill.alignment.preparing.templates import NO_BLOCKS_WARNING
 from tokenmill.alignment.rows import RowEncoder, RowError
 from tokenmill.alignment.session import Session, load_dated_tokenizer
 from tokenmill.alignment.verdict.answers import choose_scored
 from tokenmill.cli import app
 from tokenmill.data.source_names import _name_entries
 from tokenmill.errors import ConfigError
+from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.models.tuning import MergePart, Tuning
 from tokenmill.run_folder import ledger
 from tokenmill.run_folder.jobs.sources import Source
@@ -144,9 +147,33 @@ def test_a_reward_model_learns_from_answers_that_end_as_sampled_ones_do(loss_on)
     assert [decode(row.ids) for row in rows_of(read, "rows")] == ["12345$;xyz$", "12345$;w$"]
 
 
-def test_generation_needs_a_template_with_such_blocks():
-    with pytest.raises(RowError, match="marks no answer"):
-        encode("conversations", [ANSWERED], "generation")
+@pytest.mark.parametrize(("template", "learned"), [(TEMPLATE, "x$"), (MARKED, ">x$;")])
+def test_generation_without_blocks_learns_the_answers_and_says_so(tmp_path, caplog, template, learned):
+    [(_, labels)], _ = prepare(tmp_path, chat("12", "x", "3"), loss_on="generation", chat_template=template)
+    assert labels == learned
+    warnings = [NO_BLOCKS_WARNING] if template == TEMPLATE else []
+    assert [text for text in caplog.messages if "blocks" in text] == warnings
+    (tmp_path / TEMPLATE_NAME).write_text(template)
+    own = InputOrigin(
+        files=lambda: {name: str(tmp_path / name) for name in ("tokenizer.json", TEMPLATE_NAME)}
+    )
+    for options, inputs in (({"chat_template": template}, {}), ({}, {"tokenizer": own})):
+        options["loss_on"] = "generation"
+        origin = InputOrigin(entry="tokenmill.alignment.prepare.run", config=options, inputs=inputs)
+        assert _check_generation_blocks(origin) == warnings
+
+
+@pytest.mark.parametrize(
+    ("template", "problem"),
+    [
+        ("{% if false %}{% generation %}{% endgeneration %}{% endif %}", "marks no answer"),
+        ("?{% filter trim %}{% generation %}   x{% endgeneration %}{% endfilter %}unmarked", "edits"),
+    ],
+)
+def test_generation_blocks_that_cannot_be_found_are_refused(template, problem):
+    tokenizer = Tokenizer(TOKENIZER.data, files={TEMPLATE_NAME: (TEMPLATE + template).encode()})
+    with pytest.raises(RowError, match=problem):
+        RowEncoder(tokenizer, as_chat=True, max_tokens=99, loss_on="generation").conversations(chat("1", "x"))
 
 
 def prepare_prompts(folder, **options):

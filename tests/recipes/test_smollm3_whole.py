@@ -30,6 +30,18 @@ def test_a_laptop_has_every_job_and_needs_neither_gpu_nor_download():
     assert recipes.replaced_mappings(NAME, translate(LAPTOP)) == []
 
 
+@pytest.mark.not_quick
+def test_a_batch_in_tokens_and_a_template_without_blocks_give_warnings(tmp_path):
+    changes = ["--set=jobs.sft.config.batch_tokens=320", "--set=jobs.sft-examples.config.loss_on=generation"]
+    result = CliRunner().invoke(
+        app, ["plan", NAME, "--laptop", "--executor=local", f"--run-dir={tmp_path}", *changes]
+    )
+    assert result.exit_code == 0, result.output
+    said = " ".join(result.output.split())
+    assert "batch_sequences has no effect" in said
+    assert "as loss_on: assistant does" in said
+
+
 def test_other_flags_prevail_over_a_switch_and_it_can_be_off():
     assert translate(TypedFlag("data", ("mine",)), LAPTOP)[-1] == "inputs.documents=mine"
     assert translate(TypedFlag("laptop", ("false",))) == []

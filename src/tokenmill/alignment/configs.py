@@ -328,7 +328,8 @@ class OfflineConfig(TuningConfig):
     batch_sequences: int = added(0)
     """Packed sequences of an SFT step over all ranks, in place of ``batch_size``, as with ``packing`` in TRL.
     Every 1,000 examples are packed once, by best fit, into sequences of their ``max_tokens``. Each epoch
-    shuffles the sequences, and its last step takes those that are left. 0: ``batch_size`` counts."""
+    shuffles the sequences, and its last step takes those that are left. 0: ``batch_size`` counts.
+    ``batch_tokens`` prevails over both."""
     packing_shuffle: bool = added(True)
     """With ``batch_sequences``: shuffle the examples before they are packed, as TRL's ``shuffle_dataset``."""
     packing_parts: int = added(1)
@@ -344,21 +345,13 @@ class OfflineConfig(TuningConfig):
         check_range(self, "max_total_tokens", "batch_tokens", "batch_sequences", at_least=0, finite=True)
         check_range(self, "packing_parts", at_least=1)
         check_range(self, "last_batch_multiple", at_least=0)
-        if self.batch_tokens and self.batch_sequences:
-            raise ConfigError(
-                "the batch is given both in tokens and in packed sequences",
-                where="batch_tokens",
-                expected="batch_tokens or batch_sequences",
-                got=f"{self.batch_tokens} and {self.batch_sequences}",
-                fix="--set jobs.JOB.config.batch_tokens=0, or --set jobs.JOB.config.batch_sequences=0",
-            )
 
     @property
     def batch_option(self) -> str:
         """The name of the option that decides the size of a step."""
-        if self.batch_sequences:
-            return "batch_sequences"
-        return "batch_tokens" if self.batch_tokens else "batch_size"
+        if self.batch_tokens:
+            return "batch_tokens"
+        return "batch_sequences" if self.batch_sequences else "batch_size"
 
     def work(self, inputs: Collection[str]) -> Work:
         """Models and batches of SFT with these inputs."""
@@ -392,7 +385,7 @@ class OfflineConfig(TuningConfig):
     def steps_for(self, num_examples: int) -> int:
         """Number of steps."""
         batch_size, num_epochs = self._length(num_examples)
-        if self.last_batch_multiple:
+        if self.last_batch_multiple and not self.batch_tokens:
             num_examples += -num_examples % batch_size
         return self.num_steps or math.ceil(num_epochs * num_examples / batch_size)
 

@@ -22,7 +22,13 @@ from tokenmill.alignment.examples import (
 from tokenmill.alignment.preparing.config import PrepareConfig
 from tokenmill.alignment.preparing.encoding import ROW_WARNINGS
 from tokenmill.alignment.preparing.splitting import split_examples
-from tokenmill.alignment.preparing.templates import apply_template, describe_turn_end, report_date
+from tokenmill.alignment.preparing.templates import (
+    NO_BLOCKS_WARNING,
+    apply_template,
+    choose_loss_on,
+    describe_turn_end,
+    report_date,
+)
 from tokenmill.alignment.preparing.truncation import describe_truncation
 from tokenmill.alignment.rows import RowError
 from tokenmill.data.chat_rows import read_chat_rows
@@ -87,7 +93,8 @@ def run(config: PrepareConfig, task: Task) -> None:
     if task.shard.index == 0:
         write_tokenizer(task, tokenizer)
         report_date(config, task, tokenizer)
-        if warning := describe_turn_end(config, tokenizer):
+        no_blocks = NO_BLOCKS_WARNING if choose_loss_on(config, tokenizer) != config.loss_on else ""
+        for warning in filter(None, (no_blocks, describe_turn_end(config, tokenizer))):
             task.log.warning("%s", warning)
             task.report.note(f"Warnings of {task.job.name}", warning)
 

@@ -31,6 +31,7 @@ def check_alignment(config: object, request: EstimateRequest) -> Findings:
     with naming_job(request.job):
         try_rewards(config, read_rows_at(examples), is_plan=True)
     warnings = [*_check_lora(config, request), *_check_rules(config, request), *_check_batch(config)]
+    warnings += _check_generation_blocks(examples)
     with naming_job(request.job):
         warnings += check_optimizer(config.optimizer) if isinstance(config, TuningConfig) else ()
     tokenizer = tokenizer_at(request.origins.get("tokenizer"))
@@ -78,11 +79,30 @@ def _check_batch(config: object) -> list[str]:
             f"batch_size has no effect, since {option} is {getattr(config, option)}; "
             f"set batch_size to auto, or {option} to 0"
         )
-    if config.batch_tokens and config.last_batch_multiple:
-        warnings.append("last_batch_multiple has no effect, since the batch is given in batch_tokens")
+    warnings += [
+        f"{name} has no effect, since batch_tokens is {config.batch_tokens}; set one of them to 0"
+        for name in ("batch_sequences", "last_batch_multiple")
+        if config.batch_tokens and getattr(config, name)
+    ]
     if not config.batch_sequences and (config.packing_parts > 1 or not config.packing_shuffle):
         warnings.append("packing_parts and packing_shuffle have no effect, since batch_sequences is 0")
     return warnings
+
+
+def _check_generation_blocks(examples: InputOrigin | None) -> list[str]:
+    """Return a warning if ``loss_on: generation`` finds no blocks. This needs none of the rows."""
+    if not examples or examples.role.name != "examples" or examples.option("loss_on", "") != "generation":
+        return []
+    # deferred: few trainings have that option
+    from tokenmill.alignment.preparing.templates import NO_BLOCKS_WARNING, has_generation_blocks
+
+    if template := examples.option("chat_template", ""):  # or the name of a built-in one, which has none
+        return [] if has_generation_blocks(template) else [NO_BLOCKS_WARNING]
+    tokenizer = tokenizer_at(examples.inputs.get("tokenizer"))
+    if tokenizer is None or tokenizer.load is None:
+        return []
+    special = tokenizer.load().special
+    return [] if has_generation_blocks(special.chat_template, special.tool_template) else [NO_BLOCKS_WARNING]
 
 
 def _check_lora(config: object, request: EstimateRequest) -> tuple[str, ...]:

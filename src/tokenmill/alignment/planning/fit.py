@@ -100,7 +100,7 @@ def setup_of(
     """Return the input of ``choose``; ``sizes`` maps inputs to the models that the job holds."""
     dtype = config.dtype if config.dtype != "auto" else "bfloat16" if is_gpu else "float32"
     work = config.work(sizes.keys())
-    if work.batch_sequences:
+    if work.batch_sequences and not work.batch_tokens:
         work = replace(work, batch_tokens=work.batch_sequences * max_tokens)
     if work.batch_tokens:
         count = -(-work.batch_tokens // (work.num_answers * max_tokens))

@@ -42,7 +42,7 @@ class Work:
     batch_tokens: int = 0
     """Unless 0, the tokens of an update, from which ``setup_of`` derives ``num_learnt``."""
     batch_sequences: int = 0
-    """Unless 0, the packed sequences of an update, from which ``setup_of`` derives ``batch_tokens``."""
+    """The packed sequences of an update, from which ``setup_of`` derives ``batch_tokens`` if that is 0."""
     num_scored: int = 0
     """Examples of the largest batch that is read without gradients."""
     num_answers: int = 1

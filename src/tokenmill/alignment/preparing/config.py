@@ -32,7 +32,8 @@ class PrepareConfig:
     """The learned tokens. ``assistant``: its turns, up to the token that ends each. ``completion``, TRL's
     default: all that the template writes after the prompt; a row of ``messages`` has no prompt, and is
     learned whole. ``all``: the prompt too. The verdict treats a row that is learned whole as plain text.
-    ``generation``, TRL's ``assistant_only_loss``: what the template's ``generation`` blocks write."""
+    ``generation``, TRL's ``assistant_only_loss``: what the template's ``generation`` blocks write; as
+    ``assistant``, with a warning, if it has none."""
     keep_flawed_rows: bool = added(False)
     """Also train on conversations with an empty message, unfinished reasoning or roles out of turn, and on
     pairs of equal answers, as TRL does. With ``loss_on: assistant`` an empty answer is still dropped."""

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from tokenmill.alignment.examples import Example, Kind
 from tokenmill.alignment.heldout.fingerprints import RowQuestion
 from tokenmill.alignment.preparing.config import PrepareConfig
+from tokenmill.alignment.preparing.templates import choose_loss_on
 from tokenmill.alignment.preparing.truncation import describe_truncation, truncate_row
 from tokenmill.alignment.rows import (
     EMPTY_QUESTION_WARNING,
@@ -97,7 +98,7 @@ def encode_rows(
         as_chat=config.as_chat,
         max_tokens=sys.maxsize if config.cuts_rows else config.max_tokens,
         options=config.chat_template_kwargs,
-        loss_on=config.loss_on,
+        loss_on=choose_loss_on(config, tokenizer),
         system_prompt=config.system_prompt,
         keep_flawed_rows=config.keep_flawed_rows,
     )

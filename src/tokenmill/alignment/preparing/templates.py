@@ -3,6 +3,7 @@
 import re
 
 from tokenmill.alignment.preparing.config import PrepareConfig
+from tokenmill.alignment.rows import LossOn
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.chat.turns import find_unstopped_ending
@@ -40,6 +41,10 @@ CHATML_TEMPLATE = (
 )
 """ChatML with tools and reasoning, for models whose own template has its tokens but neither of these."""
 _TEMPLATES = {"plain": PLAIN_TEMPLATE, "chatml": CHATML_TEMPLATE}
+NO_BLOCKS_WARNING = (
+    "The chat template has no {% generation %} blocks, so loss_on: generation learns each answer up to its "
+    "end token, as loss_on: assistant does"
+)
 
 
 def apply_template(config: PrepareConfig, task: Task, given: Tokenizer | None = None) -> Tokenizer:
@@ -71,6 +76,21 @@ def apply_template(config: PrepareConfig, task: Task, given: Tokenizer | None = 
     return tokenizer
 
 
+def has_generation_blocks(template: str, tool_template: str = "") -> bool:
+    """Return whether a template marks its answers, and so does the one for tools if there is one."""
+    sources = (template, tool_template or template)
+    return all(re.search(r"\{%[-+]?\s*generation\s*[-+]?%\}", source) for source in sources)
+
+
+def choose_loss_on(config: PrepareConfig, tokenizer: Tokenizer) -> LossOn:
+    """Return the ``loss_on`` that applies with the tokenizer's template."""
+    if config.loss_on != "generation":
+        return config.loss_on
+    special = tokenizer.special
+    is_marked = has_generation_blocks(special.chat_template, special.tool_template)
+    return "generation" if is_marked else "assistant"
+
+
 def describe_turn_end(config: PrepareConfig, tokenizer: Tokenizer) -> str:
     """Return a warning if generation would not stop where the template, whatever its source, ends a turn."""
     ending = find_unstopped_ending(tokenizer) if config.as_chat else None
@@ -79,7 +99,7 @@ def describe_turn_end(config: PrepareConfig, tokenizer: Tokenizer) -> str:
     fix = "Write {{ eos_token }} after each answer in the template, or use --chat-template plain"
     if re.fullmatch(r"<[\w|/]+>", ending):
         fix = f"To stop there: --set 'new_tokens.stop_tokens=[{ending}]'"
-    if config.loss_on != "assistant":  # no token is added then
+    if choose_loss_on(config, tokenizer) != "assistant":  # no token is added then
         return f"The chat template ends an answer with {ending or 'nothing'}, at which nothing stops. {fix}"
     return (
         f"The chat template ends an answer with {ending or 'nothing'}, at which the model does not stop. So "

@@ -191,13 +191,11 @@ def _convert_labels(result: Conversion) -> dict[str, Any]:
             )
     labels = "completion" if config.take("completion_only_loss", bool, True) else "all"
     if config.take("assistant_only_loss", bool, False):
-        is_marked = "endgeneration" in config.peek("chat_template", str, "")
-        labels = "generation" if is_marked else "assistant"
-        if not is_marked:
+        labels = "generation"
+        if "endgeneration" not in config.peek("chat_template", str, ""):
             config.lose(
                 "assistant_only_loss",
-                "an answer is learned up to its end token; if the model's template has generation blocks, "
-                "loss_on: generation follows them as TRL does",
+                "unless the template has generation blocks, an answer is learned up to its end token",
             )
     return {"loss_on": labels, **_convert_column(config, "dataset_text_field", "text")}
 

@@ -102,6 +102,11 @@ def marked_sequence(tokenizer: Tokenizer, chat: Chat, first: int) -> tuple[list[
     encoder = chat_encoder(tokenizer)
     parts = encoder.render(chat, is_prompt=False, is_marked=True).split(GENERATION_MARK)
     ends = encoder.token_ends("".join(parts))
+    if len(ends) != len(ids):  # the marks have got in the way of a filter such as trim
+        raise ChatError(
+            "the chat template edits the text of a {% generation %} block, so it needs loss_on: assistant",
+            reason="template",
+        )
     borders = list(itertools.accumulate(map(len, parts)))
     mask = [0] * len(ids)
     for start, end in zip(borders[::2], borders[1::2], strict=False):
