@@ -14,7 +14,13 @@ from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.preferences import dpo, reward_model
 from tokenmill.alignment.preferences.losses import LOSSES, LossOptions, Side
 from tokenmill.alignment.reinforcement import policy_gradients
-from tokenmill.alignment.reinforcement.experience import Experience, advantages_of, policy_loss, value_loss
+from tokenmill.alignment.reinforcement.experience import (
+    Experience,
+    advantages_of,
+    policy_loss,
+    value_loss,
+    with_mean_lengths,
+)
 from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
 from tokenmill.errors import ConfigError
 from tokenmill.tokens.special import SpecialTokens
@@ -115,6 +121,7 @@ def grpo_loss(config, is_masked=False):
     tables = (cut(GIVEN[key]) for key in ("old", "reference", "values"))
     batch = list(map(Experience, GIVEN["rewards"].tolist(), *tables))
     kept = [n for n, length in enumerate(LENGTHS) if length < 5 or not is_masked]
+    batch = with_mean_lengths(config, batch, [n in kept for n in range(len(batch))], step=1)
     own, advantages, new = (
         [each[n] for n in kept] for each in (batch, advantages_of(config, batch, None), cut(NEW))
     )
@@ -129,6 +136,22 @@ def test_variants_of_grpo(name):
     loss, new = grpo_loss(config, bool(masked))
     as_trl(name, loss, new)
     assert 0 < sum(loss(number, each)["clipped"] for number, each in enumerate(new)) < 1
+
+
+@pytest.mark.parametrize("is_masked", [False, True])
+@pytest.mark.parametrize(("size", "equal"), [(1, "grpo"), (99, "dapo")])
+def test_bnpo_lies_between_grpo_and_dapo(size, equal, is_masked):
+    own, new = grpo_loss(OnPolicyConfig(method="grpo", loss_type="bnpo", bnpo_set_size=size), is_masked)
+    other, _ = grpo_loss(OnPolicyConfig(method="grpo", loss_type=equal), is_masked)
+    for number, each in enumerate(new):
+        torch.testing.assert_close(own(number, each), other(number, each))
+
+
+def test_bnpo_shuffles_anew_in_each_step_and_only_among_consecutive_sets():
+    config = OnPolicyConfig(method="grpo", loss_type="bnpo", bnpo_set_size=2, bnpo_shuffled_sets=2)
+    batch = [Experience(0, *[torch.zeros(length)] * 3) for length in (1, 3, 5, 7, 50, 50, 50, 50)]
+    lengths = {with_mean_lengths(config, batch, [True] * 8, step)[0].mean_length for step in range(30)}
+    assert lengths == {2, 3, 4}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -163,6 +186,7 @@ def test_a_custom_policy_loss_equals_the_built_in_one():
         ({"method": "ppo", "loss_type": "cispo"}, "method=grpo"),
         ({"loss_type": "cispo", "clip_high": 0.28}, "clip_high=5"),
         ({"loss_type": "cispo", "clip": 0.1}, "no effect"),
+        ({"bnpo_set_size": 4}, "loss_type bnpo"),
         ({"loss_type": CAPPED, "clip_high": 0.28}, "a field of the class"),
         ({"loss_type": CAPPED | {"fault": "sum"}}, "one number for each token"),
         ({"loss_type": CAPPED | {"fault": "detach"}}, "has no gradient"),

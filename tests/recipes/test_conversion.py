@@ -104,6 +104,7 @@ def test_dpo_has_no_dropout_and_the_truncation_of_its_version():
         (NANOTRON, "model.model_config.moe_config.layers=[1]"),
         (NANOTRON, "model.model_config.pad_token_id=0"),
         (GRPO, "shuffle_dataset=false"),
+        (GRPO, "loss_type=bnpo"),
         (NANOTRON, "data_stages.1.sequence_length=32"),
         (NANOTRON, "model.model_config.rope_scaling={rope_type: yarn}"),
     ],
@@ -267,6 +268,16 @@ def test_grpo_has_the_rewards_and_the_system_prompt_of_open_r1():
     ]
     assert terms == [("accuracy", 1), ("tag_format", 0.5)]
     assert load_options("examples")["system_prompt"] == "Think."
+
+
+@pytest.mark.parametrize(
+    ("change", "wanted"),
+    [("seed=1", [0, "k3_ratio", None, 512]), ("dataset_prompt_column=problem", [0.04, "k3", "bnpo", 256])],
+)
+def test_grpo_has_the_defaults_of_the_release_that_reads_its_keys(change, wanted):
+    convert(GRPO, change)
+    own = load_options("grpo")
+    assert [own.get(key) for key in ("beta", "kl_loss", "loss_type", "max_new_tokens")] == wanted
 
 
 def test_8_bit_moments_are_converted_without_their_package():

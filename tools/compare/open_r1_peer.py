@@ -53,8 +53,7 @@ def train(folder: Path, rewards: dict[str, Any]) -> None:
     config, rows, kind = given["config"], given["rows"], given["trainer"].upper()
     tokenizer = transformers.AutoTokenizer.from_pretrained(folder.parent / "model")
     tokenizer.chat_template = config.get("chat_template", tokenizer.chat_template)
-    config |= {"warmup_steps": config.pop("warmup_ratio"), "output_dir": str(folder / "trl")}
-    config |= {"train_sampling_strategy": "sequential", "shuffle_dataset": False, "log_completions": False}
+    config |= {"output_dir": str(folder / "trl"), "shuffle_dataset": False, "log_completions": False}
     more = {}
     if kind == "GRPO":
         more["reward_funcs"] = [rewards[name] for name in config["reward_funcs"]]
@@ -62,6 +61,10 @@ def train(folder: Path, rewards: dict[str, Any]) -> None:
         for row in rows:
             row["prompt"] = [system, {"role": "user", "content": row[config["dataset_prompt_column"]]}]
             del row["messages"]
+        num_prompts = len(given["shuffles"][0]) // config["num_generations"]
+        config["max_steps"] = len(rows) // num_prompts * config["num_train_epochs"]
+    else:
+        config["warmup_steps"] = config.pop("warmup_ratio")
     options = getattr(trl, f"{kind}Config")
     trainer = getattr(trl, f"{kind}Trainer")(
         model=str(folder.parent / "model"),
@@ -70,41 +73,30 @@ def train(folder: Path, rewards: dict[str, Any]) -> None:
         processing_class=tokenizer,
         **more,
     )
-    trainer._get_train_sampler = mock.Mock(
-        return_value=GivenOrder(trainer._get_train_sampler(), given["orders"])
-    )
-    if kind == "GRPO":
-        give_answers(trainer, given["answers"], config["max_prompt_length"])
-    trainer.train()
+    sampler = trainer._get_train_sampler() if kind == "GRPO" else range(len(rows))
+    trainer._get_train_sampler = mock.Mock(return_value=GivenOrder(sampler, given["orders"]))
+    answers = trl.trainer.utils.pad(list(map(torch.tensor, given["answers"])), tokenizer.pad_token_id)
+    trainer.model.generate = lambda ids, **_: torch.cat([ids, answers.repeat(len(ids) // len(answers), 1)], 1)
+    with mock.patch.object(torch, "randperm", side_effect=map(torch.tensor, given["shuffles"])):
+        trainer.train()
     steps = [each for each in trainer.state.log_history if "loss" in each]
     (folder / "steps.json").write_text(json.dumps(steps))
 
 
-def give_answers(trainer: Any, answers: list[list[int]], max_prompt_length: int) -> None:
-    """Replace the sampling, and cut prompts as TRL did while it had that option."""
-    tokenize = trainer._tokenize_prompts
-
-    def cut(prompts: Any) -> tuple[Any, ...]:
-        ids, *rest = tokenize(prompts)
-        return [each[-max_prompt_length:] for each in ids], *rest
-
-    trainer._tokenize_prompts = cut
-    trainer._generate_single_turn = lambda ids, *_, **__: (answers * (len(ids) // len(answers)), None, None)
-
-
-def main(work: Path, checkout: Path | None = None) -> None:
-    """Write the model; or, given open-r1, the scores and the steps."""
-    if checkout is None:
+def main(part: str, work: Path, checkout: Path = Path()) -> None:
+    """Write the model, or the steps of sft or grpo and the scores in this environment."""
+    if part == "model":
         write_wider_model(work / "model")
         return
     rewards = load_rewards(checkout)
     for path in sorted(work.glob("*/peer.json")):
-        train(path.parent, rewards)
+        if json.loads(path.read_text())["trainer"] == part:
+            train(path.parent, rewards)
     texts, solutions = zip(*json.loads((work / "texts.json").read_text()), strict=True)
     completions = [[{"content": text}] for text in texts]
     scores = {name: function(completions, solution=solutions) for name, function in rewards.items()}
-    (work / "scores.json").write_text(json.dumps(scores))
+    (work / f"scores-{part}.json").write_text(json.dumps(scores))
 
 
 if __name__ == "__main__":
-    main(*map(Path, sys.argv[1:]))
+    main(sys.argv[1], *map(Path, sys.argv[2:]))

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
-from tokenmill.alignment.examples import Example
+from tokenmill.alignment.examples import Example, shuffle_epoch
 from tokenmill.alignment.model import Terms
 from tokenmill.alignment.reinforcement import policy_gradients as formulas
 from tokenmill.alignment.reinforcement.custom_losses import PolicySample, call_loss
@@ -33,6 +33,8 @@ class Experience:
     """Of the value model before its update; zeros if there is none."""
     weights: Tensor | None = None
     """Importance weights, if the sampler's distribution was not ``old``."""
+    mean_length: float = 1.0
+    """For bnpo: the mean number of learned tokens over the answers of its set."""
 
     @property
     def kl(self) -> Tensor:
@@ -63,6 +65,21 @@ def correct_mismatch(
     }
     weights = torch.split(weights_t, [len(each.old) for each in batch])
     return [replace(each, weights=own) for each, own in zip(batch, weights, strict=True)], metrics
+
+
+def with_mean_lengths(
+    config: OnPolicyConfig, batch: Sequence[Experience], is_kept: Sequence[bool], step: int
+) -> list[Experience]:
+    """Return the answers of a step, each with the mean length of the set that bnpo draws it into."""
+    size, result = config.bnpo_set_size, list(batch)
+    order = shuffle_epoch(len(batch), config.seed, step).tolist()
+    order.sort(key=lambda number: number // (size * config.bnpo_shuffled_sets))
+    for first in range(0, len(order), size):
+        numbers = order[first : first + size]
+        num_tokens = sum(len(batch[number].old) for number in numbers if is_kept[number])
+        for number in numbers:
+            result[number] = replace(batch[number], mean_length=max(1, num_tokens) / len(numbers))
+    return result
 
 
 def advantages_of(
@@ -117,11 +134,14 @@ def policy_loss(
         if config.method == "grpo":
             reference = _sent(batch[number].reference, logprobs)
             own = own + config.beta * formulas.kl_loss(logprobs, reference, log_ratio, config.kl_loss)
+        divisor: float = num_tokens
         if config.loss_type == "grpo":
-            return terms | {"loss": own.sum() / (num_answers * max(1, len(logprobs)))}
-        if config.loss_type == "dr_grpo":
-            return terms | {"loss": own.sum() / (num_answers * config.max_new_tokens)}
-        return terms | {"loss": own.sum() / num_tokens}
+            divisor = num_answers * max(1, len(logprobs))
+        elif config.loss_type == "dr_grpo":
+            divisor = num_answers * config.max_new_tokens
+        elif config.loss_type == "bnpo":
+            divisor = num_answers * batch[number].mean_length
+        return terms | {"loss": own.sum() / divisor}
 
     return loss
 

@@ -39,6 +39,7 @@ from tokenmill.alignment.reinforcement.experience import (
     correct_mismatch,
     policy_loss,
     value_loss,
+    with_mean_lengths,
 )
 from tokenmill.alignment.reinforcement.judge import JUDGE_REFUSED
 from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
@@ -163,6 +164,8 @@ class OnPolicy:
                 metrics["masked_answers"] = is_kept.count(False)
             if config.method == "raft":
                 is_kept = [kept and bool(best) for kept, best in zip(is_kept, advantages, strict=True)]
+            if config.loss_type == "bnpo":
+                batch = with_mean_lengths(config, batch, is_kept, step)
             metrics |= self._learn(examples, batch, advantages, is_kept, step)
             task.pace.resize(measure_work(examples) * statistics.fmean(is_kept))
             mean = statistics.fmean(float(each.rewards(config.beta).sum()) for each in batch)

@@ -86,10 +86,15 @@ class OnPolicyConfig(TuningConfig, SamplingOptions):
     kl_loss: Literal["k3_ratio", "k2", "k3"] = "k3_ratio"
     """Estimator in the loss of grpo. k3 times π / π_old, as in TRL, and k2 have the gradient of the KL; k3,
     as in the paper, has not."""
-    loss_type: Literal["dapo", "grpo", "dr_grpo", "cispo"] | CustomPolicyLoss = added("dapo")  # noqa: RUF009
+    loss_type: Literal["dapo", "grpo", "dr_grpo", "cispo", "bnpo"] | CustomPolicyLoss = added("dapo")  # noqa: RUF009
     """Loss of grpo, as in TRL. dapo averages over all tokens, grpo over each answer's first, and dr_grpo
     divides by ``max_new_tokens``; cispo weights log-probabilities by capped ratios. A class is named as in
-    ``{kind: mine.losses.Gated, OPTION: VALUE}``."""
+    ``{kind: mine.losses.Gated, OPTION: VALUE}``. bnpo, the default of TRL 0.18, averages over the tokens of
+    random sets of answers first. There these are the microbatches; here the layout has no effect."""
+    bnpo_set_size: int = added(8)
+    """Answers in a set of bnpo: TRL's ``per_device_train_batch_size``."""
+    bnpo_shuffled_sets: int = added(1)
+    """Consecutive sets among which bnpo shuffles the answers: TRL's ``gradient_accumulation_steps``."""
     importance_sampling_level: Literal["token", "sequence"] = added("token")
     """For grpo: each token has its own ratio, or the geometric mean of its answer's, as in GSPO."""
     scale_rewards: Literal["group", "batch", "none"] = added("group")
@@ -180,6 +185,10 @@ class OnPolicyConfig(TuningConfig, SamplingOptions):
             names = ("importance_sampling_level", "clip", "clip_high")
             self._refuse_options(names, "a built-in loss_type", "a class", "make it a field of the class")
             probe_loss(self.loss_type)
+        of_bnpo = ("bnpo_set_size", "bnpo_shuffled_sets")
+        check_range(self, *of_bnpo, above=0)
+        if self.loss_type != "bnpo":
+            self._refuse_options(of_bnpo, "loss_type bnpo", str(self.loss_type), "leave it out")
         if self.loss_type != "cispo":
             return
         self._refuse_options(("clip",), "a loss_type with a lower bound", "cispo", "leave it out")

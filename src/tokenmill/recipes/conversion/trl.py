@@ -1,15 +1,18 @@
 """A config of TRL, the alignment handbook or open-r1 as a fine-tuning.
 
 Defaults are those of huggingface/trl 1.20 (trainer/*_config.py) and of transformers' TrainingArguments. Keys
-that TRL has removed mean what they did in 0.19, for which the handbook was written.
+that TRL has removed mean what they did in 0.19, for which the handbook was written. GRPO with keys of
+open-r1 follows 0.18.
 """
 
+from dataclasses import replace
 from typing import Any
 
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.conversion.keys import NO_CLIPPING, Conversion, Section
-from tokenmill.recipes.conversion.trl_policy import convert_policy
+from tokenmill.recipes.conversion.trl_policy import OPEN_R1_DEFAULTS, convert_policy, is_for_open_r1
 from tokenmill.recipes.conversion.trl_rows import build_examples_job
+from tokenmill.recipes.flags.translation import PEFT_LAYERS
 from tokenmill.recipes.references import Reference
 from tokenmill.values import unknown
 
@@ -53,15 +56,6 @@ _OPTIMIZERS = {
     "rmsprop": "torch.optim.RMSprop",
     "sgd": "torch.optim.SGD",
 }
-_LAYERS = {
-    "q_proj": "query",
-    "k_proj": "key",
-    "v_proj": "value",
-    "o_proj": "output",
-    "gate_proj": "gate",
-    "up_proj": "up",
-    "down_proj": "down",
-}
 
 
 def convert_trl(config: Section, num_gpus: int | None, trainer: str | None) -> Conversion:
@@ -71,10 +65,8 @@ def convert_trl(config: Section, num_gpus: int | None, trainer: str | None) -> C
         ConfigError: a value is wrong, or the config does not show what is given as None.
     """
     trainer, num_gpus = _complete_launch(config, trainer, num_gpus)
-    result = Conversion(config=config, peer=f"TRL 1.20's {trainer.upper()}Trainer")
-    config.ignore(_WITHOUT_EFFECT)
-    if config.values.get("callbacks") == ["push_to_hub_revision"]:
-        config.ignore("callbacks")
+    result = _begin_conversion(config, trainer)
+    config = result.config
     _add_model(result)
     result.jobs["examples"] = build_examples_job(result, trainer)
     precision = _convert_precision(config)
@@ -110,6 +102,16 @@ def convert_trl(config: Section, num_gpus: int | None, trainer: str | None) -> C
     )
     result.notes.append("If the model has experts, TRL's loss for their balance is not added.")
     return result
+
+
+def _begin_conversion(config: Section, trainer: str) -> Conversion:
+    config.ignore(_WITHOUT_EFFECT)
+    if config.values.get("callbacks") == ["push_to_hub_revision"]:
+        config.ignore("callbacks")
+    if trainer == "grpo" and is_for_open_r1(config):
+        config = replace(config, values={**OPEN_R1_DEFAULTS, **config.values})
+        return Conversion(config=config, peer="open-r1 and TRL 0.18's GRPOTrainer")
+    return Conversion(config=config, peer=f"TRL 1.20's {trainer.upper()}Trainer")
 
 
 def _complete_launch(config: Section, trainer: str | None, num_gpus: int | None) -> tuple[str, int]:
@@ -280,7 +282,7 @@ def _convert_lora(result: Conversion, trainer: str) -> dict[str, Any]:
     elif targets == ["all-linear"]:
         layers = []
     else:
-        layers = _rename(config, "lora_target_modules", _LAYERS)
+        layers = _rename(config, "lora_target_modules", PEFT_LAYERS)
     dropout = config.take("lora_dropout", float, 0.05) if has_dropout else 0.0
     if dropout and trainer == "grpo":
         config.lose("lora_dropout", "reinforcement learning has no dropout")
@@ -309,6 +311,11 @@ def _convert_loss(result: Conversion, trainer: str) -> dict[str, Any]:
     config.require(average_tokens_across_devices=True, label_smoothing_factor=0.0, sync_ref_model=False)
     if trainer == "sft":
         config.choose("loss_type", dict.fromkeys(("nll", "chunked_nll")), "nll")
+        if "torch_dtype" in config.values and "average_tokens_across_devices" not in config.values:
+            result.notes.append(
+                "The config is older than TRL 1.20, whose loss is the mean over the tokens of a step. "
+                "TRL 0.18, which open-r1 pins, averaged on each GPU first, and counted one more token a row."
+            )
         return {}
     if trainer == "grpo":
         return convert_policy(result)

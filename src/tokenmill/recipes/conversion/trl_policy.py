@@ -9,17 +9,46 @@ __all__: list[str] = []
 _REWARDS = {"accuracy": "accuracy", "format": "tag_format", "tag_count": "tag_count"}
 _REWARDS_MODULE = "tokenmill.alignment.reinforcement.r1_rewards"
 _STAND_IN = {"kind": "checker", "checker": "boxed", "column": "answer"}
+_OPEN_R1_KEYS = {
+    "system_prompt",
+    "dataset_prompt_column",
+    "benchmarks",
+    "hub_model_revision",
+    "code_language",
+}
+OPEN_R1_DEFAULTS = {
+    "beta": 0.04,
+    "loss_type": "bnpo",
+    "max_prompt_length": 512,
+    "max_completion_length": 256,
+    "bf16": False,
+    "reward_funcs": list(_REWARDS),
+}
+"""Those of open-r1's script, and of the TRL 0.18 that it pins, that differ from TRL 1.20's."""
+
+
+def is_for_open_r1(config: Section) -> bool:
+    """Return whether a config of GRPO has keys or rewards that TRL's own script does not know."""
+    return bool(config.values.keys() & _OPEN_R1_KEYS or _REWARDS.keys() & config.take_list("reward_funcs"))
 
 
 def convert_policy(result: Conversion) -> dict[str, Any]:
     """Return the options that only reinforcement learning has."""
     config = result.config
     config.require(top_p=1.0, top_k=None, repetition_penalty=1.0, num_iterations=1, shuffle_dataset=True)
-    if "max_prompt_length" in config.values and not {"beta", "loss_type"} <= config.values.keys():
+    if is_for_open_r1(config):
         result.notes.append(
-            "The config is older than these defaults, beta 0 and loss_type dapo. The release that open-r1 "
-            "pins had beta 0.04, and averaged over the tokens of each microbatch. For its KL term: "
-            "--set beta=0.04 --set kl_loss=k3"
+            "Two flaws of TRL 0.18 are not reproduced. Its schedule counts the incomplete step that each "
+            "epoch skips. Its vLLM answers all of a prompt that max_prompt_length cuts for the training."
+        )
+        if "accuracy" in config.take_list("reward_funcs"):
+            result.notes.append(
+                "accuracy uses a newer math-verify than open-r1's 0.5.2; a few scores differ."
+            )
+    elif "max_prompt_length" in config.values and not {"beta", "loss_type"} <= config.values.keys():
+        result.notes.append(
+            "The config is older than TRL 1.20, whose defaults are beta 0 and loss_type dapo. "
+            "TRL 0.18 had beta 0.04 with kl_loss k3, and loss_type bnpo."
         )
     if isinstance(config.values.get("scale_rewards"), bool):
         scale = "group" if config.take("scale_rewards", bool) else "none"
@@ -28,11 +57,7 @@ def convert_policy(result: Conversion) -> dict[str, Any]:
     return {
         "method": "grpo",
         "rewards": _convert_rewards(config),
-        "loss_type": config.choose(
-            "loss_type", {name: name for name in ("dapo", "grpo", "dr_grpo", "cispo")}, "dapo"
-        ),
-        "beta": config.take("beta", float, 0.0),
-        "kl_loss": "k3_ratio" if config.take("use_bias_correction_kl", bool, True) else "k3",
+        **_convert_loss(config),
         "clip": config.take("epsilon", float, 0.2),
         "clip_high": config.take("epsilon_high", float, None),
         "scale_rewards": scale,
@@ -42,6 +67,21 @@ def convert_policy(result: Conversion) -> dict[str, Any]:
         "max_new_tokens": config.take_positive("max_completion_length", 512),
         "temperature": config.take("temperature", float, 1.0),
     }
+
+
+def _convert_loss(config: Section) -> dict[str, Any]:
+    is_old = is_for_open_r1(config)
+    # TRL 1.20 sorts the answers by length before it cuts microbatches, so its bnpo is another loss.
+    names = ["dapo", "grpo", "dr_grpo", "cispo", *(["bnpo"] if is_old else [])]
+    options = {
+        "loss_type": config.choose("loss_type", {name: name for name in names}, "dapo"),
+        "beta": config.take("beta", float, 0.0),
+        "kl_loss": "k3_ratio" if config.take("use_bias_correction_kl", bool, not is_old) else "k3",
+    }
+    if options["loss_type"] == "bnpo":
+        options["bnpo_set_size"] = config.take_positive("per_device_train_batch_size", 8)
+        options["bnpo_shuffled_sets"] = config.take_positive("gradient_accumulation_steps", 1)
+    return options
 
 
 def _convert_rewards(config: Section) -> list[dict[str, Any]]:

@@ -122,7 +122,7 @@ def format_recipe(result: Conversion, name: str) -> str:
         text += "\n" + yaml.serialize(node, width=2 * _WIDTH, allow_unicode=True)
     source = result.config.place.source
     values = config.Values(config.parse_yaml(text, source).mapping, config.Place(f"the recipe for {source}"))
-    # Loading lists the inputs that are given, and a conversion must not ask the servers that a config names.
+    # Loading opens local inputs, but only the values are checked here.
     values.mapping["inputs"] |= {key: None for key, paths in result.inputs.items() if paths}
     try:
         recipe_of_values(values, need_inputs=False)

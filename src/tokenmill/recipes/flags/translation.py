@@ -59,7 +59,7 @@ _OWN_VALUES = {
     ("optimizer", "adamw_bnb_8bit"): "adamw_8bit",
     ("schedule", "constant_with_warmup"): "constant",
 }
-_PEFT_LAYERS = {
+PEFT_LAYERS = {
     "q_proj": "query",
     "k_proj": "key",
     "v_proj": "value",
@@ -494,7 +494,7 @@ def _in_own_words(name: str, flag: TypedFlag) -> TypedFlag:
     if word := _OWN_VALUES.get((name, " ".join(flag.words))):
         return replace(flag, words=(word,))
     if name == "lora-target-modules":
-        items = [_PEFT_LAYERS.get(item, item) for item in flag.read_items()]
+        items = [PEFT_LAYERS.get(item, item) for item in flag.read_items()]
         items = [] if items == ["all-linear"] else items
     elif name == "report-to" and flag.words == ("none",):
         items = []
