@@ -84,18 +84,20 @@ def train(folder: Path, rewards: dict[str, Any]) -> None:
 
 
 def main(part: str, work: Path, checkout: Path = Path()) -> None:
-    """Write the model, or the steps of sft or grpo and the scores in this environment."""
+    """Write the model, the steps of sft, or those of grpo with the scores."""
     if part == "model":
         write_wider_model(work / "model")
         return
-    rewards = load_rewards(checkout)
+    rewards = load_rewards(checkout) if part == "grpo" else {}
     for path in sorted(work.glob("*/peer.json")):
         if json.loads(path.read_text())["trainer"] == part:
             train(path.parent, rewards)
+    if part == "sft":
+        return
     texts, solutions = zip(*json.loads((work / "texts.json").read_text()), strict=True)
     completions = [[{"content": text}] for text in texts]
     scores = {name: function(completions, solution=solutions) for name, function in rewards.items()}
-    (work / f"scores-{part}.json").write_text(json.dumps(scores))
+    (work / "scores.json").write_text(json.dumps(scores))
 
 
 if __name__ == "__main__":

@@ -19,3 +19,8 @@ def test_a_result_counts_anywhere_if_it_is_announced():
     texts = [r"<think>\boxed{0.5}", r"The final answer is $\frac{1}{2}$", "$0.5$", r"\boxed{2}"]
     assert accuracy(texts, [r"Halve it: $\frac{1}{2}$."] * 4) == [1, 1, 0, 0]
     assert accuracy(texts[:2], ["By induction.", None]) == [None, None]
+
+
+@pytest.mark.not_quick
+def test_the_result_of_a_solution_is_the_end_of_its_equations():
+    assert accuracy([r"\boxed{9901}"], [r"$99^2+99+1=99(99+1)+1=99\cdot 100+1=9900+1={9901}$."]) == [1]

@@ -51,11 +51,14 @@ def _compare_prose(answer: str, accepted: list[str]) -> dict[str, Any]:
     import math_verify
 
     search = functools.partial(math_verify.parse, extraction_mode="first_match", parsing_timeout=None)
-    if not (result := search(accepted[0])):
+    usual = math_verify.LatexExtractionConfig()
+    # Of a chain of equations the end counts, as it did by default in math-verify 0.5.
+    repairs = replace(usual.normalization_config, equations=True)
+    forms = [replace(usual, normalization_config=repairs), math_verify.ExprExtractionConfig()]
+    if not (result := search(accepted[0], forms)):
         return {"value": "", "right": None}
-    latex = math_verify.LatexExtractionConfig(boxed_match_priority=0, try_extract_without_anchor=False)
-    # A policy gets no credit for malformed LaTeX. Of a chain of equations, the end counts.
-    repairs = replace(latex.normalization_config, malformed_operators=False, nits=False, equations=True)
+    latex = replace(usual, boxed_match_priority=0, try_extract_without_anchor=False)
+    repairs = replace(repairs, malformed_operators=False, nits=False)  # no credit for malformed LaTeX
     found = search(answer, [replace(latex, normalization_config=repairs)])
     return {"value": "", "right": math_verify.verify(result, found, timeout_seconds=None)}
 

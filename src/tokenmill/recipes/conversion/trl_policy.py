@@ -41,10 +41,6 @@ def convert_policy(result: Conversion) -> dict[str, Any]:
             "Two flaws of TRL 0.18 are not reproduced. Its schedule counts the incomplete step that each "
             "epoch skips. Its vLLM answers all of a prompt that max_prompt_length cuts for the training."
         )
-        if "accuracy" in config.take_list("reward_funcs"):
-            result.notes.append(
-                "accuracy uses a newer math-verify than open-r1's 0.5.2; a few scores differ."
-            )
     elif "max_prompt_length" in config.values and not {"beta", "loss_type"} <= config.values.keys():
         result.notes.append(
             "The config is older than TRL 1.20, whose defaults are beta 0 and loss_type dapo. "
