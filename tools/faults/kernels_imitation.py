@@ -6,7 +6,9 @@ round at other places than plain mode does. Matmuls add in float32, which is als
 
 import contextlib
 import functools
+import math
 import warnings
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 from unittest import mock
@@ -20,6 +22,17 @@ from tokenmill.kernels import cross_entropy, norm, rope, swiglu
 from tokenmill.kernels.checking.fast_paths import is_on, turned_off
 
 KERNELS = ("norm", "rope", "swiglu", "attention", "cross_entropy")
+IMITATED = {
+    ("norm._forward_kernel", "forward"),
+    ("norm._backward_kernel", "backward"),
+    ("rope._rotate_kernel", "forward"),
+    ("rope._rotate_kernel", "backward"),
+    ("swiglu._forward_kernel", "forward"),
+    ("swiglu._backward_kernel", "backward"),
+    ("cross_entropy._statistics_kernel", "forward"),
+    ("cross_entropy._gradient_kernel", "forward"),
+}
+"""The Triton kernels for which these stand, with the pass that launches each. Attention is a library's."""
 FAULTS: dict[tuple[str, str], float] = {}
 """Kernel and direction -> the relative error of its outputs."""
 
@@ -67,10 +80,41 @@ def _attention(
     return _spoil("attention", "forward", wide).to(query.dtype)
 
 
-def _cross_entropy(real: Any, scores: Tensor, *others: Any) -> tuple[Tensor, Tensor]:
-    loss, gradient = real(scores, *others)
+def _exp(values: Tensor) -> Tensor:
+    """Triton's exponential on a GPU, which rounds its argument once more."""
+    return torch.exp2(values * math.log2(math.e))
+
+
+def _write_statistics(scores: Tensor, places: Tensor, found: Tensor, *_sizes: int, **options: int) -> None:
+    """``_statistics_kernel``: each lane keeps a running maximum, and rescales its sum to it."""
+    blocks = scores.float().unflatten(1, (-1, options["BLOCK"])).unbind(1)
+    largest, total = blocks[0], torch.zeros_like(blocks[0])
+    for block in blocks:
+        new = largest.maximum(block)
+        total = total * _exp(largest - new) + _exp(block - new)
+        largest = new
+    found[0] = largest.amax(dim=1)
+    found[1] = (total * _exp(largest - found[0, :, None])).sum(dim=1)
+    found[2] = scores.gather(1, places[:, None])[:, 0]
+
+
+def _write_gradient(
+    scores: Tensor, places: Tensor, normaliser: Tensor, factor: Tensor, width: int, **_options: int
+) -> None:
+    """``_gradient_kernel``."""
+    probabilities = _exp(scores.float() - normaliser[:, None]) * factor[:, None]
+    scores.copy_(probabilities - functional.one_hot(places, width))
+
+
+def _cross_entropy(real: Callable[..., tuple[Tensor, Tensor]], *arguments: Any) -> tuple[Tensor, Tensor]:
     if not is_on("cross_entropy"):
-        return loss, gradient
+        return real(*arguments)
+    with mock.patch.multiple(
+        cross_entropy,
+        _statistics_kernel=defaultdict(lambda: _write_statistics),  # for any grid
+        _gradient_kernel=defaultdict(lambda: _write_gradient),
+    ):
+        loss, gradient = cross_entropy.chunk_triton(*arguments)
     return _spoil("cross_entropy", "forward", loss), _spoil("cross_entropy", "backward", gradient)
 
 

@@ -29,6 +29,7 @@ class Setup:
 _EXPERTS = {"num_experts": 4, "num_active": 2, "intermediate_size": 32}
 _MAMBA = {"intermediate_size": 0, "mamba": {"num_heads": 2, "head_dim": 32, "state_size": 16}}
 _DELTA_NET = {"num_heads": 2, "num_key_heads": 1, "key_dim": 16, "value_dim": 16}
+_SMOLLM2 = {"hidden_size": 576, "num_heads": 9, "num_kv_heads": 3, "head_dim": 64, "tied_embeddings": True}
 SETUPS: Mapping[str, Setup] = {
     "dense": Setup(),
     "soft cap": Setup(model={"attention_soft_cap": 5.0}),
@@ -41,6 +42,8 @@ SETUPS: Mapping[str, Setup] = {
     "QLoRA": Setup(options={"nf4": True, "lora": {"rank": 4}}),
     "FP8": Setup(options={"fp8": True}, dtype="bfloat16"),
     "ring": Setup(options={"parallel": {"cp": 2}}, min_ranks=2),
+    "SmolLM2": Setup(model=_SMOLLM2),
+    "SmolLM2 with LoRA": Setup(model=_SMOLLM2, options={"lora": {"rank": 16}}),
 }
 SOUND_FAMILIES: Mapping[str, tuple[tuple[str, ...], tuple[str, ...]]] = {
     "dense": (("dense", "soft cap"), JOBS),

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
 
+from faults.kernels_imitation import IMITATED
 from lib.known_misses import mark_known_miss
 from lib.program import ROOT, Row, exit_on_sigterm, format_row, new_row, report, work_folder
 from null_cuda import worker
@@ -133,12 +134,14 @@ def _find_smallest(job: str, target: Target, extent: str, name: str) -> Row:
     return new_row(name, 100 * _LADDER[rung], "%", 1)
 
 
-def _count_false_alarms(job: str, family: str, seeds: range, name: str) -> Row:
+def _count_false_alarms(job: str, family: str, seeds: range, num_layers: int, name: str) -> Row:
     """The seeds take turns between the models of a family, and between new and loaded weights."""
     setups, _ = SOUND_FAMILIES[family]
     verdicts = []
     for seed in seeds:
-        run = Run(job=job, setup=setups[seed % len(setups)], dtype="bfloat16", num_layers=2, seed=seed)
+        run = Run(
+            job=job, setup=setups[seed % len(setups)], dtype="bfloat16", num_layers=num_layers, seed=seed
+        )
         run = replace(run, is_from_scratch=job == "pretraining" and seed % 4 > 1)
         [verdict] = _execute(replace(run, stops_at_verdict=True))[0].verdicts
         verdicts.append(verdict)
@@ -158,8 +161,17 @@ def _count_untried(name: str) -> Row:
     return new_row(" ".join([name, *missing]), len(missing), "kernels", at_most=0)
 
 
-def _list_trials(seeds: range) -> Iterator[tuple[str, Trial]]:
+def _compare_imitated(setup: str, name: str) -> Row:
+    """``--trained`` must imitate just the kernels that an SFT with SmolLM2's width and heads launches."""
+    run = Run(job="sft", setup=setup, dtype="bfloat16", num_layers=2, is_checked=False)
+    differing = sorted(map("/".join, _sound_outcome(run).launched ^ IMITATED))
+    return new_row(" ".join([name, *differing]), len(differing), "kernels", at_most=0)
+
+
+def _list_trials(seeds: range, num_layers: int) -> Iterator[tuple[str, Trial]]:
     yield "control/without a trial", _count_untried
+    for setup in ("SmolLM2", "SmolLM2 with LoRA"):
+        yield f"control/{setup}/differing from --trained", functools.partial(_compare_imitated, setup)
     for job in JOBS:
         yield f"control/{job}/a fault without the check", functools.partial(_try_unchecked, job)
         for target in (each for each in TARGETS if job in each.jobs):
@@ -172,7 +184,8 @@ def _list_trials(seeds: range) -> Iterator[tuple[str, Trial]]:
             for extent in ("all rows", "last row") if job in (target.jobs[0], "serving") else ():
                 yield f"smallest/{name}/{extent}", functools.partial(_find_smallest, job, target, extent)
         for family in (name for name, (_, jobs) in SOUND_FAMILIES.items() if job in jobs):
-            yield f"sound/{job}/{family}", functools.partial(_count_false_alarms, job, family, seeds)
+            trial = functools.partial(_count_false_alarms, job, family, seeds, num_layers)
+            yield f"sound/{job}/{family}", trial
 
 
 def _run_trial(name: str, trial: Trial) -> Row:
@@ -188,11 +201,11 @@ def _run_trial(name: str, trial: Trial) -> Row:
     return row
 
 
-def main(pattern: str, first_seed: int, num_seeds: int) -> int:
+def main(pattern: str, first_seed: int, num_seeds: int, num_layers: int) -> int:
     """Run the trials whose names match a regular expression; return the exit code."""
     exit_on_sigterm()
     seeds = range(first_seed, first_seed + num_seeds)
-    chosen = {name: trial for name, trial in _list_trials(seeds) if re.search(pattern, name)}
+    chosen = {name: trial for name, trial in _list_trials(seeds, num_layers) if re.search(pattern, name)}
     if not chosen:
         print(f"no trial's name matches {pattern}; --help has their forms", file=sys.stderr)
     for module in ("torch._dynamo", "tokenmill.training.training_loop", "tokenmill.alignment.loop"):
