@@ -195,6 +195,21 @@ def test_memory_of_the_host_is_raised_unless_it_is_set(plan, capsys):
     assert f"memory_bytes={resources['sft'].memory_bytes:_}" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    ("max_tokens", "option", "gigabytes"),
+    [
+        (32_768, "plain=false", 31),
+        (65_536, "plain=false", 38),
+        (32_768, "plain=true", 13),
+        (32_768, "check_first_step=false", 13),
+    ],
+)
+def test_the_host_gets_room_for_the_first_step_check_up_to_a_cap(plan, max_tokens, option, gigabytes):
+    options = f"jobs.examples.config.max_tokens={max_tokens}", f"jobs.sft.config.{option}"
+    resources, _ = plan("sft", "8b", *gpus("sft", 8), *options)
+    assert resources["sft"].memory_bytes == gigabytes * 10**9
+
+
 @pytest.mark.parametrize("written", [{"gpus": 1, "memory_bytes": 2 * 10**9}, {"memory_bytes": 5 * 10**9}])
 def test_the_memory_in_a_users_file_is_kept(inputs, tmp_path, capsys, written):
     values = yaml.safe_load(Path(find_recipe("sft")).read_text())

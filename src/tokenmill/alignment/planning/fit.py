@@ -111,6 +111,7 @@ def setup_of(
         is_gpu=is_gpu,
         is_fused=is_gpu and config.triton and not config.plain and dtype != "float64",
         is_plain=config.plain,
+        is_checked=config.check_first_step and not config.plain,
         dtype=dtype,
         nf4=config.nf4,
         parallel=config.parallel,

@@ -45,6 +45,8 @@ _PROCESS_BYTES = 6_000_000_000
 """Host memory of Python, CUDA's libraries and NCCL; an allowance, not a measurement."""
 _FILE_BYTES = 2_000_000_000
 """Weights that are collected on the host for one file of the result."""
+_MAX_CHECK_BYTES = 32_000_000_000
+"""A larger first-step check is shortened, since a node may not have that much memory for each GPU."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,6 +68,8 @@ class Setup:
     microbatch_tokens: int
     is_plain: bool = False
     """As in ``TrainingLayout``."""
+    is_checked: bool = True
+    """Whether the job begins with the first-step check, if it has GPUs."""
     has_bfloat16: bool = True
     """Whether the device computes in bfloat16; GPUs before Ampere only emulate it."""
     offload: bool = False
@@ -199,9 +203,15 @@ def num_learning(setup: Setup) -> int:
 
 
 def host_bytes(setup: Setup) -> int:
-    """Return the host memory of a rank with a GPU: its process, and tensors that it reads or writes."""
+    """Return the host memory of a rank with a GPU: its process, and the first-step check or files."""
     largest = max(map(_largest_bytes, setup.sizes.values())) // setup.parallel.tp
-    return _PROCESS_BYTES + _FILE_BYTES + 2 * largest
+    work = setup.work
+    check_bytes = 0
+    for held in work.models if setup.is_checked else ():
+        layout = layout_of(setup, setup.sizes[held.input], max(work.num_learnt, work.num_scored))
+        for rank in range(setup.parallel.pp):
+            check_bytes = max(check_bytes, layout.check_bytes(rank, learns=held.learns))
+    return _PROCESS_BYTES + max(_FILE_BYTES + 2 * largest, min(check_bytes, _MAX_CHECK_BYTES))
 
 
 def import_bytes(sizes: TransformerConfig, file_bytes: int) -> int:

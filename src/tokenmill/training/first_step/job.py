@@ -32,6 +32,7 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.first_step.check import check_workload
 from tokenmill.training.first_step.passes import CheckWorkload
 from tokenmill.training.parallel_model import ParallelModel
+from tokenmill.training.planning.memory import MAX_TAPE_SHARE
 
 __all__: list[str] = []
 
@@ -41,7 +42,6 @@ OpenWorkload = Callable[[int], contextlib.AbstractContextManager[CheckWorkload]]
 """Divisor of the sequences' length -> the context in which there is such a microbatch."""
 
 _DIVISORS = (1, 2, 4, 8, 16)
-_MAX_HOST_SHARE = 0.75  # of the available memory; compilers need some too
 _SAVE_NO_MEMORY = ("rope", "flash_library", "batched_collectives", "overlap")
 
 
@@ -98,7 +98,7 @@ class JobCheck:
                     continue
                 if divisor > 1:
                     self._task.log.info(
-                        "the first-step check takes 1/%d of each sequence, to fit in memory", divisor
+                        "the first-step check takes 1/%d of each sequence, or else %s", divisor, detail
                     )
                 return check_workload(work, functools.partial(self._watching_pass, subject))
         return CheckVerdict(outcome="unchecked", detail=detail)
@@ -112,7 +112,7 @@ class JobCheck:
         room = read_allocated_bytes() - sum(held for name, _, held in ranks if name == node)
         if (available := system.read_available_bytes()) is not None:
             room = min(room, available)
-        return all(gather_objects(needed <= _MAX_HOST_SHARE * room, self._everyone))
+        return all(gather_objects(needed <= MAX_TAPE_SHARE * room, self._everyone))
 
     def _apply(self, subject: str, verdict: CheckVerdict, prefix: str = "") -> None:
         self._verdicts[subject] = verdict

@@ -257,6 +257,9 @@ class _Estimator:
         rows.append(("available", *(_gib(self._limit) for _ in shown)))
         rows.append(("layers", *(stage.layers for stage in shown)))
         rows.append(("microbatches in flight", *(f"{stage.peak_microbatches:g}" for stage in shown)))
+        if self._requested.is_gpu and not self._requested.is_plain:
+            on_host = (_gib(self._requested.check_bytes(stage.rank)) for stage in shown)
+            rows.append(("first-step check, on the host", *on_host))
         return EstimateTable(title="memory of a rank, GiB", columns=("part", *names), rows=tuple(rows))
 
     def _run_values(self, asked: LayoutEstimate) -> dict[str, Any]:

@@ -45,6 +45,9 @@ from tokenmill.training.planning.model_states import (
 
 __all__ = ["TrainingLayout", "message_bytes", "schedule_states"]
 
+MAX_TAPE_SHARE = 0.75
+"""Share of the host's free memory that the first-step check's tape may take; sketches need some too."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class TrainingLayout:
@@ -116,6 +119,14 @@ class TrainingLayout:
         """Return the layers of a pipeline rank."""
         stages = stages_of(rank, self.parallel.pp, self.parallel.chunks_per_rank)
         return tuple(self._all_chunks[stage] for stage in stages)
+
+    def check_bytes(self, rank: int, *, learns: bool = True) -> int:
+        """Return the free host memory with which a pipeline rank's first-step check takes whole sequences."""
+        num_parts = self.parallel.cp * (self.parallel.tp if self.parallel.sequence_parallel else 1)
+        num_values = self.microbatch_size * self.seq_len // num_parts * self.model.hidden_size
+        num_layers = sum(chunk.end_layer - chunk.first_layer for chunk in self.chunks(rank))
+        num_tensors = (2 + num_layers) * (2 if learns else 1)
+        return math.ceil(num_tensors * num_values * bytes_of(self.dtype) / MAX_TAPE_SHARE)
 
     @property
     def sharding(self) -> ShardingKind:
