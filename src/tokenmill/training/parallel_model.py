@@ -75,6 +75,7 @@ class ParallelModel:
     Attributes:
         config: sizes of the whole model.
         dtype: of parameters and activations.
+        uses_fp8: whether the matmuls of any rank take FP8.
         layout: this rank's groups.
         chunks: its layers. Sharded parameters have values only in a pass and in ``whole_weights``.
         buckets: its gradients, chunk by chunk.
@@ -94,6 +95,7 @@ class ParallelModel:
         seed: int | None = 0,
     ) -> None:
         self.config, self.dtype, self._parallel = config, dtype, parallel
+        self.uses_fp8 = False
         self.consumed_tokens = 0
         self.own_losses: dict[str, Tensor] = {}
         if parallel.ep > 1:

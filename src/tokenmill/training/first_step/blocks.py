@@ -142,7 +142,7 @@ def _run_pinned(run: Callable[[Tensor], Tensor], choices: list[Tensor], x: Tenso
 
 
 class _PinnedChoices(TorchFunctionMode):
-    """Lets each ``topk`` of a block repeat its first choice: ``pinned_routing`` for routers of others."""
+    """Pins the routing of an external model: each ``topk`` of a block repeats its first choice."""
 
     def __init__(self, choices: list[Tensor]) -> None:
         super().__init__()

@@ -53,6 +53,7 @@ _CEILING = 0.25
 """No tensor passes with a larger deviation, whatever the noise."""
 _TOKEN_CEILING = 0.5
 _AVERAGE_CEILING = 0.1  # of the loss, and of the median block
+_FP8_MEDIAN_CEILING = 0.15  # gradients keep two bits of mantissa, so sound passes differ by about a tenth
 _HEAD_GRADIENT = f"the gradient of {HEAD_INPUT}{ALL_TOKENS}"
 """Its limit is fixed. Noise rounds all logits anew, while the two modes round nearly all of them alike."""
 
@@ -116,11 +117,17 @@ class _Comparison:
     def _judge_by_ceilings(
         self, reference: PlainSketches, found: Sketches, used: tuple[FastPath, ...]
     ) -> CheckVerdict:
-        """Return the verdict on a pass whose deviations rounding may explain."""
+        """Return the verdict on a pass whose deviations rounding may explain.
+
+        The noise needs no ceiling: it is in neither of the compared passes, so it cannot hide an error.
+        """
         deviations = reference.measure_deviations(found)
         for name in deviations:
             ceiling = _TOKEN_CEILING if reference.has_rows(name) else _CEILING
-            ceiling = _AVERAGE_CEILING if name.endswith((LOSS, MEDIAN)) else ceiling
+            if name.endswith(MEDIAN):
+                ceiling = _FP8_MEDIAN_CEILING if self._work.model.uses_fp8 else _AVERAGE_CEILING
+            elif name == LOSS:  # the allowance for few tokens must not lift the ceiling
+                ceiling = _AVERAGE_CEILING / max(gather_objects(found.loss_spread, self._everyone))
             self._limits[kind_of(name)] = min(self._limit(name), ceiling)
         name, excess = self._find_worst(deviations)
         limit = self._limit(name)

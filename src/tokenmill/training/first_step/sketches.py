@@ -47,6 +47,7 @@ class Sketches:
         tokens: values that are compared token by token, so that one wrong row among thousands shows.
         gradients: this rank's part of each parameter's gradient, as one row.
         unmatched: the name of a value that plain mode lacks, or has in another shape; or empty.
+        loss_spread: the divisor of the loss's deviation; above 1 if few tokens are scored.
     """
 
     def __init__(self, *, has_noise: bool = False) -> None:
@@ -54,6 +55,7 @@ class Sketches:
         self.tokens: dict[str, Sketch] = {}
         self.gradients: dict[str, Sketch] = {}
         self.unmatched = ""
+        self.loss_spread = 1.0
         self._signs = functools.cache(_draw_signs)
 
     def add_tokens(self, name: str, values: Tensor) -> None:
@@ -70,7 +72,8 @@ class Sketches:
     def add_mean_loss(self, total: Tensor, num_tokens: int) -> None:
         """Add the mean loss of some tokens. If they are few, their roundings average out less."""
         self.add_scalars(LOSS, total / num_tokens)
-        self.tokens[LOSS].norms.mul_(math.sqrt(max(1, _MIN_AVERAGED_TOKENS / num_tokens)))
+        self.loss_spread = math.sqrt(max(1, _MIN_AVERAGED_TOKENS / num_tokens))
+        self.tokens[LOSS].norms.mul_(self.loss_spread)
 
     def add_gradient(self, name: str, total: Tensor, count: int) -> None:
         """Add a parameter's gradient, given as the sum over ``count`` copies of a microbatch."""

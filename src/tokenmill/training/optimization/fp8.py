@@ -46,6 +46,7 @@ def use_fp8(model: ParallelModel) -> None:
     if failed := [rank for rank, (is_right, _) in enumerate(found) if not is_right]:
         _log.warning("fp8 is off on all ranks, since rank %d has failed its check", failed[0])
         return
+    model.uses_fp8 = True
     matmuls = Fp8Matmuls()
     for layer in suited:
         layer.matmuls = matmuls
