@@ -87,7 +87,7 @@ def _exp(values: Tensor) -> Tensor:
 
 def _write_statistics(scores: Tensor, places: Tensor, found: Tensor, *_sizes: int, **options: int) -> None:
     """``_statistics_kernel``: each lane keeps a running maximum, and rescales its sum to it."""
-    blocks = scores.float().unflatten(1, (-1, options["BLOCK"])).unbind(1)
+    blocks = scores.float().view(len(scores), -1, options["BLOCK"]).unbind(1)
     largest, total = blocks[0], torch.zeros_like(blocks[0])
     for block in blocks:
         new = largest.maximum(block)

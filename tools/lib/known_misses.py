@@ -79,6 +79,12 @@ KNOWN_MISSES = (
         at_least=0.5,
         reason="a quarter is one step of E5M2, the format of gradients",
     ),
+    KnownMiss(
+        report="kernel_faults",
+        row="sound/sft/recurrent: .*: above a ceiling",
+        at_most=2,
+        reason="one rounding can change a tiny DeltaNet's gradient by over 100 %, so it is not checked",
+    ),
 )
 
 

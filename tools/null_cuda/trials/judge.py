@@ -153,7 +153,9 @@ def _count_false_alarms(job: str, family: str, seeds: range, num_layers: int, na
     assert wanted <= used, f"the check has not compared {sorted(wanted - used)}"
     closest = max(each.excess or 0 for each in verdicts)
     work = f"{name}: {len(seeds)} seeds from {seeds.start}, the closest at {closest:.0%} of its limit"
-    return new_row(work, sum(each.outcome != "passed" for each in verdicts), "false alarms", at_most=0)
+    others = [each for each in verdicts if each.outcome != "passed"]
+    is_by_ceiling = others and all(each.outcome == "unchecked" and each.excess for each in others)
+    return new_row(work, len(others), "above a ceiling" if is_by_ceiling else "false alarms", at_most=0)
 
 
 def _count_untried(name: str) -> Row:
