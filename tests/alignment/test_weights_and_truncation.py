@@ -257,6 +257,19 @@ def test_a_number_of_rows_is_held_out_even_of_copies(tmp_path, monkeypatch, buff
         PrepareConfig(num_heldout_rows=asked)
 
 
+def test_given_validation_rows_replace_a_number_and_their_copies_are_counted(tmp_path, caplog):
+    (tmp_path / "tokenizer.json").write_bytes(TOKENIZER.data)
+    inputs = {
+        "tokenizer": files(tmp_path / "tokenizer.json"),
+        "rows": write_rows(tmp_path / "a.jsonl", [ANSWERED] * 20),
+        "heldout_rows": write_rows(tmp_path / "b.jsonl", [ANSWERED]),
+    }
+    task = task_of(tmp_path / "job", inputs)
+    run_task("prepare", {"chat_template": TEMPLATE, "heldout_share": 0, "num_heldout_rows": 7}, task)
+    assert [task.counters.values[name] for name in ("rows_also_in_eval_data", "heldout_examples")] == [20, 1]
+    assert "num_heldout_rows has no effect" in caplog.text
+
+
 def test_a_split_that_is_not_trained_on_has_neither_a_weight_nor_epochs(tmp_path):
     for name in ("train", "test"):
         write_rows(tmp_path / f"{name}.jsonl", [ANSWERED])

@@ -83,7 +83,7 @@ def _estimate_heldout_rows(preparer: InputOrigin, num_rows: int) -> float:
     urls = list(given.files().values()) if given else []
     num_given = (estimate_file_tokens(urls) or 0) / _estimate_row_tokens(urls[0]) if urls else 0
     amount = HeldoutAmount(preparer.option("heldout_share", 0.0), preparer.option("min_heldout_questions", 0))
-    num_single: int = min(preparer.option("num_heldout_rows", 0), num_rows // 2)
+    num_single: int = 0 if urls else min(preparer.option("num_heldout_rows", 0), num_rows // 2)
     return num_given + max(num_single, num_rows * amount.share, amount.count_minimum(num_rows))
 
 

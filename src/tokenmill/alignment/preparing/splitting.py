@@ -53,8 +53,7 @@ def split_examples(
     origin["files"] = sorted({piece.name for piece in pieces if not paths.is_description(piece.name)})
     if files.has_given and find_output_revision(task) >= HISTORY_REVISION:
         origin["has_eval_data"] = True
-    if files.validation:
-        config = replace(config, heldout_share=0.0, num_heldout_rows=0)
+    config = _prefer_given_rows(config, task, files)
     read: ReadRows = functools.partial(read_unweighted, config)
     if config.source_weights:
         from tokenmill.alignment.preparing.sources import WeightedSources  # deferred: most jobs have none
@@ -83,6 +82,18 @@ def split_examples(
         if origin.get(name) is not None:  # only what all training rows share becomes a default
             notes[text] = sum(each[name] != origin[name] for each in heldout_settings)
     report_notes(task, "Notes on the rows", +notes)
+
+
+def _prefer_given_rows(config: PrepareConfig, task: Task, files: RowFiles) -> PrepareConfig:
+    """Return the config without the held-out amounts that given validation rows replace."""
+    # num_heldout_rows identifies a row by its place, which would hide the copies of given rows.
+    if files.has_given and config.num_heldout_rows:
+        config = replace(config, num_heldout_rows=0)
+        if task.shard.index == 0:
+            note = "num_heldout_rows has no effect, since validation rows are given"
+            task.log.warning("%s", note)
+            task.report.note(f"Warnings of {task.job.name}", note)
+    return replace(config, heldout_share=0.0) if files.validation else config
 
 
 def _split_rows(
