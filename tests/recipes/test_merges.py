@@ -184,6 +184,22 @@ def test_later_jobs_know_the_merge_of_trainings_that_have_not_run(weights):
     assert config_at(build_request(recipe, export).origins["checkpoint"]).rope_theta == 5e5
 
 
+@pytest.mark.parametrize(("second", "is_chat"), [("train.checkpoint", False), ("a", True)])
+def test_a_chat_template_alone_makes_no_chat_model_of_pretrainings(second, is_chat):
+    save_model("a")
+    Path("text.jsonl").write_text((json.dumps({"text": "the cat " * 20}) + "\n") * 9)
+    steps = {"num_steps": 2, "seq_len": 8, "batch_size": 8, "schedule": {"warmup_steps": 1}}
+    start = {"tokens": "tokens.train", "checkpoint": "a"}
+    jobs = {
+        "tokens": job("data.tokenize.run", {"documents": "text", "tokenizer": "words"}),
+        "train": job("training.trainer.run", start, start="weights", **steps) | {"layout": "gang"},
+    }
+    inputs = {"text": "text.jsonl", "a": "a", "words": "a"}
+    recipe = load("train.checkpoint", second, jobs=jobs, inputs=inputs, config_from="x")
+    run_recipe(recipe, str(Path("run").absolute()), LocalExecutor())
+    assert has_converted_chat_model("run") == is_chat
+
+
 def test_fewer_weights_may_fit_since_a_lengthened_training_gives_only_its_new_checkpoints():
     assert "3 weights for 4 checkpoints" in plan(load_trainings(weights=[1, 2, 3]))
 

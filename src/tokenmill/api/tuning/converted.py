@@ -1,21 +1,35 @@
 """Recognize a chat model that a run has made without a training, such as by merging an adapter."""
 
 import contextlib
+from typing import TYPE_CHECKING
 
 from tokenmill.errors import TokenmillError
 from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.run_folder.reading import read_run
 
+if TYPE_CHECKING:
+    from tokenmill.checkpoint_index import State
+    from tokenmill.models.tuning import Tuning
+
 __all__: list[str] = []
 
 
 def has_converted_chat_model(run_dir: str) -> bool:
-    """Return whether a run's model comes from a conversion or a merge, and has a chat template."""
+    """Return whether a run's model is a chat model that comes from a conversion or a merge."""
     with contextlib.suppress(TokenmillError):  # only a hint depends on it
         kinds = read_kinds(read_run(run_dir))
         if jobs := [name for name, kind in kinds.items() if kind.is_built_in_for("conversion", "average")]:
             from tokenmill.inference.resolving import resolve_model  # deferred: few recipes get here
 
             model = resolve_model(run_dir, must_stay=True)
-            return model.job in jobs and bool(model.load_tokenizer().special.chat_template)
+            if model.job in jobs and not _is_only_pretrained(model.state, model.tuning):
+                return bool(model.load_tokenizer().special.chat_template)
     return False
+
+
+def _is_only_pretrained(state: "State | None", history: "Tuning") -> bool:
+    """Return whether all weights come from pretrainings, which learn no chat template."""
+    # An imported GGUF file has no history either, but only a pretraining has a mixture.
+    if state is None or "mixture" not in state.extra.get("config", {}) or history.stages or history.base_name:
+        return False
+    return all(_is_only_pretrained(state, part.history) for part in history.merge_of)
