@@ -141,6 +141,14 @@ def test_a_loss_of_whole_answers_does_not_depend_on_the_layout(small, tmp_path, 
     compare("gspo", small[kind], tmp_path, [{}], microbatches=(1,))
 
 
+@pytest.mark.slow
+def test_the_sets_of_bnpo_do_not_depend_on_the_ranks(small, tmp_path, monkeypatch):
+    module, kind, own = METHODS["environment"]  # it drops groups and masks answers
+    bnpo = {"loss_type": "bnpo", "bnpo_set_size": 2, "bnpo_shuffled_sets": 2, "num_passes": 1}
+    monkeypatch.setitem(METHODS, "bnpo", (module, kind, own | bnpo))
+    compare("bnpo", small[kind], tmp_path, [{}])
+
+
 @pytest.mark.not_quick
 @pytest.mark.slow_except("dpo")
 @pytest.mark.parametrize("method", ["sft", "dpo"])

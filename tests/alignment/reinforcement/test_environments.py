@@ -276,9 +276,10 @@ def test_the_calculator():
 
 
 @pytest.mark.not_quick
-def test_a_training_learns_from_sampled_tokens_and_resumes(small, tmp_path):
+@pytest.mark.parametrize("loss", [{}, {"loss_type": "bnpo", "bnpo_set_size": 3, "bnpo_shuffled_sets": 2}])
+def test_a_training_learns_from_sampled_tokens_and_resumes(small, tmp_path, loss):
     config = METHODS["environment"][2] | {"batch_size": 4, "num_steps": 3, "learning_rate": 0.001}
-    config |= {"num_passes": 1, "heldout_examples": 2}
+    config |= {"num_passes": 1, "heldout_examples": 2, **loss}
     stops = iter([False, False, True]).__next__
     with pytest.raises(TaskStopped):
         run_task("on_policy", config, replace(task_of(tmp_path / "a", small["caller"]), stop_requested=stops))
