@@ -25,7 +25,8 @@ BUILT_IN = (
     BuiltIn(
         "packing padding-free",
         "examples",
-        "rows are packed without padding where the model allows it; for TRL's batches: --batch-sequences N",
+        "rows are packed without padding where the model allows it; "
+        "an SFT gets TRL's packed batches with --batch-sequences N",
     ),
     BuiltIn("packing", "pretraining", "documents are packed into sequences"),
     BuiltIn(
