@@ -7,6 +7,7 @@ from unittest import mock
 import pytest
 import torch
 from first_step_ranks import FAULTS, faulty_swiglu
+from lib.known_misses import mark_known_miss
 from lib.parity_runs import MICROBATCH_SIZE, SEQ_LEN, make_learner
 from training_programs import MODEL, one_world
 
@@ -77,3 +78,17 @@ def test_the_tape_is_freed_since_the_plan_uses_its_memory_again():
     with mock.patch.object(check, "Tape", tapes.pop):
         check.check_workload(work)
     assert find_tape() is None
+
+
+@pytest.mark.parametrize(
+    ("num_seeds", "unit", "is_known"),
+    [
+        (100, "above a ceiling in DeltaNet", True),
+        (2, "above a ceiling in DeltaNet", False),
+        (100, "above a ceiling in DeltaNet and Mamba-2", False),
+        (100, "false alarms", False),
+    ],
+)
+def test_only_a_rare_miss_of_delta_net_is_known(num_seeds, unit, is_known):
+    row = {"work": f"sound/sft/recurrent: {num_seeds} seeds from 0", "unit": unit, "value": 2, "ok": False}
+    assert mark_known_miss("kernel_faults", row)["ok"] == is_known

@@ -75,7 +75,7 @@ KNOWN_MISSES = (
     ),
     KnownMiss(
         report="kernel_faults",
-        row="sound/sft/recurrent: .*: above a ceiling",
+        row="sound/sft/recurrent: 100 seeds .*: above a ceiling in DeltaNet$",
         at_most=2,
         reason="one rounding can change a tiny DeltaNet's gradient by over 100 %, so it is not checked",
     ),

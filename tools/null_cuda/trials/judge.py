@@ -153,9 +153,11 @@ def _count_false_alarms(job: str, family: str, seeds: range, num_layers: int, na
     assert wanted <= used, f"the check has not compared {sorted(wanted - used)}"
     closest = max(each.excess or 0 for each in verdicts)
     work = f"{name}: {len(seeds)} seeds from {seeds.start}, the closest at {closest:.0%} of its limit"
-    others = [each for each in verdicts if each.outcome != "passed"]
-    is_by_ceiling = others and all(each.outcome == "unchecked" and each.excess for each in others)
-    return new_row(work, len(others), "above a ceiling" if is_by_ceiling else "false alarms", at_most=0)
+    others = {seed: each for seed, each in zip(seeds, verdicts, strict=True) if each.outcome != "passed"}
+    unit = "false alarms"
+    if others and all(each.outcome == "unchecked" and each.excess for each in others.values()):
+        unit = "above a ceiling in " + " and ".join(sorted({setups[seed % len(setups)] for seed in others}))
+    return new_row(work, len(others), unit, at_most=0)
 
 
 def _count_untried(name: str) -> Row:
