@@ -196,18 +196,13 @@ def test_memory_of_the_host_is_raised_unless_it_is_set(plan, capsys):
 
 
 @pytest.mark.parametrize(
-    ("max_tokens", "option", "gigabytes"),
-    [
-        (32_768, "plain=false", 31),
-        (65_536, "plain=false", 38),
-        (32_768, "plain=true", 13),
-        (32_768, "check_first_step=false", 13),
-    ],
+    ("option", "shown"), [("plain=false", "22.7"), ("plain=true", None), ("check_first_step=false", None)]
 )
-def test_the_host_gets_room_for_the_first_step_check_up_to_a_cap(plan, max_tokens, option, gigabytes):
-    options = f"jobs.examples.config.max_tokens={max_tokens}", f"jobs.sft.config.{option}"
-    resources, _ = plan("sft", "8b", *gpus("sft", 8), *options)
-    assert resources["sft"].memory_bytes == gigabytes * 10**9
+def test_the_memory_of_the_first_step_check_is_shown_but_not_requested(plan, option, shown):
+    options = "jobs.examples.config.max_tokens=32768", f"jobs.sft.config.{option}"
+    resources, estimates = plan("sft", "8b", *gpus("sft", 8), *options)
+    assert dict(estimates["sft"].tables[0].rows).get("first-step check, on the host, GiB") == shown
+    assert resources["sft"].memory_bytes == 13 * 10**9, "eight ranks fit a node of 128 GB"
 
 
 @pytest.mark.parametrize("written", [{"gpus": 1, "memory_bytes": 2 * 10**9}, {"memory_bytes": 5 * 10**9}])

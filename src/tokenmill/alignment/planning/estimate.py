@@ -8,7 +8,14 @@ from typing import Any
 from tokenmill.alignment.configs import ModelOptions, TuningConfig
 from tokenmill.alignment.planning.duration import estimate_duration, find_preparer
 from tokenmill.alignment.planning.fit import Fit, choose, gib, refusal, setup_of
-from tokenmill.alignment.planning.memory import Setup, host_bytes, import_bytes, layout_of, num_learning
+from tokenmill.alignment.planning.memory import (
+    Setup,
+    check_bytes,
+    host_bytes,
+    import_bytes,
+    layout_of,
+    num_learning,
+)
 from tokenmill.alignment.planning.origins import importer_of, max_tokens_at, sizes_at
 from tokenmill.checkpoint_index import NUM_KEPT_CHECKPOINTS
 from tokenmill.errors import ConfigError, TokenmillError
@@ -126,6 +133,7 @@ def _estimate(fit: Fit, request: EstimateRequest) -> JobEstimate:
     setup = fit.setup
     seconds = _update_seconds(fit, request)
     hosts = _host_bytes(setup, request) if setup.is_gpu else {}
+    is_checked = setup.is_gpu and setup.is_checked
     rows = [
         *((f"parameters of the {held.label}", _parameters(setup, held.input)) for held in setup.work.models),
         ("tokens of a prompt with an answer, at most", f"{setup.text_tokens:,}"),
@@ -133,6 +141,7 @@ def _estimate(fit: Fit, request: EstimateRequest) -> JobEstimate:
         *((key, str(value)) for key, value in fit.options().items()),
         *([("tokens of the KV cache", f"{setup.cache_tokens:,}")] if setup.work.sampled else []),
         *([("memory of the host for a rank, GiB", gib(hosts[request.job]))] if hosts else []),
+        *([("first-step check, on the host, GiB", gib(check_bytes(setup)))] if is_checked else []),
         *(
             [(f"seconds of an update on {request.hardware.name}, at most", f"{seconds:.3g}")]
             if seconds

@@ -45,8 +45,6 @@ _PROCESS_BYTES = 6_000_000_000
 """Host memory of Python, CUDA's libraries and NCCL; an allowance, not a measurement."""
 _FILE_BYTES = 2_000_000_000
 """Weights that are collected on the host for one file of the result."""
-_MAX_CHECK_BYTES = 32_000_000_000
-"""A larger first-step check is shortened, since a node may not have that much memory for each GPU."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -203,15 +201,22 @@ def num_learning(setup: Setup) -> int:
 
 
 def host_bytes(setup: Setup) -> int:
-    """Return the host memory of a rank with a GPU: its process, and the first-step check or files."""
+    """Return the host memory of a rank with a GPU: its process, and tensors that it reads or writes."""
     largest = max(map(_largest_bytes, setup.sizes.values())) // setup.parallel.tp
-    work = setup.work
-    check_bytes = 0
-    for held in work.models if setup.is_checked else ():
-        layout = layout_of(setup, setup.sizes[held.input], max(work.num_learnt, work.num_scored))
-        for rank in range(setup.parallel.pp):
-            check_bytes = max(check_bytes, layout.check_bytes(rank, learns=held.learns))
-    return _PROCESS_BYTES + max(_FILE_BYTES + 2 * largest, min(check_bytes, _MAX_CHECK_BYTES))
+    return _PROCESS_BYTES + _FILE_BYTES + 2 * largest
+
+
+def check_bytes(setup: Setup) -> int:
+    """Return the free host memory with which a rank's first-step check takes whole sequences.
+
+    The job does not request it: the check can be shortened, while a larger request may fit no node.
+    """
+    num_examples = max(setup.work.num_learnt, setup.work.num_scored)
+    return max(
+        layout_of(setup, setup.sizes[held.input], num_examples).check_bytes(rank, learns=held.learns)
+        for held in setup.work.models
+        for rank in range(setup.parallel.pp)
+    )
 
 
 def import_bytes(sizes: TransformerConfig, file_bytes: int) -> int:

@@ -67,8 +67,6 @@ _TIME_MARGIN = 1.5
 _MIN_TIME_SECONDS = 600
 """A job's time limit is this plus the margin times its stage's time, since the split is only an estimate."""
 _GB = 10**9
-_MIN_GPU_TRAINING_BYTES = 20 * _GB
-"""A small model has large microbatches, whose first-step check keeps its tape in the host's memory."""
 
 
 def apply_budget(draft: RecipeDraft) -> RecipeDraft:
@@ -342,10 +340,9 @@ class _Sizes:
         states = {"memory_bytes": self._memory(24 / max(1, gpus))}
         # On GPUs the estimates of these jobs give their memory.
         tuning = {} if gpus else states
-        on_gpus = {"memory_bytes": max(states["memory_bytes"], _MIN_GPU_TRAINING_BYTES)}
         by_role = {
             "size": {} if gpus else widest | states,
-            "pretraining": gang | (on_gpus if gpus else states | widest),
+            "pretraining": gang | states | ({} if gpus else widest),
             "sft": gang | tuning,
             "dpo": gang | tuning,
             "reference": one | tuning,
