@@ -62,6 +62,12 @@ def test_extensions_repeat_no_text_even_of_a_source_that_paused(tmp_path, inputs
     assert (len(set(pieces)) == len(pieces)) == bool(shuffle_len)
 
 
+def test_the_log_warns_of_a_stage_that_gives_up_the_blocks(tmp_path, inputs, caplog):
+    first = train(tmp_path / "first", inputs, shuffle_len=64, num_steps=4)
+    train(tmp_path / "second", first, start="weights", num_steps=4)
+    assert "shuffle_len was 64 and is 0" in caplog.text
+
+
 def test_a_source_that_has_grown_keeps_its_position(tmp_path, inputs, pieces, caplog):
     options = {"shuffle_len": 64, "num_steps": 4}
     first = train(tmp_path / "first", {"tokens": inputs["tokens"][:1]}, **options)
@@ -77,6 +83,7 @@ def test_a_source_that_has_grown_keeps_its_position(tmp_path, inputs, pieces, ca
         ({"seq_len": 32}, ""),
         ({"seed": 9}, "seed was 0 and is 9"),
         ({"shuffle_len": 128}, "shuffle_len was 64 and is 128"),
+        ({"shuffle_len": 0}, "shuffle_len was 64 and is 0"),
         ({"seq_len": 48}, "--set jobs.long.config.shuffle_len=192"),
     ],
 )

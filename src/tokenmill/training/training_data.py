@@ -202,7 +202,7 @@ class TrainingData:
     def branch_from_weights(self, state: State) -> None:
         """With ``shuffle_len``, continue the sources of a checkpoint of which only the weights are loaded."""
         options = vars(self._config)
-        if not find_shuffle_len(options):
+        if not (find_shuffle_len(options) or find_shuffle_len(state.extra.get("config", {}))):
             return
         if "mixture" not in state.extra.get("config", {}) or "counters" not in state.extra:
             self._log.info("the checkpoint has no positions, so each source is read from its first sample")

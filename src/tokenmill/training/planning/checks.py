@@ -152,7 +152,8 @@ def check_training(
 def _describe_order(config: TrainerConfig, parent: InputOrigin | None, prefix: str) -> tuple[str, ...]:
     """Return a warning if ``shuffle_len`` will not keep a training from the text of the job before it."""
     warning = describe_unused_blocks(vars(config), prefix)
-    if config.shuffle_len and not warning and parent and parent.role.name == "pretraining":
+    has_blocks = config.shuffle_len or (parent and parent.options.get("shuffle_len"))
+    if has_blocks and not warning and parent and parent.role.name == "pretraining":
         before = parent.build_options()
         if isinstance(before, TrainerConfig):
             warning = describe_new_order(vars(before), vars(config))
