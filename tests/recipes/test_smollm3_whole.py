@@ -10,6 +10,7 @@ from tokenmill.executors.planning.estimate import EstimateRequest, InputOrigin
 from tokenmill.recipes.flags.resources import NodeFacts
 from tokenmill.recipes.flags.translation import translate_flags
 from tokenmill.recipes.flags.typed import TypedFlag
+from tokenmill.recipes.loading import describe_conflicts
 from tokenmill.training.mixing.sources import with_folders
 
 NAME = "smollm3-whole"
@@ -40,6 +41,36 @@ def test_a_batch_in_tokens_and_a_template_without_blocks_give_warnings(tmp_path)
     said = " ".join(result.output.split())
     assert "batch_sequences has no effect" in said
     assert "as loss_on: assistant does" in said
+
+
+@pytest.mark.not_quick
+def test_a_short_key_means_a_copied_value_only_with_its_job():
+    full = recipes.full_overrides(NAME, ["shuffle_len=8", "long32k.shuffle_len=4"])
+    assert full == ["jobs.stage1.config.shuffle_len=8", "jobs.long32k.config.shuffle_len=4"]
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("command", [["plan"], ["run", "--dry-run"]])
+def test_own_documents_replace_those_of_the_laptop_in_silence(tmp_path, command):
+    for source in ("wiki", "code"):
+        (tmp_path / "texts" / source).mkdir(parents=True)
+        (tmp_path / "texts" / source / "a.jsonl").write_text('{"text": "Some words."}\n' * 5000)
+    jobs = ("stage1", "stage2", "stage3", "long32k", "long64k")
+    words = [f"--set={job}.mixture={{tokens/wiki: 0.7, tokens/code: 0.3}}" for job in jobs]
+    words += [f"--data={tmp_path}/texts", f"--run-dir={tmp_path}/run", "--executor=local"]
+    result = CliRunner().invoke(app, [*command, NAME, "--laptop", *words])
+    assert result.exit_code == 0, result.output
+    said = " ".join(result.output.split())
+    assert "num_steps=130 tasks=1 (stage2)" in said
+    assert not [text for text in ("given twice", "drops the", "tokens/prose") if text in said]
+
+
+def test_a_switch_hides_no_other_loss():
+    own = ["inputs.documents=a", "inputs.documents=b", "jobs.stage1.config.schedule={warmup_steps: 1}"]
+    overrides = [*translate(LAPTOP), *own]
+    [conflict] = describe_conflicts(NAME, overrides)
+    assert 'replaces the value "a"' in conflict
+    assert "drops the recipe's" in recipes.replaced_mappings(NAME, overrides)[0]
 
 
 def test_other_flags_prevail_over_a_switch_and_it_can_be_off():

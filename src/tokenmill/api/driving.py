@@ -82,7 +82,7 @@ from tokenmill.operations.progress import progress
 from tokenmill.operations.results import print_next, print_results, results_of
 from tokenmill.operations.tables import print_completion, print_views
 from tokenmill.operations.watch import JobView, Watcher, plain
-from tokenmill.recipes.overrides import describe_lost_values
+from tokenmill.recipes.loading import describe_conflicts
 from tokenmill.recipes.upgrades import load_for_run
 from tokenmill.run_folder import secrets
 from tokenmill.run_folder.jobs.job import Recipe
@@ -148,10 +148,11 @@ def load_run(
     recipe: str, run_dir: str, overrides: Sequence[str], manner: RunMode, output: Output
 ) -> RecipeRun:
     """Load a recipe for a run folder, and print what its overrides change beyond their own keys."""
-    command = describe_command(recipe, recipes.full_overrides(recipe, overrides))
+    full = recipes.full_overrides(recipe, overrides)
+    command = describe_command(recipe, full)
     loaded, recipe = load_for_run(recipe, command.overrides, run_dir)
     loaded = releasing(loaded) if manner.release else loaded
-    for line in describe_lost_values(command.overrides):
+    for line in describe_conflicts(recipe, full):
         print(f"warning: {line}", file=sys.stderr)
     for line in () if output.quiet or output.json else recipes.replaced_mappings(recipe, overrides):
         print(line, file=sys.stderr)

@@ -91,12 +91,17 @@ def print_note(text: str) -> None:
     print(f"note: {text}", file=sys.stderr)
 
 
-def print_flag_values(overrides: Sequence[config.Override], output: Output) -> None:
-    """Print what flags have set, by job. Call it after loading the recipe, which hides its secrets."""
+def print_flag_values(overrides: Sequence[config.Override], output: Output, full: Sequence[str] = ()) -> None:
+    """Print what flags have set, by job. Call it after loading the recipe, which hides its secrets.
+
+    ``full`` has these and the later overrides, all with full keys. Replaced values are left out.
+    """
+    replaced = [_list_replaced(each) for each in config.parse_overrides(full or overrides)]
     jobs: dict[str, list[str]] = {}
-    for override in overrides:
+    for index, override in enumerate(overrides):
+        later = [path for paths in replaced[index + 1 :] for path in paths]
         for keys, value in list(flatten(override.value, override.path)) or [(override.path, {})]:
-            if keys[0] == "inputs":
+            if keys[0] == "inputs" or any(keys[: len(path)] == path for path in later):
                 continue
             job, path = (keys[1], keys[3:] or keys[2:]) if keys[0] == "jobs" else ("recipe", keys)
             text = "on" if value == {} else config.format_value(value, override.key)
@@ -109,6 +114,13 @@ def print_flag_values(overrides: Sequence[config.Override], output: Output) -> N
     if groups and not (output.quiet or output.json):
         parts = [f"{values} ({', '.join(names)})" for values, names in groups.items()]
         print(f"flags set: {'; '.join(parts)}", file=sys.stderr)
+
+
+def _list_replaced(override: config.Override) -> list[config.Path]:
+    """Return the keys whose earlier values an override replaces."""
+    if override.is_merge:
+        return [keys for keys, _ in flatten(override.value, override.path)]
+    return [override.path[1:] if override.path[0] == "sweep" and override.path[2:] else override.path]
 
 
 def read_keyword_flags(keywords: Mapping[str, Any]) -> list[TypedFlag]:

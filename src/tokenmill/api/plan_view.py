@@ -42,7 +42,7 @@ from tokenmill.operations.planning.summary import PlanSummary, summarize_plan
 from tokenmill.operations.planning.summary_text import print_summary
 from tokenmill.operations.tables import print_one_script, print_plan
 from tokenmill.recipes.keys.short import describe_short_keys
-from tokenmill.recipes.overrides import describe_lost_values
+from tokenmill.recipes.loading import describe_conflicts
 from tokenmill.recipes.upgrades import load_for_run
 from tokenmill.run_folder.jobs.job import Recipe
 
@@ -136,7 +136,7 @@ def load_for_plan(
         notes = recipes.replaced_mappings(recipe, full)
         for line in describe_short_keys(overrides, full):  # nothing is wrong with these
             print(line, file=sys.stderr)
-    for sentence in [*changed_jobs(loaded, run_dir), *notes, *describe_lost_values(full)]:
+    for sentence in [*changed_jobs(loaded, run_dir), *notes, *describe_conflicts(recipe, full)]:
         view.warn(sentence)
     loaded = placement.assume_hardware(loaded) if placement else loaded
     loaded, _ = fit_recipe(loaded, recipe, run_dir, hardware, full, warn=view.warn)

@@ -19,7 +19,7 @@ from tokenmill.inputs.finder import HOME, use_input_home
 from tokenmill.recipes.draft import is_shipped
 from tokenmill.recipes.given_inputs.paths import expand_override_paths, pin_paths
 from tokenmill.recipes.keys.short import preview_overrides
-from tokenmill.recipes.overrides import describe_lost_values
+from tokenmill.recipes.loading import describe_conflicts
 from tokenmill.recipes.upgrades import load_for_run
 from tokenmill.run_folder.files.paths import find_run, is_run, locate_run_file
 from tokenmill.run_folder.files.places import Relocator
@@ -153,7 +153,7 @@ def load_changed(run_dir: str, overrides: Sequence[str]) -> tuple[Recipe, str, S
     file = _find_file(saved, run_url)
     new = expand_override_paths(file, recipes.full_overrides(file, overrides, after=saved.overrides))
     notes = recipes.replaced_mappings(file, overrides, after=saved.overrides)
-    for note in [*notes, *describe_lost_values(new)]:
+    for note in [*notes, *describe_conflicts(file, new)]:
         print(note, file=sys.stderr)
     folder = saved.working_dir if os.access(saved.working_dir, os.X_OK) else os.getcwd()
     # A replaced override stays, since those after it may name what it has added.

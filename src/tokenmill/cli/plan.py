@@ -90,7 +90,9 @@ def plan(
     view = PlanView(has_details=not is_brief)
     with view.keeping_log():
         loaded = load_for_plan(recipe, run_dir, overrides, foresight.hardware, output, view, placement)
-        print_flag_values(of_flags, output)
+        print_flag_values(
+            of_flags, output, recipes.full_overrides(recipe, overrides) if of_flags and later else ()
+        )
         current_line().check_output(loaded, run_dir)
         if is_default_folder:
             _warn_of_other_inputs(loaded, run_dir, view)

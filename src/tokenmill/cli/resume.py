@@ -105,7 +105,7 @@ def resume(
                 retry_failed=True,
             )
         if dry_run:
-            print_flag_values(of_flags, output)
+            print_flag_values(of_flags, output, run.overrides[-len(overrides) :])
         manner = RunMode(
             dry_run=dry_run, detach=detach, controller=controller, keep_old_inputs=keeps_old, details=details
         )

@@ -69,7 +69,7 @@ def run(
                 print(f"run folder: {folder}{', which is continued' if is_begun else ''}", file=sys.stderr)
         line.check_output(loaded.recipe, folder, is_detached=manner.detach or manner.controller != "process")
         if manner.dry_run:
-            print_flag_values(of_flags, output)
+            print_flag_values(of_flags, output, loaded.overrides)
         start_run(loaded, manner, placement, telling, output)
     if line.output_file and not manner.dry_run:
         from tokenmill.api.output_file import write_output_file  # deferred: it imports all readers

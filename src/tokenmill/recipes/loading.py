@@ -26,7 +26,7 @@ from tokenmill.recipes.external_models import (
     resolve_hub_names,
     with_import_memory,
 )
-from tokenmill.recipes.flags.declared import read_options
+from tokenmill.recipes.flags.declared import list_presets, read_options
 from tokenmill.recipes.given_inputs.heldout_rows import use_heldout_rows
 from tokenmill.recipes.given_inputs.models import use_models_of_runs
 from tokenmill.recipes.given_inputs.paths import expand_paths, resolve_data_names
@@ -40,6 +40,7 @@ from tokenmill.recipes.merges import add_merged_tokenizers
 from tokenmill.recipes.overrides import (
     apply_overrides,
     apply_pending_overrides,
+    describe_lost_values,
     describe_side_effects,
     describe_unused_values,
     refuse_unused_minutes,
@@ -407,12 +408,19 @@ def replaced_mappings(path: str, overrides: Sequence[str], *, after: Sequence[st
     notes = []
     parsed = config.parse_overrides(overrides)
     expanded = expand_overrides(values, parsed)
-    preset = [each for option in read_options(values).values() if option for each in option.list_overrides()]
-    intended = expand_overrides(values, preset)  # the recipe's author knows what these drop
+    intended = list_presets(values)  # the recipe's author knows what these drop
     for given, full in zip(parsed, expanded, strict=True):
         notes += describe_short_keys([given], [full])
         notes += [] if full in intended else describe_side_effects(values, full)
+        if full in intended and isinstance(full.value, dict) and not full.is_merge:
+            values = preview_overrides(values, [f"{full.key}={{}}"])  # none of the recipe's keys is left
     return notes + describe_unused_values(preview_overrides(values, expanded), expanded)
+
+
+def describe_conflicts(path: str, overrides: Sequence[str]) -> list[str]:
+    """Return ``describe_lost_values`` for a recipe, whose file is read only if a value is replaced."""
+    presets = list_presets(config.load_yaml(find_recipe(path))) if describe_lost_values(overrides) else ()
+    return describe_lost_values(overrides, presets)
 
 
 def load_outline(values: config.Values) -> Recipe:

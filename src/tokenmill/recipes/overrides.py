@@ -154,22 +154,24 @@ def describe_unused_values(values: config.Values, overrides: Sequence[Override])
     return notes
 
 
-def describe_lost_values(overrides: Sequence[str]) -> list[str]:
+def describe_lost_values(overrides: Sequence[str], presets: Sequence[str] = ()) -> list[str]:
     """Return a warning for each override of one command whose value a later one replaces; keys are full.
+
+    ``presets`` has the overrides of the recipe's switches. They are defaults, so only two of them conflict.
 
     >>> describe_lost_values(["a.b=1", "a+={c: 2}", "a.c=2"])
     []
     >>> describe_lost_values(["a.b=1", "a={c: 2}"])
     ['a.b is given twice: --set a={c: 2} replaces the value 1']
     """
-    given: dict[config.Path, Any] = {}
+    given: dict[config.Path, tuple[Any, Override]] = {}
     warnings = []
     for override in parse_overrides(overrides):
         new = {tuple(map(str, keys)): value for keys, value in flatten(override.value, override.path)}
         replaced = list(new) if override.is_merge else [override.path]
         for path in [path for path in given if any(path[: len(each)] == each for each in replaced)]:
-            old = given.pop(path)
-            if path in new and new[path] == old:
+            old, earlier = given.pop(path)
+            if (path in new and new[path] == old) or (earlier in presets and override not in presets):
                 continue
             shown = config.format_value(old, override.origin)
             warning = f"{'.'.join(path)} is given twice: {override.origin} replaces the value {shown}"
@@ -182,7 +184,7 @@ def describe_lost_values(overrides: Sequence[str]) -> list[str]:
                 both = Override.from_value(".".join(path), [old, new[path]])
                 warning += f". To read both: {both.option}"
             warnings.append(warning)
-        given |= new
+        given |= {path: (value, override) for path, value in new.items()}
     return warnings
 
 

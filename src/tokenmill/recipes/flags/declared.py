@@ -11,6 +11,7 @@ from typing import Any
 from tokenmill import config
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.keys.outline import RecipeOutline
+from tokenmill.recipes.keys.short import expand_overrides
 from tokenmill.recipes.keys.standard import RESOURCE_OPTIONS, STANDARD_OPTIONS, find_standard_name
 
 __all__: list[str] = []
@@ -54,6 +55,12 @@ class RecipeOption:
 @dataclass(frozen=True, kw_only=True)
 class _OptionsSection:
     options: tuple[str | RecipeOption, ...] | None
+
+
+def list_presets(values: config.Values) -> list[config.Override]:
+    """Return the overrides of all switches of a recipe file, with their full keys."""
+    options = filter(None, read_options(values).values())
+    return expand_overrides(values, [each for option in options for each in option.list_overrides()])
 
 
 def read_options(values: config.Values) -> dict[str, RecipeOption | None]:

@@ -28,7 +28,7 @@ class OptionKey:
     """The type of its value."""
 
 
-def find_job_keys(name: str, job: Mapping[str, Any]) -> Iterator[OptionKey]:
+def find_job_keys(name: str, job: Mapping[str, Any], *, references: bool = False) -> Iterator[OptionKey]:
     """Yield the keys of a job as it is written in a file. This imports its entry.
 
     Raises:
@@ -37,20 +37,20 @@ def find_job_keys(name: str, job: Mapping[str, Any]) -> Iterator[OptionKey]:
     """
     entry = str(job.get("entry"))
     cls = None if _is_reference(entry) else config.load_entry(entry, f"jobs.{name}.entry")[1]
-    yield from find_keys(cls, job.get("config"), ("jobs", name, "config"))
+    yield from find_keys(cls, job.get("config"), ("jobs", name, "config"), references=references)
     hints = typing.get_type_hints(Job)
     for section in _JOB_SECTIONS:
-        yield from find_keys(hints[section], job.get(section), ("jobs", name, section))
+        yield from find_keys(hints[section], job.get(section), ("jobs", name, section), references=references)
 
 
-def find_keys(hint: Any, written: Any, path: config.Path) -> Iterator[OptionKey]:
+def find_keys(hint: Any, written: Any, path: config.Path, *, references: bool = False) -> Iterator[OptionKey]:
     """Yield a key and all below it, by its type and by the value that is written there, or None.
 
-    A reference is left out, since it follows the value that it copies.
+    A reference is left out, since it follows the value that it copies; ``references`` yields only those.
     """
     builder = TypeSchemaBuilder(has_references=False)
     for key in walk_keys(builder.build(hint), builder.definitions, written, path):
-        if not _is_reference(key.value):
+        if _is_reference(key.value) == references:
             is_written = key.value not in (ABSENT, None)
             yield OptionKey(path=key.path, is_written=is_written, is_open=key.is_open, schema=key.schema)
 

@@ -114,6 +114,9 @@ def _expand(values: config.Values, path: config.Path, override: Override) -> con
     if has_language:  # for the hint after a typo
         first.append(LANGUAGE_KEY)
     keys = [key for name, job in jobs.items() for key in find_job_keys(name, job)]
+    if len(path) > 1 and path[0] in jobs and not any(_fits(path, key.path) for key in keys):
+        # A value that is copied from another job is meant only if its own job is named.
+        keys += find_job_keys(path[0], jobs[path[0]], references=True)
     if "benchmarks" in values.mapping:
         keys += [key for key in find_keys(BenchmarksConfig, None, ("benchmarks",)) if len(key.path) == 2]
     keys = [*(OptionKey(path=full, is_written=True) for full in first), *keys]
