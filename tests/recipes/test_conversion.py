@@ -370,3 +370,33 @@ def test_convert_still_exports_a_model():
         assert translate_command(["convert", *rest.split()])[0] == "export"
     for rest in ("", "--help", "a.yml", "--gpus 8 a.yaml"):
         assert translate_command(["convert", *rest.split()])[0] == "convert"
+
+
+def test_typos_get_a_hint_and_other_options_of_the_peer_do_not():
+    keys = {"warmup_rato": 0.1, "packing": True, "packing_strategy": "bdf", "optim": "lion_8bit"}
+    mixture = {"datasets": [{"id": "a.jsonl", "weigth": 0.5}]}
+    lost = json.loads(
+        convert(f"{SFT} --json", dataset_mixture=mixture, lora_target_parameters=["a"], **keys)
+    )["lost"]
+    hints = {reason.partition("did you mean ")[2] for reason in lost.values()}
+    assert hints == {"'warmup_ratio'?", "'bfd'?", "'weight'?", ""}
+
+
+@pytest.mark.parametrize("split", ["train[:2]", "train+test"])
+def test_a_slice_is_not_blamed_on_missing_files(split):
+    write_rows("a/train.jsonl")
+    said = convert(SFT, datasets=[{"path": "a", "split": split}])
+    assert f"a slice or a sum of splits is not converted: a {split}" in said
+
+
+def test_only_keys_of_the_file_are_carried_over():
+    carried = json.loads(convert(f"{GRPO} --json", system_prompt="Think.", beta=0.04))["carried"]
+    assert "beta" in carried
+    assert {key.partition(".")[0] for key in carried} <= json.loads(Path("peer.yaml").read_text()).keys()
+
+
+@pytest.mark.parametrize("use_cpu", [False, True])
+def test_memory_is_requested_only_where_the_plan_does_not_raise_it(use_cpu):
+    convert(SFT, use_cpu=use_cpu)
+    resources = config.load_yaml(str(RECIPE)).mapping["jobs"]["sft"]["resources"]
+    assert resources.get("memory_bytes") == (6_000_000_000 if use_cpu else None)

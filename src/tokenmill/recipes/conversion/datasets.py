@@ -20,9 +20,14 @@ class Dataset(NamedTuple):
     configuration: str | None
     split: str
 
+    @property
+    def is_whole_split(self) -> bool:
+        """Whether ``split`` is a name, unlike ``train[:2]`` and ``train+test``."""
+        return bool(re.fullmatch(r"[\w.-]+", self.split))
+
     def locate(self) -> str:
         """Return it as an input; empty if its files are not known. No server is asked."""
-        if not re.fullmatch(r"[\w.-]+", self.split):
+        if not self.is_whole_split:
             return ""
         is_folder = "://" not in self.name and os.path.isdir(self.name)
         if is_dataset_name(self.name) and not is_folder:

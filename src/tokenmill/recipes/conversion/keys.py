@@ -1,10 +1,11 @@
 """A foreign config whose every key gets a verdict, and the recipe that is built from it."""
 
 import contextlib
+import difflib
 import math
 import re
 import reprlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
@@ -32,12 +33,16 @@ _EXPECTED = {
 
 @dataclass(frozen=True)
 class Section:
-    """A mapping of the config; all sections of a config share ``verdicts``."""
+    """A mapping of the config; all sections of a config share ``verdicts`` and ``known``."""
 
     values: Mapping[str, Any]
     place: Place
     path: Path = ()
     verdicts: dict[Path, tuple[Fate, str]] = field(default_factory=dict)
+    known: set[Path] = field(default_factory=set)
+    """The keys that the converter has looked for, with which an unknown one is compared."""
+    defaulted: frozenset[str] = frozenset()
+    """The keys of ``values`` that the file lacks."""
 
     def peek(self, key: str, kind: type, default: Any = _REQUIRED) -> Any:
         """Return a value without a verdict on it; null means the default.
@@ -45,6 +50,7 @@ class Section:
         Raises:
             ConfigError: it is missing or of another type.
         """
+        self.known.add((*self.path, key))
         value = self.values.get(key)
         if value is None and default is not _REQUIRED:
             return default
@@ -61,7 +67,7 @@ class Section:
 
     def take(self, key: str, kind: type, default: Any = _REQUIRED) -> Any:
         """Return a value that is carried over."""
-        if key in self.values:
+        if key in self.values and key not in self.defaulted:
             self._judge(key, "carried")
         return self.peek(key, kind, default)
 
@@ -84,16 +90,20 @@ class Section:
         """Return our value for one of the peer's. Any other is lost, and the default takes its place."""
         chosen = " + ".join(self.take_list(key)) or default
         if chosen not in choices:
-            self.lose(key, f"{chosen} has no counterpart; the recipe has {default}")
+            self.lose(
+                key, f"{chosen} has no counterpart; the recipe has {default}{_suggest(chosen, choices)}"
+            )
         return choices.get(chosen, choices[default])
 
     def ignore(self, keys: str) -> None:
         """Note that these keys, divided by spaces, and all below them do not affect the training."""
+        self.known.update((*self.path, key) for key in keys.split())
         for key in self.values.keys() & keys.split():
             self._judge(key, "without_effect")
 
     def require(self, **supported: Any) -> None:
         """Note options of which tokenmill has only one value; None stands for any that is off or empty."""
+        self.known.update((*self.path, key) for key in supported)
         for key in filter(self.values.__contains__, supported):
             own = supported[key]
             value = self.values[key] or None if own is None else self.peek(key, type(own), own)
@@ -111,14 +121,14 @@ class Section:
         values = {str(name): value for name, value in self.peek(key, dict, {}).items()}
         if not values:
             self.ignore(key)
-        return Section(values, self.place.at(key), (*self.path, key), self.verdicts)
+        return Section(values, self.place.at(key), (*self.path, key), self.verdicts, self.known)
 
     def enter_list(self, key: str) -> list["Section"]:
         """Return the mappings of a list that has at least one."""
         items = {str(at): item for at, item in enumerate(self.peek(key, list))}
         if not items:
             raise self.refuse(key, "at least one item")
-        parent = Section(items, self.place.at(key), (*self.path, key), self.verdicts)
+        parent = Section(items, self.place.at(key), (*self.path, key), self.verdicts, self.known)
         return [parent.enter(at) for at in items]
 
     def refuse(self, key: str, expected: str) -> ConfigError:
@@ -134,8 +144,10 @@ class Section:
 
     def list_keys(self, fate: Fate) -> dict[str, str]:
         """Return the dotted keys with this fate, each with the reason if it is lost."""
-        unknown = dict.fromkeys(self._find_unread(self.values, ()), ("lost", "unknown to the converter"))
-        verdicts = {**self.verdicts, **unknown}
+        verdicts = dict(self.verdicts)
+        for path in self._find_unread(self.values, ()):
+            absent = (each[-1] for each in self.known - self.verdicts.keys() if each[:-1] == path[:-1])
+            verdicts[path] = ("lost", f"unknown to the converter{_suggest(path[-1], absent)}")
         return {".".join(path): reason for path, (own, reason) in verdicts.items() if own == fate}
 
     def _find_unread(self, value: Any, path: Path) -> Iterator[Path]:
@@ -153,6 +165,14 @@ class Section:
         earlier = self.verdicts.setdefault((*self.path, key), (fate, reason))
         if order.index(fate) > order.index(earlier[0]):
             self.verdicts[(*self.path, key)] = (fate, reason)
+
+
+def _suggest(word: str, known: Iterable[str]) -> str:
+    """Return a hint only for a slip of the pen, since the peers have many valid names that are alike."""
+    names = sorted(set(known) - {word})
+    swapped = [name for name in names if sorted(name) == sorted(word)]
+    near = swapped or difflib.get_close_matches(word, names, cutoff=0.9)
+    return f"; did you mean {near[0]!r}?" if near else ""
 
 
 @dataclass(kw_only=True)
@@ -193,13 +213,16 @@ class Conversion:
             if not path or "$" in path:
                 # A missing path stops the run, and keeps the other sources at the places of their weights.
                 path = f"./FILL-IN-{number}"
-                wanted[path] = " ".join(filter(None, dataset))
+                wanted[path] = dataset
             paths.append(path)
         is_blank = len(paths) == len(wanted) == 1
         name = self.add_input(label, *([] if is_blank else paths))
-        for path, text in wanted.items():
+        for path, dataset in wanted.items():
+            reason = "split, whose files were not found from here"
+            if not dataset.is_whole_split:
+                reason = "selection of rows, since a slice or a sum of splits is not converted"
             self.to_do.append(
                 f"In inputs.{name}, replace {'null' if is_blank else path} by a file or glob with only this "
-                f"split, whose files were not found from here: {text}"
+                f"{reason}: {' '.join(filter(None, dataset))}"
             )
         return name

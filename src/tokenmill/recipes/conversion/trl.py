@@ -24,6 +24,14 @@ _ENTRIES = {
     "orpo": "tokenmill.alignment.preferences.dpo.run",
     "grpo": "tokenmill.alignment.reinforcement.on_policy.run",
 }
+_CPU_MEMORY_BYTES = {
+    "reference": 4 * 10**9,
+    "sft": 6 * 10**9,
+    "dpo": 8 * 10**9,
+    "orpo": 8 * 10**9,
+    "grpo": 8 * 10**9,
+}
+"""As in the shipped recipes. With GPUs the request is left open, so that the plan can raise it."""
 _SFT_KEYS = {"packing", "max_seq_length", "assistant_only_loss", "completion_only_loss", "dataset_text_field"}
 _WITHOUT_EFFECT = """
     output_dir overwrite_output_dir run_name report_to wandb_entity wandb_project wandb_run_group disable_tqdm
@@ -95,8 +103,12 @@ def convert_trl(config: Section, num_gpus: int | None, trainer: str | None) -> C
         "inputs": inputs,
         "layout": "gang",
         "config": options,
-        "resources": {"tasks": num_gpus, "gpus": 0 if config.take("use_cpu", bool, False) else 1},
+        "resources": {"tasks": num_gpus, "gpus": 1},
     }
+    if config.take("use_cpu", bool, False):
+        result.jobs[trainer]["resources"]["gpus"] = 0
+        for name in result.jobs.keys() & _CPU_MEMORY_BYTES:
+            result.jobs[name]["resources"]["memory_bytes"] = _CPU_MEMORY_BYTES[name]
     result.notes.append(
         "The optimizer keeps float32 weights. In TRL this depends on the dtype and the launcher."
     )
@@ -109,7 +121,8 @@ def _begin_conversion(config: Section, trainer: str) -> Conversion:
     if config.values.get("callbacks") == ["push_to_hub_revision"]:
         config.ignore("callbacks")
     if trainer == "grpo" and is_for_open_r1(config):
-        config = replace(config, values={**OPEN_R1_DEFAULTS, **config.values})
+        defaulted = frozenset(OPEN_R1_DEFAULTS.keys() - config.values.keys())
+        config = replace(config, values={**OPEN_R1_DEFAULTS, **config.values}, defaulted=defaulted)
         return Conversion(config=config, peer="open-r1 and TRL 0.18's GRPOTrainer")
     return Conversion(config=config, peer=f"TRL 1.20's {trainer.upper()}Trainer")
 
