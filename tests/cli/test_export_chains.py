@@ -83,7 +83,15 @@ def test_the_next_training_replaces_the_defaults(model, system):
         assert "First" not in Path(kind, "tokenizer_config.json").read_text()
 
 
-@pytest.mark.parametrize(("edition", "config"), [(5, None), (6, {"prompt_defaults": "template"})])
+@pytest.mark.parametrize(
+    ("edition", "config"),
+    [
+        (5, None),
+        (6, {"prompt_defaults": "template"}),
+        (7, {"prompt_defaults": "template"}),
+        (8, {"prompt_defaults": "template", "exact_tokenizer": True}),
+    ],
+)
 def test_an_export_of_an_earlier_edition_keeps_its_config(edition, config):
     jobs = {"out": {"entry": "tokenmill.training.checkpointing.pretrained.run_export"}}
     draft = write_new_defaults(RecipeDraft(jobs=jobs, inputs={}, place="recipe", edition=edition))

@@ -198,7 +198,8 @@ def _choose_writer(request: _Request, output: Output) -> _Writer:
     if request.kind == "adapter":
         return lambda folder, _: _copy_adapter(request, folder)
     values = {"format": request.kind, "dtype": request.dtype, "gguf_card": request.is_upload}
-    options = config.build(ModelExportConfig, values | _take_context(request.model), "tokenmill export")
+    values |= {"exact_tokenizer": True, **_take_context(request.model)}
+    options = config.build(ModelExportConfig, values, "tokenmill export")
     check_format(options, "--")
     if request.dtype in K_QUANTS:
         find_quantizer(request.dtype, "--")
@@ -415,7 +416,7 @@ def _copy_adapter(request: _Request, folder: str) -> "ExportedModel":
     else:
         exported_prompt.refuse_edited_defaults(tokenizer)
         prompt = exported_prompt.ExportedPrompt()
-    files = exported_prompt.build_tokenizer_files(tokenizer, prompt.defaults) | files
+    files = exported_prompt.build_tokenizer_files(tokenizer, prompt.defaults, is_exact=True) | files
     if processor.is_multimodal(tokenizer):  # the adapter fits the published model with its encoders
         files |= processor.build_processor_files(tokenizer, prompt.defaults)
     files = add_descriptions(

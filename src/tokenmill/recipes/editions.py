@@ -29,6 +29,7 @@ _TRAINED_PROMPT_EDITION = 6
 _EXACT_INTERVAL_EDITION = 6
 _NEAR_COPIES_EDITION = 6
 _LICENCE_EDITION = 7
+_EXACT_TOKENIZER_EDITION = 8
 _MIN_HELDOUT_QUESTIONS = 50
 """Enough to show that a fifth of the answers have become right."""
 
@@ -51,6 +52,8 @@ def write_new_defaults(draft: RecipeDraft) -> RecipeDraft:
         config = job.get("config")
         if isinstance(config, Mapping | None) and _exports_prompt_defaults(draft, name):
             config = {"prompt_defaults": "template", **(config or {})}
+            if (draft.edition or EDITION) >= _EXACT_TOKENIZER_EDITION:
+                config = {"exact_tokenizer": True, **config}
         if not isinstance(config, Mapping):
             continue
         if _find_versioned(config):

@@ -10,7 +10,7 @@ from tokenmill.models.tuning import Tuning
 from tokenmill.tokens.chat.defaults import TOOLS_WARNING, PromptDefaults
 from tokenmill.tokens.chat.modelfile import render_turns
 from tokenmill.tokens.chat.prelude import DATE, THINKING, add_prelude, has_edited_prelude, split_prelude
-from tokenmill.tokens.special import CONFIG_NAME, MULTIMODAL_NAME, dump_config
+from tokenmill.tokens.special import CONFIG_NAME, MULTIMODAL_NAME, TOKENIZER_NAME, dump_config
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.checkpointing.pretrained_config import files_of
 from tokenmill.training.checkpointing.processor import list_processor_templates
@@ -111,10 +111,29 @@ def describe_defaults(tokenizer: Tokenizer | None, defaults: PromptDefaults) -> 
     return "\n".join(lines)
 
 
-def build_tokenizer_files(tokenizer: Tokenizer | None, defaults: PromptDefaults) -> dict[str, bytes]:
-    """Return name -> content of an export's tokenizer, whose chat templates apply the defaults."""
+def build_tokenizer_files(
+    tokenizer: Tokenizer | None, defaults: PromptDefaults, *, is_exact: bool = False
+) -> dict[str, bytes]:
+    """Return name -> content of an export's tokenizer, whose chat templates apply the defaults.
+
+    For ``is_exact``, see ``ModelExportConfig.exact_tokenizer``.
+    """
     files = files_of(tokenizer)
     files.pop(MULTIMODAL_NAME, None)
     if files:
-        files[CONFIG_NAME] = dump_config(json.loads(files[CONFIG_NAME]), defaults)
+        config = json.loads(files[CONFIG_NAME])
+        if is_exact and _skips_steps(config.get("tokenizer_class"), files[TOKENIZER_NAME]):
+            config["tokenizer_class"] = "PreTrainedTokenizerFast"
+        files[CONFIG_NAME] = dump_config(config, defaults)
     return files
+
+
+def _skips_steps(class_name: object, data: bytes) -> bool:
+    """Return whether transformers 5 would put GPT-2's steps in the place of others in a tokenizer.json."""
+    if class_name not in ("GPT2Tokenizer", "GPT2TokenizerFast"):
+        return False
+    steps = json.loads(data)
+    split = steps.get("pre_tokenizer") or {}
+    return (
+        bool(steps.get("normalizer")) or split.get("type") != "ByteLevel" or split.get("use_regex") is False
+    )

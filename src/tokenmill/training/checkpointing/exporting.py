@@ -26,7 +26,7 @@ from tokenmill.models.huggingface.convert import (
     join_parameters,
     shapes_of,
 )
-from tokenmill.models.huggingface.families import tensor_table
+from tokenmill.models.huggingface.families import tensor_table, write_config
 from tokenmill.models.huggingface.quantise import Gptq, Nf4, QuantisedFormat
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.tuning import Tuning
@@ -206,7 +206,13 @@ def _build_folder(
     packing = _packing(dtype, opened, sizes)
     kind = torch.bfloat16 if packing else getattr(torch, dtype)
     files = hf_files(sizes, read, seq_len=seq_len, dtype=kind, file_bytes=config.file_bytes, packing=packing)
-    beside = build_tokenizer_files(tokenizer, defaults) | {CARD_NAME: _card(config, opened, tokenizer)}
+    # llama.cpp's converter recognizes Phi-4 by its tokenizer's class, which transformers ignores for phi3.
+    is_exact = (
+        config.exact_tokenizer
+        and write_config(sizes, seq_len=seq_len, dtype="float32")["model_type"] != "phi3"
+    )
+    beside = build_tokenizer_files(tokenizer, defaults, is_exact=is_exact)
+    beside[CARD_NAME] = _card(config, opened, tokenizer)
     if tokenizer is not None and keeps_encoders(sizes):
         beside |= build_processor_files(tokenizer, defaults)
     for name, data in itertools.chain(beside.items(), files):

@@ -68,6 +68,9 @@ class ModelExportConfig:
     prompt_defaults: Literal["template", "modelfile", "none"] = added("modelfile")
     """The place of the fine-tuning's system prompt and template options, as defaults. template: in the
     chat template and in Ollama's files; new runs get this value. modelfile: only in Ollama's Modelfile."""
+    exact_tokenizer: bool = added(False)
+    """Replace the class ``GPT2Tokenizer`` in a folder if transformers 5 would skip steps of
+    ``tokenizer.json`` with it, as for SmolLM2. New runs get true."""
     context_len: int = added(0)
     """Context length that the export states; 0: the one that the model was trained on."""
     model_changes: Mapping[str, Any] | None = added(None)

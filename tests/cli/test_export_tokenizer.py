@@ -1,0 +1,49 @@
+"""transformers splits a text for an export as its training did."""
+
+import json
+
+import pytest
+import tokenizers
+from tokenizers.pre_tokenizers import ByteLevel, Digits, Sequence
+from typer.testing import CliRunner
+
+from tokenmill.cli import app
+from tokenmill.tokens.chat.defaults import PromptDefaults
+from tokenmill.tokens.tokenizer import Tokenizer
+from tokenmill.training.checkpointing.exported_prompt import build_tokenizer_files
+
+
+def build_files(*, has_digits=True, name="GPT2Tokenizer"):
+    made = tokenizers.Tokenizer(tokenizers.models.BPE({"Ċ": 0, "1": 1, "ĊĊ": 2}, [("Ċ", "Ċ")]))
+    split = ByteLevel(add_prefix_space=False)
+    made.pre_tokenizer = Sequence([Digits(individual_digits=True), split]) if has_digits else split
+    made.add_special_tokens(["<|endoftext|>"])
+    config = json.dumps({"tokenizer_class": name})
+    return {"tokenizer.json": made.to_str().encode(), "tokenizer_config.json": config.encode()}
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize(
+    ("family", "name"), [("llama", "PreTrainedTokenizerFast"), ("phi3", "GPT2Tokenizer")]
+)
+def test_transformers_gives_the_ids_of_the_file(tmp_path, family, name):
+    transformers = pytest.importorskip("transformers")
+    sizes = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
+    config = transformers.AutoConfig.for_model(family, vocab_size=4, pad_token_id=3, eos_token_id=3, **sizes)
+    transformers.AutoModelForCausalLM.from_config(config).save_pretrained(tmp_path / "in")
+    for file, data in build_files().items():
+        (tmp_path / "in" / file).write_bytes(data)
+    done = CliRunner().invoke(app, ["export", f"{tmp_path}/in", f"{tmp_path}/out"])
+    assert done.exit_code == 0, done.output
+    assert transformers.AutoTokenizer.from_pretrained(tmp_path / "out").encode("\n\n1") == [2, 1]
+    assert json.loads((tmp_path / "out/tokenizer_config.json").read_text())["tokenizer_class"] == name
+
+
+@pytest.mark.parametrize(
+    ("options", "is_exact"), [({}, False), ({"has_digits": False}, True), ({"name": "Qwen2Tokenizer"}, True)]
+)
+def test_begun_jobs_and_other_tokenizers_keep_their_bytes(options, is_exact):
+    files = build_files(**options)
+    tokenizer = Tokenizer(files.pop("tokenizer.json"), files=files)
+    written = build_tokenizer_files(tokenizer, PromptDefaults(), is_exact=is_exact)
+    assert written == {"tokenizer.json": tokenizer.data, **tokenizer.companions()}
