@@ -388,7 +388,7 @@ def test_the_date_is_the_written_one_or_that_of_the_runs_record(tmp_path):
 def test_plan_and_report_of_weighted_and_cut_pairs_have_the_epochs_of_each_source(tmp_path, loss):
     model = write_model(tmp_path)
     (tmp_path / "rows").mkdir()
-    for name in "xy":
+    for name in "xyz":
         write_rows(tmp_path / f"rows/{name}.jsonl", [{**PAIR, "prompt": f"{name}{n:030}"} for n in range(8)])
     settings = [
         f"inputs.model={Path(model['checkpoint'][0].url).parent}",
@@ -401,14 +401,17 @@ def test_plan_and_report_of_weighted_and_cut_pairs_have_the_epochs_of_each_sourc
     refused = CliRunner().invoke(app, ["plan", *map(str, words), "--set=examples.source_weights={xx: 2}"])
     assert refused.exit_code
     assert "'xx'" in refused.output
-    words.append("--set=examples.source_weights={x: 0.5, y: 2}")
-    assert "4.0 epochs of y" in invoke("plan", *words)
+    words.append("--set=examples.source_weights={x: 0.6, y: 2, z: 0.1}")  # 4, 16 and 0 whole rows
+    plan = " ".join(invoke("plan", *words, "--details").split())
+    assert "4.0 epochs of y" in plan
+    assert "x 0.6 2 1 y 2 2 4 z 0.1 2 0 " in plan
     output = " ".join(invoke("run", *words).split())
+    assert all("the source z is left out" in each for each in (plan, invoke("report", tmp_path / "run")))
     assert "truncated to max_tokens=24 (20 rows, 100 %)" in output
     invoke("export", tmp_path / "run", tmp_path / "exported")
-    assert "Sources: x (weight 0.5), y (weight 2)" in (tmp_path / "exported/README.md").read_text()
+    assert "Sources: x (weight 0.6), y (weight 2)" in (tmp_path / "exported/README.md").read_text()
     report = json.dumps(json.loads((tmp_path / "run/report.json").read_text()))
-    assert json.dumps([["x", "0.5", "2", "1"], ["y", "2", "2", "4"]]) in report
+    assert json.dumps([["x", "0.6", "2", "1"], ["y", "2", "2", "4"], ["z", "0.1", "2", "0"]]) in report
 
 
 @pytest.mark.parametrize(

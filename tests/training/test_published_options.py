@@ -1,8 +1,10 @@
 """The options that published pretrainings need, and the epochs of a chain of trainings."""
 
 import json
+import re
 import shutil
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -15,6 +17,7 @@ from tokenmill.cli import app
 from tokenmill.errors import ConfigError
 from tokenmill.models.parameters import MAX_DRAWN_WHOLE, _default_draw, initialise
 from tokenmill.models.presets import preset
+from tokenmill.operations.planning.summary import _describe_repeats
 from tokenmill.tokens import foreign
 from tokenmill.training.checkpointing.pretrained_config import ModelExportConfig
 from tokenmill.training.planning import epochs
@@ -144,6 +147,31 @@ def test_a_plan_counts_each_training_of_a_chain_once():
     assert epochs._count_planned.cache_info().misses == len(READS)
 
 
+def test_a_plan_marks_the_epochs_of_text_that_is_not_tokenized(chain):
+    (chain / "a.jsonl").write_text('{"text": "some words"}\n' * 100)
+    tokens = {
+        "entry": "tokenmill.data.tokenize.run",
+        "inputs": {"documents": "text", "tokenizer": "tokenizer"},
+        "sharding": {"over": "documents"},
+    }
+    jobs = {
+        "tokens": tokens,
+        "train": training({"web": "tokens.train"}, mixture={"web": 1}, num_steps=4, preset="test"),
+    }
+    inputs = {"text": "a.jsonl", "tokenizer": "tokenizer.json"}
+    (chain / "a.yaml").write_text(json.dumps({"name": "a", "inputs": inputs, "jobs": jobs}))
+    assert re.search(r"web +about \d+ +1,024 +0 +about \d", invoke("plan", "a.yaml", "--details"))
+
+
+def test_the_epochs_of_a_fine_tuning_do_not_hide_a_repeated_source():
+    entries = {"train": training({})["entry"], "sft": "tokenmill.alignment.sft.run"}
+    recipe = SimpleNamespace(jobs=[SimpleNamespace(name=name, entry=each) for name, each in entries.items()])
+    estimates = {"train": SimpleNamespace(epochs={"web": 1.4}), "sft": SimpleNamespace(epochs={"chat": 5})}
+    assert _describe_repeats(recipe, estimates) == (
+        "about 1.4 epochs of web by the end of train; about 5.0 epochs of chat by the end of sft"
+    )
+
+
 def test_a_tokenizer_is_loaded_once_for_its_content(chain):
     foreign._describe_tokenizer.cache_clear()
     (chain / "copy").mkdir()
@@ -169,6 +197,9 @@ def test_a_chain_reads_what_was_planned_and_exports_its_padded_model(chain):
 
     tokenmill.run("chain.yaml", "run", quiet=True)
     check_planned(["third"], "--set", "jobs.third.config.seed=1")  # now from the records of complete jobs
+    assert "by the end of renamed 2.80 third maths 2.00 second web 1.20 second" in " ".join(
+        invoke("report", "run").split()
+    )
     jobs = json.loads(invoke("report", "run", "--json"))["jobs"]
     tables = {job["name"]: each["rows"] for job in jobs for each in job["figures"] if each["title"] == TITLE}
     assert {job: sorted(rows) for job, rows in tables.items()} == {

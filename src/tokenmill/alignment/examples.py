@@ -35,7 +35,7 @@ __all__ = [
 
 PROMPT_SETTINGS = ("system_prompt", "chat_template_kwargs", "has_tools")
 """The settings that decide a prompt, beside the template and the question."""
-_RECORDED_OPTIONS = ("source_weights", "public_weights", "template_date", "max_prompt_tokens")
+_RECORDED_OPTIONS = ("source_weights", "public_weights", "source_rows", "template_date", "max_prompt_tokens")
 FORMAT_VERSION = 1
 Kind = Literal["conversations", "preferences", "labelled", "prompts"]
 Order = Callable[[int], npt.NDArray[np.int64]]

@@ -137,7 +137,9 @@ class Offline:
 
             num_drawn = self._num_drawn[step] if self._num_drawn else step * self._config.batch_size
             passes = num_drawn / len(self._train)
-            report_sources(self._task, {name: WeightedUse(each, passes) for name, each in weights.items()})
+            num_rows = self._heldout.origin.get("source_rows", {})
+            uses = {name: WeightedUse(each, passes, num_rows.get(name)) for name, each in weights.items()}
+            report_sources(self._task, uses)
 
     def _report_choice(self) -> None:
         config, count = self._config, len(self._train)

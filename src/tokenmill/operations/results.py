@@ -62,6 +62,7 @@ _TWO_LOSSES = (
     "This held-out (validation) loss is measured during the training, on a small fixed sample. "
     "The final measurements below may cover more text, so their values can differ."
 )
+_SOURCES = "Sources and how often they are read"
 _ROW_NOTES = ("Not used in the rows", "Notes on the rows")
 _MAX_CELL = 36
 """Characters shown of a cell."""
@@ -140,6 +141,7 @@ def print_results(report: Mapping[str, Any]) -> None:
     results = results_of(report)
     if losses := [figure for figure in results if figure["kind"] == "series"]:
         _print_losses(losses, has_final=any(each["title"].startswith(_FINAL_LOSSES) for each in results))
+    _print_repeated(report)
     for figure in results:
         if figure["title"] == _SCORECARD:  # no model may be cut off
             print_heading(_SCORECARD)
@@ -159,6 +161,27 @@ def print_results(report: Mapping[str, Any]) -> None:
         _print_skipped(job)
     for warning in language_warnings(report):  # last, beside the error of a job that got no documents
         print(f"\nwarning: {warning}")
+
+
+def _print_repeated(report: Mapping[str, Any]) -> None:
+    """Print the sources that pretrainings have read more than once, each with its highest count."""
+    reads = [
+        (float(row[-1].replace(",", "")), row[0], job["name"])
+        for job in report["jobs"]
+        if not job.get("is_swept")
+        for figure in job["figures"]
+        if figure["title"] == _SOURCES and "tokens in it" in figure["columns"]
+        for row in figure["rows"]
+        if row[-1] != "unknown"
+    ]
+    rows: dict[str, list[Any]] = {}
+    for epochs, source, job in sorted(reads, key=lambda each: -each[0]):
+        if epochs > 1:
+            rows.setdefault(source, [source, f"{epochs:,.2f}", job])
+    columns = ["source", "epochs", "by the end of"]
+    _print_table(
+        {"title": "Sources that pretraining has repeated", "columns": columns, "rows": [*rows.values()]}
+    )
 
 
 def _print_skipped(job: Mapping[str, Any]) -> None:

@@ -1,14 +1,26 @@
 """The epochs of each weighted source of a fine-tuning, for its plan."""
 
-from collections.abc import Callable, Sequence
+import contextlib
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 
+from tokenmill import storage
 from tokenmill.alignment.configs import ModelOptions, OfflineConfig
-from tokenmill.alignment.preparing.sources import plan_sources
+from tokenmill.alignment.preparing.config import PrepareConfig
+from tokenmill.alignment.preparing.sources import describe_left_out, plan_sources
+from tokenmill.data.chat_rows import read_chat_rows
+from tokenmill.data.readers import Account
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.planning.estimate import InputOrigin, JobEstimate, problem_text
+from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.jobs.sources import Source
+from tokenmill.run_folder.ledger import input_files
 from tokenmill.training.samples.source_use import WeightedUse, with_sources
 
 __all__: list[str] = []
+
+_MAX_COUNTED_BYTES = 1_000_000
+"""A plan does not read a larger source, for which the rounding to whole rows rarely matters."""
 
 
 def estimate_weighted(
@@ -23,15 +35,49 @@ def estimate_weighted(
     all_splits = bool(preparer.option("all_splits", False))
     try:
         sources = plan_sources(given, rows, key, all_splits=all_splits) if rows else {}
+        num_rows = _count_rows(preparer, rows, sources) if rows else {}
     except ConfigError as error:
         return JobEstimate(tables=(), values={}, problem=problem_text(error), is_certain=True, error=error)
     except TokenmillError:  # the job that reads the input reports it in full
-        sources = {}
+        sources, num_rows = {}, {}
     estimate = estimate_with(list(sources.values()))
+    weights = {name: weight for name, (weight, _) in sources.items()}
+    estimate = replace(estimate, warnings=tuple(describe_left_out(weights, num_rows)))
     if not (sources and estimate.tables and isinstance(config, OfflineConfig)):
         return estimate
     passes = estimate.duration.num_epochs if estimate.duration else 0.0
     if config.num_epochs != "auto" and not (config.num_steps or config.max_total_tokens):
         passes = config.num_epochs
-    uses = {name: WeightedUse(weight, passes) for name, (weight, _) in sources.items()}
+    uses = {name: WeightedUse(weight, passes, num_rows.get(name)) for name, weight in weights.items()}
     return with_sources(estimate, uses)
+
+
+def _count_rows(
+    preparer: InputOrigin, rows: Source, sources: Mapping[str, tuple[float, list[str]]]
+) -> dict[str, int]:
+    """Return the number of rows of each small local source whose weight has a fraction."""
+    sampled = {
+        name: urls
+        for name, (weight, urls) in sources.items()
+        if weight % 1 and all(map(storage.is_local, urls))
+    }
+    if not (sampled and isinstance(config := preparer.build_options(), PrepareConfig)):
+        return {}
+    pieces = {
+        file.url: Piece(
+            url=file.url,
+            name=file.name,
+            file_index=index,
+            start=0,
+            end=file.num_bytes,
+            num_bytes=file.num_bytes,
+        )
+        for index, file in enumerate(input_files(rows, "rows"))
+    }
+    counts = {}
+    for name, urls in sampled.items():
+        own = [pieces[url] for url in urls]
+        if sum(piece.num_bytes for piece in own) <= _MAX_COUNTED_BYTES:
+            with contextlib.suppress(TokenmillError, OSError):  # the job reports a bad file in full
+                counts[name] = sum(1 for _ in read_chat_rows(own, config.reader, config.columns, Account()))
+    return counts

@@ -48,6 +48,16 @@ def plan_sources(
     }
 
 
+def describe_left_out(weights: Mapping[str, float], num_rows: Mapping[str, int]) -> list[str]:
+    """Return a warning for each counted source whose weight gives less than one row."""
+    return [
+        f"the source {name} is left out, since int({count:,} rows x {weights[name]:g}) is 0; "
+        "give it more rows, or raise it in source_weights"
+        for name, count in num_rows.items()
+        if count * weights[name] < 1
+    ]
+
+
 def _is_listed(weights: _Weights, rows: Source, where: str) -> bool:
     """Return whether the sources are the entries of the input's list, and not the parts of one folder."""
     num_entries = len(list_entries(rows))
@@ -101,6 +111,7 @@ class WeightedSources:
     Attributes:
         weights: of the sources that are trained on, by name.
         public_weights: the same, by names that a model's card may show.
+        num_rows: of the sources with a fraction, by name.
     """
 
     def __init__(self, config: PrepareConfig, task: Task, files: RowFiles) -> None:
@@ -122,7 +133,11 @@ class WeightedSources:
             public[url]: self.weights[name] for url, name in self._sources.items() if name in self.weights
         }
         self._sampled = [name for name, weight in self.weights.items() if weight % 1]
-        self._limits = dict(zip(self._sampled, self._find_limits(), strict=True)) if self._sampled else {}
+        limits, self.num_rows = self._count_and_choose() if self._sampled else ([], {})
+        self._limits = dict(zip(self._sampled, limits, strict=True))
+        if task.shard.index == 0 and (warning := "; ".join(describe_left_out(self.weights, self.num_rows))):
+            task.log.warning("%s", warning)
+            task.report.note(f"Warnings of {task.job.name}", warning)
 
     def read(self, pieces: Sequence[Piece], account: Account) -> Iterator[tuple[str, Row, str, int]]:
         """Yield each row's place, its columns, its source, and how often it is taken, which may be never."""
@@ -144,8 +159,8 @@ class WeightedSources:
             )
         return self._sources.get(piece.url, piece.name)
 
-    def _find_limits(self) -> list[int]:
-        """Return for each sampled source the lowest hash that is not chosen."""
+    def _count_and_choose(self) -> tuple[list[int], dict[str, int]]:
+        """Return for each sampled source the lowest hash that is not chosen, and its number of rows."""
         task = self._task
         folder = open_job_folder(task)
         num_parts = min(task.num_shards, MAX_PARTS)
@@ -154,7 +169,8 @@ class WeightedSources:
             "counting the rows of the sources", lambda part: self._send_hashes(folder.plan()[part::num_parts])
         )
         limits = SharedStages(task, 1, key[16:32]).run("choosing rows", lambda _: self._send_limits(hashes))
-        return [int(limit) for limit in gather(limits, "limits", 1).ravel()]
+        sizes = gather(limits, "sizes", 1).ravel().tolist()  # none if an earlier release has chosen
+        return gather(limits, "limits", 1).ravel().tolist(), dict(zip(self._sampled, sizes, strict=False))
 
     def _send_hashes(self, shards: Sequence[Shard]) -> Letters:
         for shard in shards:
@@ -171,6 +187,7 @@ class WeightedSources:
     def _send_limits(self, hashes: StageMail) -> Letters:
         limits = [_find_limit(gather(hashes, name, 1).ravel(), self.weights[name]) for name in self._sampled]
         yield "limits", 0, np.array(limits, np.uint64).reshape(-1, 1)
+        yield "sizes", 0, np.array([[hashes.count(name, 0)] for name in self._sampled], np.uint64)
 
 
 def _find_limit(hashes: Array, weight: float) -> int:

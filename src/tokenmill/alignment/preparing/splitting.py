@@ -62,6 +62,7 @@ def split_examples(
         origin["source_weights"] = sources.weights
         if find_output_revision(task) >= SOURCES_REVISION:
             origin["public_weights"] = sources.public_weights
+            origin["source_rows"] = sources.num_rows
         read = sources.read
     notes = Counter[str]()
     heldout_settings = []

@@ -183,6 +183,8 @@ class JobEstimate:
     """Whether ``problem`` only says why there is no estimate, so that the job may well run."""
     epochs: Mapping[str, float] = field(default_factory=dict)
     """Source of known size -> passes over it by the end of a training, with those of earlier trainings."""
+    warnings: tuple[str, ...] = ()
+    """Findings with which the job would run, for the summary of the plan."""
 
     @classmethod
     def unknown(cls, reason: str) -> "JobEstimate":

@@ -29,6 +29,7 @@ from tokenmill.operations.planning.file_load import FileLoad, check_file_load, e
 from tokenmill.operations.planning.needs import JobNeeds, Machine, estimate_needs, find_machine, wall_seconds
 from tokenmill.operations.planning.prediction import stat_file_system
 from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.jobs.ports import role_of_entry
 
 __all__ = ["PlanSummary", "summarize_plan"]
 
@@ -82,7 +83,7 @@ class PlanSummary:
     file_load: FileLoad = field(default_factory=FileLoad)
     """The files of the run, and its calls to a cluster's file system."""
     repeats: str = ""
-    """The source that is read most often, in words; empty if none is known to be repeated."""
+    """The most repeated source of the pretrainings and that of the fine-tunings, in words; or empty."""
 
 
 def summarize_plan(
@@ -106,6 +107,7 @@ def summarize_plan(
     free_bytes = disk.f_bavail * disk.f_frsize if disk else None
     stops, warnings = _find_obstacles(needs, estimates, machine)
     warnings += check_hours(needs, executor) + check_idle_cores(needs)
+    warnings += dict.fromkeys(text for each in estimates.values() for text in each.warnings)
     minor = [name for name, each in needs.items() if not each.duration and name not in main]
     groups = tuple(dict.fromkeys(each.group for each in previews if each.group))
     file_load = estimate_file_load(needs)
@@ -123,7 +125,7 @@ def summarize_plan(
         num_waits=_count_waits(needs, groups) if executor.queues else 0,
         groups=groups,
         file_load=file_load,
-        repeats=_describe_repeats(estimates),
+        repeats=_describe_repeats(recipe, estimates),
         needs_compiling=needs_compiling(list_kernel_needs(each.job for each in needs.values())),
         runs_on=_describe_place(executor, machine) + _describe_request(needs, estimates, machine),
         disk_bytes=disk_bytes,
@@ -135,7 +137,16 @@ def summarize_plan(
     )
 
 
-def _describe_repeats(estimates: Mapping[str, JobEstimate]) -> str:
+def _describe_repeats(recipe: Recipe, estimates: Mapping[str, JobEstimate]) -> str:
+    """Name pretrainings apart, since the intended epochs of a fine-tuning would hide a used-up source."""
+    by_kind: dict[bool, dict[str, JobEstimate]] = {True: {}, False: {}}
+    for job in recipe.jobs:
+        if job.name in estimates and estimates[job.name].epochs:
+            by_kind[role_of_entry(job.entry).name == "pretraining"][job.name] = estimates[job.name]
+    return "; ".join(filter(None, map(_describe_most_read, by_kind.values())))
+
+
+def _describe_most_read(estimates: Mapping[str, JobEstimate]) -> str:
     found = [(count, name, job) for job, each in estimates.items() for name, count in each.epochs.items()]
     count, name, job = max(found, key=lambda each: each[0], default=(0.0, "", ""))
     return f"about {count:,.1f} epochs of {name} by the end of {job}" if round(count, 1) > 1 else ""

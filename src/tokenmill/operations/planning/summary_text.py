@@ -46,7 +46,7 @@ def format_summary(summary: PlanSummary, recipe: Recipe, *, has_details: bool) -
         lines += _wrap("on", summary.runs_on, 2)
         if summary.groups:
             lines += _wrap("queue", _describe_groups(summary), 1)
-        lines += _wrap("repeats", summary.repeats, 1)
+        lines += _wrap("repeats", summary.repeats, 2)
         lines += _wrap("disk", _describe_disk(summary, recipe), 1)
         lines += _wrap("files", _describe_files(summary), 1)
         lines += _wrap("cost", _describe_cost(summary), 1)

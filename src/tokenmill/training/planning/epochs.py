@@ -49,7 +49,7 @@ def with_epochs(
         return estimate
     own, after = _predict_training(config, origins)
     uses = {
-        name: SourceUse(tokens, after.by_source[_identify(name, origins)] - tokens, _measure(name, origins))
+        name: SourceUse(tokens, after.by_source[_identify(name, origins)] - tokens, *_measure(name, origins))
         for name, tokens in own.items()
     }
     return with_sources(estimate, uses)
@@ -106,17 +106,16 @@ def _identify(source: str, origins: Mapping[str, InputOrigin]) -> SourceKey:
     return identify(source, origin.files(), f"{origin.name}/{folder}")
 
 
-def _measure(source: str, origins: Mapping[str, InputOrigin]) -> int:
-    """Return the tokens of a source, roughly if it is not tokenized yet; 0: unknown."""
+def _measure(source: str, origins: Mapping[str, InputOrigin]) -> tuple[int, bool]:
+    """Return the tokens of a source (0: unknown), and whether they are an estimate."""
     name, _, folder = source.partition("/")
     origin = origins.get(name, InputOrigin())
     if not (files := select_files(source, origin.files())):
         own = origins.get(source)  # that of the whole input, if its folders are not known yet
-        return 0 if folder and own is origin else estimate_tokens(own)
+        return (0 if folder and own is origin else estimate_tokens(own)), True
     max_read = _MAX_LOCAL_SHARDS if all(map(storage.is_local, files.values())) else _MAX_REMOTE_SHARDS
     try:
-        return sum(
-            each.num_tokens for each in shards_at(replace(origin, files=files.copy), max_read=max_read)
-        )
+        shards = shards_at(replace(origin, files=files.copy), max_read=max_read)
     except TokenmillError:  # a training may read documents; the checks report damaged shards
-        return 0
+        return 0, True
+    return sum(each.num_tokens for each in shards), len(files) > max_read

@@ -24,6 +24,8 @@ class SourceUse(NamedTuple):
     """Read by earlier trainings, or by this one under another name."""
     source_tokens: int
     """Size of the source; 0: unknown."""
+    is_estimate: bool = False
+    """Whether that size comes from the bytes of the text, or from some of the shards."""
 
     @property
     def epochs(self) -> float | None:
@@ -32,11 +34,12 @@ class SourceUse(NamedTuple):
 
     def to_cells(self) -> dict[str, str]:
         """Return the cells of the source's row, by column."""
+        about = "about " if self.is_estimate else ""
         return {
-            "tokens in it": f"{self.source_tokens:,}" if self.source_tokens else "unknown",
+            "tokens in it": f"{about}{self.source_tokens:,}" if self.source_tokens else "unknown",
             "read here": f"{self.tokens:,}",
             "read before": f"{self.earlier_tokens:,}",
-            "epochs": "unknown" if self.epochs is None else f"{self.epochs:,.2f}",
+            "epochs": "unknown" if self.epochs is None else f"{about}{self.epochs:,.2f}",
         }
 
 
@@ -46,18 +49,24 @@ class WeightedUse(NamedTuple):
     weight: float
     passes: float
     """Over the rows that are taken; 0: unknown."""
+    num_rows: int | None = None
+    """Size of the source; None: not counted."""
 
     @property
     def epochs(self) -> float | None:
         """As ``SourceUse.epochs``."""
-        return self.weight * self.passes if self.passes else None
+        share = self.weight
+        if self.num_rows is not None:
+            share = int(self.num_rows * self.weight) / max(1, self.num_rows)
+        return share * self.passes if self.passes else None
 
     def to_cells(self) -> dict[str, str]:
         """As ``SourceUse.to_cells``."""
+        about = "about " if self.num_rows is None and self.weight % 1 else ""
         return {
             "weight": f"{self.weight:g}",
             "passes over the taken rows": f"{self.passes:.3g}" if self.passes else "unknown",
-            "epochs": f"{self.epochs:.3g}" if self.passes else "unknown",
+            "epochs": f"{about}{self.epochs:.3g}" if self.passes else "unknown",
         }
 
 
