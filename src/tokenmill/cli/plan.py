@@ -79,20 +79,14 @@ def plan(
         show_simulation(output, recipe, overrides, run_dir, rehearsal)
         return
     if foresight.only_layouts:
-        loaded = load_for_estimate(recipe, overrides)
-        predicted = estimate_jobs(placement.assume_hardware(loaded), foresight.hardware)
-        output.show(
-            plain_estimates(predicted), lambda: print_estimates(predicted), quiet_estimates(predicted)
-        )
-        check_estimates(predicted)
+        _show_layouts(output, placement.assume_hardware(load_for_estimate(recipe, overrides)), foresight)
         return
     is_brief = output.is_brief(details=foresight.details or has_pilot)
     view = PlanView(has_details=not is_brief)
     with view.keeping_log():
         loaded = load_for_plan(recipe, run_dir, overrides, foresight.hardware, output, view, placement)
-        print_flag_values(
-            of_flags, output, recipes.full_overrides(recipe, overrides) if of_flags and later else ()
-        )
+        in_force = recipes.full_overrides(recipe, overrides) if of_flags and later else ()
+        print_flag_values(of_flags, output, in_force)
         current_line().check_output(loaded, run_dir)
         if is_default_folder:
             _warn_of_other_inputs(loaded, run_dir, view)
@@ -111,6 +105,12 @@ def plan(
         show_simulation(output, recipe, overrides, run_dir, rehearsal, sizes)
     else:
         show_prediction(output, found, run_dir, placement)
+
+
+def _show_layouts(output: Output, recipe: Recipe, foresight: PlanOptions) -> None:
+    predicted = estimate_jobs(recipe, foresight.hardware)
+    output.show(plain_estimates(predicted), lambda: print_estimates(predicted), quiet_estimates(predicted))
+    check_estimates(predicted)
 
 
 def _refuse_conflicts(foresight: PlanOptions, rehearsal: SimulationOptions, *, has_pilot: bool) -> None:
