@@ -25,6 +25,7 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.training.first_step import check, passes
 from tokenmill.training.first_step import job as job_check
+from tokenmill.training.planning.memory import MAX_TAPE_SHARE
 from tokenmill.training.trainer_config import TrainerConfig
 
 __all__: list[str] = []
@@ -43,7 +44,7 @@ def _checking(job: Job, limit_bytes: int) -> Iterator[list[Row]]:
         return verdict
 
     def fits_host(_: object, work: passes.CheckWorkload) -> bool:
-        return work.tape_bytes <= job_check._MAX_HOST_SHARE * job.resources.memory_bytes
+        return work.tape_bytes <= MAX_TAPE_SHARE * job.resources.memory_bytes
 
     with (
         forcing_checks(),
