@@ -395,6 +395,11 @@ def test_only_keys_of_the_file_are_carried_over():
     assert {key.partition(".")[0] for key in carried} <= json.loads(Path("peer.yaml").read_text()).keys()
 
 
+def test_the_defaults_of_open_r1_are_not_listed_as_lost():
+    lost = json.loads(convert(f"{GRPO} --json", system_prompt="Think."))["lost"]
+    assert not lost.keys() & {"beta", "loss_type", "max_prompt_length", "max_completion_length", "bf16"}
+
+
 @pytest.mark.parametrize("use_cpu", [False, True])
 def test_memory_is_requested_only_where_the_plan_does_not_raise_it(use_cpu):
     convert(SFT, use_cpu=use_cpu)

@@ -67,7 +67,7 @@ class Section:
 
     def take(self, key: str, kind: type, default: Any = _REQUIRED) -> Any:
         """Return a value that is carried over."""
-        if key in self.values and key not in self.defaulted:
+        if key in self.values:
             self._judge(key, "carried")
         return self.peek(key, kind, default)
 
@@ -148,6 +148,9 @@ class Section:
         for path in self._find_unread(self.values, ()):
             absent = (each[-1] for each in self.known - self.verdicts.keys() if each[:-1] == path[:-1])
             verdicts[path] = ("lost", f"unknown to the converter{_suggest(path[-1], absent)}")
+        if fate != "lost":  # a default that the file lacks matters to its reader only if it is lost
+            for key in self.defaulted:
+                verdicts.pop((key,), None)
         return {".".join(path): reason for path, (own, reason) in verdicts.items() if own == fate}
 
     def _find_unread(self, value: Any, path: Path) -> Iterator[Path]:
