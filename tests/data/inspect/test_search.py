@@ -1,4 +1,6 @@
 import json
+import os
+import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
@@ -120,3 +122,33 @@ def test_best_breaks_ties_by_identity() -> None:
         for score, name in ((1, "b"), (1, "a"), (2, "c"))
     ]
     assert [hit.id for hit in best(hits, 2)] == ["c", "a"]
+
+
+@pytest.mark.parametrize(("num_reloads", "is_left"), [(1, False), (2, False), (1000, True)])
+@pytest.mark.parametrize("query", ["fox", "(("])
+def test_a_reload_during_the_removal_does_not_fail_a_search(
+    documents, tmp_path, monkeypatch, caplog, query, num_reloads, is_left
+):
+    (tmp_path / "index").mkdir()
+    make_index(documents, tmp_path / "index")
+    with (tmp_path / "index.zip").open("wb") as file:
+        pack(tmp_path / "index", file)
+    remove_folder, attempts = os.rmdir, []
+
+    def lock_and_remove(path, **options):
+        # Tantivy's thread hits this moment in about one of 2,000 searches on a busy machine.
+        attempts.append(path)
+        if len(attempts) <= num_reloads:
+            Path(path, ".tantivy-meta.lock").touch()
+        remove_folder(path, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(tempfile, "tempdir", str(tmp_path))
+        patch.setattr(os, "rmdir", lock_and_remove)
+        if query == "fox":
+            assert search([str(tmp_path / "index.zip")], query)[0] == 2
+        else:
+            with pytest.raises(ConfigError, match="cannot be understood"):
+                search([str(tmp_path / "index.zip")], query)
+    assert Path(attempts[0]).exists() == is_left
+    assert (str(attempts[0]) in caplog.text) == is_left

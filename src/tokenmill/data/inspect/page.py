@@ -4,10 +4,8 @@ Documents are sampled by a hash of their id, so the page is reproducible and ind
 """
 
 import io
-import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
 from tokenmill import storage
@@ -134,10 +132,10 @@ def document_files(folder: JobFolder) -> dict[str, list[Piece]]:
 def make_search_index(ports: Mapping[str, Sequence[Piece]], url: str) -> None:
     """Atomically write one search index of a job's kept and dropped documents; see ``search``."""
     documents = (document for pieces in ports.values() for piece in pieces for document in _documents(piece))
-    with tempfile.TemporaryDirectory(prefix="tokenmill-index-") as folder:
-        search.make_index(documents, Path(folder))
+    with search.temporary_index_folder() as folder:
+        search.make_index(documents, folder)
         buffer = io.BytesIO()
-        search.pack(Path(folder), buffer)
+        search.pack(folder, buffer)
     storage.write_atomic(url, buffer.getvalue())
 
 

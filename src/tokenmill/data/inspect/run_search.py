@@ -7,10 +7,8 @@ counts words over all their documents.
 """
 
 import hashlib
-import tempfile
 from collections.abc import Iterator
 from dataclasses import asdict
-from pathlib import Path
 from typing import Any
 
 from tokenmill import storage
@@ -131,9 +129,9 @@ class RunSearch:
     def find(self, query: str, limit: int, runner: StepRunner) -> tuple[int, list[search.Hit]]:
         """Make the missing indexes; return the number of documents that match, and the best of them."""
         if any(map(runner.is_job, self.measure())):  # a faulty query is refused before any queue
-            with tempfile.TemporaryDirectory(prefix="tokenmill-index-") as folder:
-                search.make_index((), Path(folder))
-                search.search_folder(Path(folder), query, limit)
+            with search.temporary_index_folder() as folder:
+                search.make_index((), folder)
+                search.search_folder(folder, query, limit)
         if self._files:
             refuse_unfinished(self._run_url)  # an index that is made now would outlast the removal
             self._refuse_read_only()

@@ -6,6 +6,8 @@ shard; a search queries all of them and merges the best hits.
 Robertson and Zaragoza 2009, "The Probabilistic Relevance Framework: BM25 and Beyond".
 """
 
+import logging
+import shutil
 import tempfile
 import zipfile
 from collections.abc import Iterable, Iterator, Sequence
@@ -35,6 +37,7 @@ _INFO = "tokenmill.json"
 _SEGMENTS = "meta.json"
 _HEAP_BYTES = 128 << 20
 _SNIPPET_CHARACTERS = 300
+_MAX_REMOVAL_ATTEMPTS = 5
 _RAW_FIELDS = ("id", "url", "domain", "reason")
 FIELDS = ("text", *_RAW_FIELDS)
 
@@ -68,12 +71,32 @@ def run(config: SearchIndexConfig, task: Task) -> None:
     """Index the documents of a shard into one file."""
     account = account_of(task)
     documents = read_documents(pieces_of(task, config.reader.input), config.reader, account)
-    with tempfile.TemporaryDirectory(prefix="tokenmill-index-") as folder:
-        count = make_index(documents, Path(folder))
+    with temporary_index_folder() as folder:
+        count = make_index(documents, folder)
         with task.output(f"index/{task.shard_name}.zip") as file:
-            pack(Path(folder), file)
+            pack(folder, file)
     report_reading(task, account)
     task.counters.add("index/documents", count)
+
+
+@contextmanager
+def temporary_index_folder() -> Iterator[Path]:
+    """Yield an empty folder for an index, and remove it afterwards.
+
+    Tantivy reloads each index in a thread that cannot be joined. A reload that has begun creates its lock
+    file again, even during the removal, which fails ``TemporaryDirectory``. No reload begins once the list of
+    segments is gone, so a later attempt succeeds.
+    """
+    folder = Path(tempfile.mkdtemp(prefix="tokenmill-index-"))
+    try:
+        yield folder
+    finally:
+        for _ in range(_MAX_REMOVAL_ATTEMPTS):
+            shutil.rmtree(folder, ignore_errors=True)
+            if not folder.exists():
+                break
+        else:  # an error here would replace the caller's result, or its own error
+            logging.getLogger(__name__).warning("cannot remove the temporary search index in %s", folder)
 
 
 def make_index(documents: Iterable[Document], folder: Path) -> int:
@@ -128,11 +151,11 @@ def open_index(url: str, *others: str) -> Iterator[Path]:
     Raises:
         FormatError: the file is not an index of this version.
     """
-    with tempfile.TemporaryDirectory(prefix="tokenmill-index-") as folder:
-        lists = [_unpack(each, Path(folder)) for each in (url, *others)]
+    with temporary_index_folder() as folder:
+        lists = [_unpack(each, folder) for each in (url, *others)]
         segments = [segment for each in lists for segment in each["segments"]]
-        Path(folder, _SEGMENTS).write_bytes(orjson.dumps(lists[0] | {"segments": segments}))
-        yield Path(folder)
+        (folder / _SEGMENTS).write_bytes(orjson.dumps(lists[0] | {"segments": segments}))
+        yield folder
 
 
 def _unpack(url: str, folder: Path) -> Any:

@@ -7,9 +7,7 @@ document if it has a text, or an id and a URL as the statistics' values have.
 import contextlib
 import gzip
 import io
-import tempfile
 from collections.abc import Container, Iterator, Mapping, Set
-from pathlib import Path
 from typing import IO, Any, cast
 
 import orjson
@@ -195,6 +193,6 @@ def _read_search_index(url: str) -> Iterator[tuple[int, Any]]:
 
 def _cut_search_index(url: str, numbers: Container[int], sink: ByteSink) -> None:
     """Build the index anew, since Tantivy only marks a deleted document."""
-    with tempfile.TemporaryDirectory(prefix="tokenmill-index-") as folder:
-        search.make_index((each for each in read_rows(url) if each.position not in numbers), Path(folder))
-        search.pack(Path(folder), sink)
+    with search.temporary_index_folder() as folder:
+        search.make_index((each for each in read_rows(url) if each.position not in numbers), folder)
+        search.pack(folder, sink)
