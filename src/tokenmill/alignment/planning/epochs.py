@@ -12,7 +12,7 @@ from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.readers import Account
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.planning.estimate import InputOrigin, JobEstimate, problem_text
-from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.jobs.plan import make_whole_pieces
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import input_files
 from tokenmill.training.samples.source_use import WeightedUse, with_sources
@@ -63,17 +63,7 @@ def _count_rows(
     }
     if not (sampled and isinstance(config := preparer.build_options(), PrepareConfig)):
         return {}
-    pieces = {
-        file.url: Piece(
-            url=file.url,
-            name=file.name,
-            file_index=index,
-            start=0,
-            end=file.num_bytes,
-            num_bytes=file.num_bytes,
-        )
-        for index, file in enumerate(input_files(rows, "rows"))
-    }
+    pieces = {piece.url: piece for piece in make_whole_pieces(input_files(rows, "rows"))}
     counts = {}
     for name, urls in sampled.items():
         own = [pieces[url] for url in urls]

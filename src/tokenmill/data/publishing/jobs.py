@@ -20,6 +20,7 @@ from tokenmill.listing.input_files import InputFile
 from tokenmill.object_store.hub import HubPath
 from tokenmill.object_store.hub_upload import MAX_UPLOAD_SHARDS, SentFile
 from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.jobs.plan import make_whole_pieces
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.run_folder.ledger import JobFolder, input_files
@@ -325,17 +326,7 @@ def _name_file(piece: Piece, num_files: int) -> str:
 def _prepare(config: DatasetPublishConfig, task: Task) -> _Publication:
     """Return the whole data set, whatever the task's shard is; raises ``InputError`` as ``run_publish``."""
     listed = input_files(JobFolder(task.job_url).sources["dataset"], "dataset")
-    pieces = [
-        Piece(
-            url=file.url,
-            name=file.name,
-            file_index=index,
-            start=0,
-            end=file.num_bytes,
-            num_bytes=file.num_bytes,
-        )
-        for index, file in enumerate(listed)
-    ]
+    pieces = make_whole_pieces(listed)
     split = _find_split(pieces[0])
     destination = Destination(config.folder)
     is_pilot = any(each.job.sharding.sample for each in folders_of(task.run_url).values())

@@ -228,11 +228,13 @@ def _piece(index: int, file: InputFile, start: int, end: int) -> Piece:
     )
 
 
+def make_whole_pieces(files: Sequence[InputFile]) -> tuple[Piece, ...]:
+    """Return one piece for each file of an input, from its first byte to its last."""
+    return tuple(_piece(index, file, 0, file.num_bytes) for index, file in enumerate(files))
+
+
 def _whole(inputs: Mapping[str, Sequence[InputFile]]) -> dict[str, tuple[Piece, ...]]:
-    return {
-        name: tuple(_piece(index, file, 0, file.num_bytes) for index, file in enumerate(files))
-        for name, files in inputs.items()
-    }
+    return {name: make_whole_pieces(files) for name, files in inputs.items()}
 
 
 class Plan(Sequence[Shard]):
