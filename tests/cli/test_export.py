@@ -1,8 +1,12 @@
 """``tokenmill export``: every kind of model goes out, and no training is lost in silence."""
 
+import errno
 import json
+import os
 import re
 import shutil
+import sys
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -75,6 +79,26 @@ def test_a_model_in_bfloat16_stays_so(made, tmp_path):
     assert (tmp_path / "model.safetensors").read_bytes() == (
         made / "published/model.safetensors"
     ).read_bytes()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it reads the mapped files from /proc")
+@pytest.mark.parametrize("stays_busy", [False, True])
+def test_a_temporary_folder_on_nfs_does_not_cost_the_export(made, tmp_path, monkeypatch, stays_busy):
+    remove_folder, attempts = os.rmdir, []
+
+    def remove_as_nfs(path, **options):  # it keeps a deleted file under another name while that is mapped
+        if "tokenmill-export-" in str(path):
+            attempts.append(path)
+            if stays_busy or str(path) in Path("/proc/self/maps").read_text():
+                raise OSError(errno.ENOTEMPTY, "Directory not empty", path)
+        remove_folder(path, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(tempfile, "tempdir", str(tmp_path))
+        patch.setattr(os, "rmdir", remove_as_nfs)
+        exported(made / "published", tmp_path / "out")
+    assert (tmp_path / "out/model.safetensors").exists()
+    assert Path(attempts[0]).exists() == stays_busy
 
 
 def test_rounding_is_measured_against_the_training(made, tmp_path):

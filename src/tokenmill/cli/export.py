@@ -382,7 +382,8 @@ def _convert(
     pieces = [
         Piece(url=url, name=url.rpartition("/")[2], file_index=0, start=0, end=0, num_bytes=0) for url in urls
     ]
-    with tempfile.TemporaryDirectory(prefix="tokenmill-export-") as temporary:
+    # NFS cannot remove a file that is still mapped, as by the tensors of a traceback.
+    with tempfile.TemporaryDirectory(prefix="tokenmill-export-", ignore_cleanup_errors=True) as temporary:
         given = source.load_tokenizer() if source.tokenizer_url else None
         opened, found = import_model(pieces, temporary, given, source.implementation, is_temporary=True)
         if found is None:
@@ -395,7 +396,8 @@ def _convert(
         options = replace(
             options, prompt_defaults=_decide_on_prompt(request, Tuning.from_extra(opened.state.extra), found)
         )
-        return export_model(options, opened, found, folder, gguf_name=gguf_name, meter=meter)
+        with contextlib.closing(opened):
+            return export_model(options, opened, found, folder, gguf_name=gguf_name, meter=meter)
 
 
 def _copy_adapter(request: _Request, folder: str) -> "ExportedModel":

@@ -328,7 +328,8 @@ def _lost(route: str, got: str) -> EndpointError:
 @contextlib.contextmanager
 def _private_folder(parent: str) -> Iterator[Path]:
     """Yield a temporary folder, which ``tempfile`` opens to its owner alone."""
+    # Killed workers may still map the weights, and then NFS cannot remove the folder.
     with tempfile.TemporaryDirectory(
-        prefix="vllm-", dir=storage.absolute(parent) if parent else None
+        prefix="vllm-", dir=storage.absolute(parent) if parent else None, ignore_cleanup_errors=True
     ) as folder:
         yield Path(folder).absolute()
