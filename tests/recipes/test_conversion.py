@@ -18,6 +18,7 @@ from tokenmill.data.tokenize import _find_appended_ids
 from tokenmill.evaluation.tasks.items import whole_file
 from tokenmill.recipes import load_recipe
 from tokenmill.recipes.conversion.datasets import Dataset
+from tokenmill.recipes.conversion.trl_policy import OPEN_R1_DEFAULTS
 from tokenmill.tokens.shards import open_shards
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -397,7 +398,8 @@ def test_only_keys_of_the_file_are_carried_over():
 
 def test_the_defaults_of_open_r1_are_not_listed_as_lost():
     lost = json.loads(convert(f"{GRPO} --json", system_prompt="Think."))["lost"]
-    assert not lost.keys() & {"beta", "loss_type", "max_prompt_length", "max_completion_length", "bf16"}
+    assert "open-r1 and TRL 0.18" in RECIPE.read_text()
+    assert not lost.keys() & OPEN_R1_DEFAULTS.keys()
 
 
 @pytest.mark.parametrize("use_cpu", [False, True])

@@ -48,7 +48,8 @@ def name_top(file_name: str) -> str:
 def find_listed_sources(folder: JobFolder, name: str, *, is_public: bool = False) -> dict[str, str]:
     """Return the name of each file's source, by the file's URL.
 
-    If ``is_public``, equal names get a number instead of their paths, which may hold a password.
+    If ``is_public``, equal names get a number instead of their paths, which may hold a password. Paths on
+    the Hub are still used.
     """
     # The names are those of the job's first start, so that all its shards agree after a rename.
     first = recorded_source(folder.record.get("first_sources", folder.record["sources"])[name])

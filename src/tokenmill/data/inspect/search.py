@@ -84,8 +84,8 @@ def temporary_index_folder() -> Iterator[Path]:
     """Yield an empty folder for an index, and remove it afterwards.
 
     Tantivy reloads each index in a thread that cannot be joined. A reload that has begun creates its lock
-    file again, even during the removal, which fails ``TemporaryDirectory``. No reload begins once the list of
-    segments is gone, so a later attempt succeeds.
+    file again, even during the removal, so ``TemporaryDirectory`` would raise "Directory not empty". No
+    reload begins once meta.json is gone, so a later attempt succeeds.
     """
     folder = Path(tempfile.mkdtemp(prefix="tokenmill-index-"))
     try:
@@ -96,7 +96,7 @@ def temporary_index_folder() -> Iterator[Path]:
             if not folder.exists():
                 break
         else:  # an error here would replace the caller's result, or its own error
-            logging.getLogger(__name__).warning("cannot remove the temporary search index in %s", folder)
+            logging.getLogger(__name__).warning("a temporary search index was left; delete %s", folder)
 
 
 def make_index(documents: Iterable[Document], folder: Path) -> int:

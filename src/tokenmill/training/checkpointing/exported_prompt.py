@@ -129,7 +129,7 @@ def build_tokenizer_files(
 
 
 def _skips_steps(class_name: object, data: bytes) -> bool:
-    """Return whether transformers 5 would replace a tokenizer's normalizer or pre-tokenizer by GPT-2's."""
+    """Return whether transformers 5 would replace a tokenizer's normalizer or pre-tokenizer with GPT-2's."""
     if class_name not in ("GPT2Tokenizer", "GPT2TokenizerFast"):
         return False
     steps = json.loads(data)
