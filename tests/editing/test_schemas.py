@@ -65,6 +65,21 @@ def test_every_misspelt_key_fails(file):
     assert [key for key, values in typos.items() if VALIDATORS[SHIPPED[file]].is_valid(values)] == []
 
 
+@pytest.mark.slow
+def test_the_plan_finds_every_misspelt_key_of_a_switch(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    values = config.load_yaml(str(ROOT / "configs/recipes/smollm3-whole.yaml")).mapping
+    laptop = values["options"][-1]
+    typos = dict(misspell(laptop["set"]))
+    assert len(typos) > 50
+    for key, settings in typos.items():
+        Path("mine.yaml").write_text(json.dumps({**values, "options": [{**laptop, "set": settings}]}))
+        result = CliRunner().invoke(app, ["plan", "mine.yaml", "--laptop"])
+        assert result.exit_code == 1, key
+        assert "unknown key" in result.stderr  # the typo, or the right key that a reference misses
+        assert f"'{key.rpartition('.')[2]}x'" in result.stderr
+
+
 @pytest.mark.parametrize(
     "job",
     [

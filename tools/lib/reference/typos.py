@@ -23,6 +23,8 @@ def misspell(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
     """Yield each dotted key with a copy of the values in which it is misspelt; other jobs are left out."""
     if isinstance(value, dict) and "." in value.get("kind", ""):
         return  # only the loader imports a class by its dotted name
+    if re.fullmatch(r"options\.\d+\.set", path):
+        return  # only the loader follows a dotted key to the entry of its job
     if isinstance(value, list):
         for index, item in enumerate(value):
             yield from ((name, [wrong]) for name, wrong in misspell(item, f"{path}.{index}"))
