@@ -83,7 +83,7 @@ def test_a_model_in_bfloat16_stays_so(made, tmp_path):
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads the mapped files from /proc")
 @pytest.mark.parametrize("stays_busy", [False, True])
-def test_a_temporary_folder_on_nfs_does_not_cost_the_export(made, tmp_path, monkeypatch, stays_busy):
+def test_a_temporary_folder_on_nfs_does_not_cost_the_export(made, tmp_path, monkeypatch, caplog, stays_busy):
     remove_folder, attempts = os.rmdir, []
 
     def remove_as_nfs(path, **options):  # it keeps a deleted file under another name while that is mapped
@@ -96,7 +96,8 @@ def test_a_temporary_folder_on_nfs_does_not_cost_the_export(made, tmp_path, monk
     with monkeypatch.context() as patch:
         patch.setattr(tempfile, "tempdir", str(tmp_path))
         patch.setattr(os, "rmdir", remove_as_nfs)
-        exported(made / "published", tmp_path / "out")
+        printed = invoke("export", made / "published", tmp_path / "out")
+    assert (f"delete {attempts[0]}" in printed + caplog.text) == stays_busy
     assert (tmp_path / "out/model.safetensors").exists()
     assert Path(attempts[0]).exists() == stays_busy
 

@@ -66,10 +66,10 @@ def test_every_misspelt_key_fails(file):
 
 
 @pytest.mark.slow
-def test_the_plan_finds_every_misspelt_key_of_a_switch(tmp_path, monkeypatch):
+def test_the_plan_finds_misspelt_keys_in_the_values_of_a_switch(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     values = config.load_yaml(str(ROOT / "configs/recipes/smollm3-whole.yaml")).mapping
-    laptop = values["options"][-1]
+    laptop = next(each for each in values["options"] if isinstance(each, dict) and each["name"] == "laptop")
     typos = dict(misspell(laptop["set"]))
     assert len(typos) > 50
     for key, settings in typos.items():

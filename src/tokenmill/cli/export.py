@@ -21,6 +21,7 @@ from tokenmill.errors import ConfigError, IdentityError, InputError
 from tokenmill.html.units import rough_duration
 from tokenmill.models.gguf.file import parts_of
 from tokenmill.models.tuning import Tuning
+from tokenmill.object_store.temporary import temporary_folder
 from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.reading import folders_of
@@ -382,10 +383,10 @@ def _convert(
     pieces = [
         Piece(url=url, name=url.rpartition("/")[2], file_index=0, start=0, end=0, num_bytes=0) for url in urls
     ]
-    # NFS cannot remove a file that is still mapped, as by the tensors of a traceback.
-    with tempfile.TemporaryDirectory(prefix="tokenmill-export-", ignore_cleanup_errors=True) as temporary:
+    with temporary_folder("tokenmill-export-") as temporary, contextlib.ExitStack() as stack:
         given = source.load_tokenizer() if source.tokenizer_url else None
-        opened, found = import_model(pieces, temporary, given, source.implementation, is_temporary=True)
+        opened, found = import_model(pieces, str(temporary), given, source.implementation, is_temporary=True)
+        stack.callback(opened.close)  # NFS cannot remove a file that is still mapped
         if found is None:
             raise InputError(
                 "a model without its tokenizer",
@@ -396,8 +397,7 @@ def _convert(
         options = replace(
             options, prompt_defaults=_decide_on_prompt(request, Tuning.from_extra(opened.state.extra), found)
         )
-        with contextlib.closing(opened):
-            return export_model(options, opened, found, folder, gguf_name=gguf_name, meter=meter)
+        return export_model(options, opened, found, folder, gguf_name=gguf_name, meter=meter)
 
 
 def _copy_adapter(request: _Request, folder: str) -> "ExportedModel":

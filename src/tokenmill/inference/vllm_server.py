@@ -34,6 +34,7 @@ from tokenmill.inference.connections import ConnectionPool
 from tokenmill.inference.vllm_config import CHECKED_VERSION, VllmConfig, check_model
 from tokenmill.models.huggingface.convert import hf_files
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.object_store.temporary import temporary_folder
 from tokenmill.run_folder.jobs.job import Task
 
 __all__ = ["SampledTokens", "TokenRequest", "VllmServer"]
@@ -325,11 +326,6 @@ def _lost(route: str, got: str) -> EndpointError:
     )
 
 
-@contextlib.contextmanager
-def _private_folder(parent: str) -> Iterator[Path]:
-    """Yield a temporary folder, which ``tempfile`` opens to its owner alone."""
-    # Killed workers may still map the weights, and then NFS cannot remove the folder.
-    with tempfile.TemporaryDirectory(
-        prefix="vllm-", dir=storage.absolute(parent) if parent else None, ignore_cleanup_errors=True
-    ) as folder:
-        yield Path(folder).absolute()
+def _private_folder(parent: str) -> contextlib.AbstractContextManager[Path]:
+    """Return a temporary folder that only its owner can open. Killed workers may still map its files."""
+    return temporary_folder("vllm-", storage.absolute(parent) if parent else None)

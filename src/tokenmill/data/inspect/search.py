@@ -6,12 +6,9 @@ shard; a search queries all of them and merges the best hits.
 Robertson and Zaragoza 2009, "The Probabilistic Relevance Framework: BM25 and Beyond".
 """
 
-import logging
-import shutil
-import tempfile
 import zipfile
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from html import escape
 from pathlib import Path
@@ -26,6 +23,7 @@ from tokenmill.data.readers import ReaderConfig, account_of, read_documents, rep
 from tokenmill.data.stats.groups import domain_of
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.native import optional
+from tokenmill.object_store.temporary import temporary_folder
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 
@@ -37,7 +35,6 @@ _INFO = "tokenmill.json"
 _SEGMENTS = "meta.json"
 _HEAP_BYTES = 128 << 20
 _SNIPPET_CHARACTERS = 300
-_MAX_REMOVAL_ATTEMPTS = 5
 _RAW_FIELDS = ("id", "url", "domain", "reason")
 FIELDS = ("text", *_RAW_FIELDS)
 
@@ -79,24 +76,13 @@ def run(config: SearchIndexConfig, task: Task) -> None:
     task.counters.add("index/documents", count)
 
 
-@contextmanager
-def temporary_index_folder() -> Iterator[Path]:
-    """Yield an empty folder for an index, and remove it afterwards.
+def temporary_index_folder() -> AbstractContextManager[Path]:
+    """Return a temporary folder for an index, whose removal is retried.
 
     Tantivy reloads each index in a thread that cannot be joined. A reload that has begun creates its lock
-    file again, even during the removal, so ``TemporaryDirectory`` would raise "Directory not empty". No
-    reload begins once meta.json is gone, so a later attempt succeeds.
+    file again, even during the removal. No reload begins once meta.json is gone, so a later attempt succeeds.
     """
-    folder = Path(tempfile.mkdtemp(prefix="tokenmill-index-"))
-    try:
-        yield folder
-    finally:
-        for _ in range(_MAX_REMOVAL_ATTEMPTS):
-            shutil.rmtree(folder, ignore_errors=True)
-            if not folder.exists():
-                break
-        else:  # an error here would replace the caller's result, or its own error
-            logging.getLogger(__name__).warning("a temporary search index was left; delete %s", folder)
+    return temporary_folder("tokenmill-index-")
 
 
 def make_index(documents: Iterable[Document], folder: Path) -> int:
