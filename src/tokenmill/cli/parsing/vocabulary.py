@@ -31,7 +31,7 @@ EXAMPLES = {
     "explain": "explain runs/own-model --job train",
     "alerts": "alerts runs/sft",
     "attach": "attach runs/own-model --job train --shell",
-    "inspect": "inspect runs/web --search domain:example.org",
+    "inspect": "inspect runs/web filter --search domain:example.org",
     "tokens": "tokens runs/sft --limit 5",
     "samples": "samples runs/own-model 50 --loss",
     "training-summary": "training-summary runs/own-model",

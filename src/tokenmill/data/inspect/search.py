@@ -6,6 +6,7 @@ shard; a search queries all of them and merges the best hits.
 Robertson and Zaragoza 2009, "The Probabilistic Relevance Framework: BM25 and Beyond".
 """
 
+import re
 import zipfile
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -35,6 +36,7 @@ _INFO = "tokenmill.json"
 _SEGMENTS = "meta.json"
 _HEAP_BYTES = 128 << 20
 _SNIPPET_CHARACTERS = 300
+_PHRASE_OR_NOT = re.compile(r"""("(?:\\.|[^"\\])*"|(?<!\w)'[^']*')|(?<![^\s(])NOT\s+""")
 _RAW_FIELDS = ("id", "url", "domain", "reason")
 FIELDS = ("text", *_RAW_FIELDS)
 
@@ -171,8 +173,10 @@ def search_folder(folder: Path, query: str, limit: int) -> tuple[int, list[Hit]]
     """
     tantivy = optional("tantivy", "full-text search")
     index = tantivy.Index.open(str(folder))
+    # Tantivy finds nothing for `a AND NOT b`, but understands `a AND -b`.
+    with_minus = _PHRASE_OR_NOT.sub(lambda found: found[1] or "-", query)
     try:
-        parsed = index.parse_query(query, ["text"])
+        parsed = index.parse_query(with_minus, ["text"])
     except ValueError as error:
         raise ConfigError(
             "the query cannot be understood",
