@@ -59,10 +59,13 @@ def estimate_duration(
         chosen = config.chosen(num_rows, model.hidden_size)
         num_steps = chosen.steps_for(num_rows)
         num_tokens = num_steps * chosen.batch_size * row_tokens
-        num_epochs = num_tokens / (num_rows * row_tokens)
+        num_given, num_split_off = _estimate_heldout_rows(preparer, num_rows)
+        # Steps that follow from the epochs were counted over all rows; fixed ones go over fewer.
+        num_trained = max(1.0, num_rows - num_split_off) if config.num_steps else num_rows
+        num_epochs = num_steps * chosen.batch_size / num_trained
         share = 1 - _PASS_SHARE if config.lora else 1.0
         num_passes = math.ceil(num_steps / chosen.find_heldout_interval(num_steps)) + _NUM_VERDICT_PASSES
-        num_scored = num_passes * min(config.heldout_examples, _estimate_heldout_rows(preparer, num_rows))
+        num_scored = num_passes * min(config.heldout_examples, num_given + num_split_off)
     per_token = model.flops_per_token(min(setup.text_tokens, round(row_tokens)), is_causal=True)
     flops = (share * num_tokens + _PASS_SHARE * num_scored * row_tokens) * per_token
     seconds = flops / (rate * request.num_tasks)
@@ -78,13 +81,14 @@ def find_preparer(origin: InputOrigin | None) -> InputOrigin | None:
     return origin if origin is not None and origin.role.name == "examples" else None
 
 
-def _estimate_heldout_rows(preparer: InputOrigin, num_rows: int) -> float:
+def _estimate_heldout_rows(preparer: InputOrigin, num_rows: int) -> tuple[float, float]:
+    """Return the held-out rows that have their own input, and those that are split off ``num_rows``."""
     given = preparer.inputs.get("heldout_rows")
     urls = list(given.files().values()) if given else []
     num_given = (estimate_file_tokens(urls) or 0) / _estimate_row_tokens(urls[0]) if urls else 0
     amount = HeldoutAmount(preparer.option("heldout_share", 0.0), preparer.option("min_heldout_questions", 0))
     num_single: int = 0 if urls else min(preparer.option("num_heldout_rows", 0), num_rows // 2)
-    return num_given + max(num_single, num_rows * amount.share, amount.count_minimum(num_rows))
+    return num_given, max(num_single, num_rows * amount.share, amount.count_minimum(num_rows))
 
 
 def _estimate_row_tokens(url: str) -> float:

@@ -46,9 +46,12 @@ def estimate_weighted(
     if not (sources and estimate.tables and isinstance(config, OfflineConfig)):
         return estimate
     passes = estimate.duration.num_epochs if estimate.duration else 0.0
+    is_estimate = True
     if config.num_epochs != "auto" and not (config.num_steps or config.max_total_tokens):
-        passes = config.num_epochs
-    uses = {name: WeightedUse(weight, passes, num_rows.get(name)) for name, weight in weights.items()}
+        passes, is_estimate = config.num_epochs, False
+    uses = {
+        name: WeightedUse(weight, passes, num_rows.get(name), is_estimate) for name, weight in weights.items()
+    }
     return with_sources(estimate, uses)
 
 

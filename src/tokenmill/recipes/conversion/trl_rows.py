@@ -133,6 +133,10 @@ def _add_members(result: Conversion, mixture: Section, datasets: list[Dataset]) 
         if datasets[at] in datasets[:at]:
             member.lose("split", "it is listed again; list it once, and repeat it by source_weights")
     size = mixture.take("test_split_size", float, 0.0)
+    if 0 < size < 1:
+        result.notes.append(
+            "Held-out rows are chosen by a hash, so their share is only near test_split_size."
+        )
     if size < 1:
         return options | {"heldout_share": size}
     return options | {"num_heldout_rows": int(size)}

@@ -51,6 +51,8 @@ class WeightedUse(NamedTuple):
     """Over the rows that are taken; 0: unknown."""
     num_rows: int | None = None
     """Size of the source; None: not counted."""
+    is_estimate: bool = False
+    """The passes come from an estimated number of rows."""
 
     @property
     def epochs(self) -> float | None:
@@ -62,10 +64,11 @@ class WeightedUse(NamedTuple):
 
     def to_cells(self) -> dict[str, str]:
         """As ``SourceUse.to_cells``."""
-        about = "about " if self.num_rows is None and self.weight % 1 else ""
+        about_passes = "about " if self.is_estimate else ""
+        about = "about " if self.num_rows is None and self.weight % 1 else about_passes
         return {
             "weight": f"{self.weight:g}",
-            "passes over the taken rows": f"{self.passes:.3g}" if self.passes else "unknown",
+            "passes over the taken rows": f"{about_passes}{self.passes:.3g}" if self.passes else "unknown",
             "epochs": f"{about}{self.epochs:.3g}" if self.passes else "unknown",
         }
 
