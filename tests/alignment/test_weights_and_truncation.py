@@ -415,12 +415,21 @@ def test_plan_and_report_of_weighted_and_cut_pairs_have_the_epochs_of_each_sourc
 
 
 @pytest.mark.not_quick
-@pytest.mark.parametrize(("heldout_share", "passes"), [(0, 1), (0.5, 2)])
-def test_fixed_steps_pass_more_often_over_rows_if_some_are_held_out(tmp_path, heldout_share, passes):
+@pytest.mark.parametrize(
+    ("length", "heldout", "passes"),
+    [
+        ("num_steps=20", "heldout_share: 0", 1),
+        ("num_steps=20", "heldout_share: 0.5", 2),
+        ("num_steps=20", "heldout_share: 0, num_heldout_rows: 50", 2),
+        ("max_total_tokens=3000", "heldout_share: 0", 0.4),
+        ("max_total_tokens=3000", "heldout_share: 0.5", 0.8),
+    ],
+)
+def test_a_fixed_length_passes_more_often_over_rows_if_some_are_held_out(tmp_path, length, heldout, passes):
     write_model(tmp_path)
     write_rows(tmp_path / "a.jsonl", [{"prompt": f"{n:030}", "completion": "1"} for n in range(100)])
-    settings = ["chat_template=plain", f"inputs.tokenizer={tmp_path}/tokenizer.json", "sft.num_steps=20"]
-    settings += ["examples.source_weights=[2]", f"examples.heldout_share={heldout_share}"]
+    settings = ["chat_template=plain", f"inputs.tokenizer={tmp_path}/tokenizer.json", f"sft.{length}"]
+    settings += ["examples.source_weights=[2]", f"jobs.examples.config+={{{heldout}}}"]
     words = ["sft", f"--model={tmp_path}/model", f"--data={tmp_path}/a.jsonl", "--batch-size=10"]
     plan = invoke("plan", *words, "--details", *(f"--set={each}" for each in settings))
     assert f" 2 about {passes} about {2 * passes} " in " ".join(plan.split())

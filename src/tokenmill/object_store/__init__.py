@@ -6,7 +6,8 @@
 ``ranges`` makes a seekable file of any of them, and ``versions`` notices one that has changed. ``repeats``
 makes many small ranged GETs on S3 cheap. ``retries`` has the pauses between tries, for all of tokenmill.
 ``local`` has the same atomic writes for a file system. ``git_lfs`` recognizes the pointers of Git LFS.
-``hub_download`` fetches the ``model_files`` of a model into ``hub_cache``. ``temporary`` has temporary folders.
+``hub_download`` fetches the ``model_files`` of a model into ``hub_cache``.
+``temporary`` has local folders whose removal is retried.
 
 A response can be lost after the server has executed the request, so a retry may be refused because of its
 own first try. Every writer therefore stores a nonce in the object's metadata, and reads it back after a lost

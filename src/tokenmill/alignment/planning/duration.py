@@ -41,7 +41,8 @@ def estimate_duration(
     if setup.work.max_new_tokens or preparer is None or "rows" not in preparer.inputs or not rate:
         return None
     urls = list(preparer.inputs["rows"].files().values())
-    stored = sum(weight * (estimate_file_tokens(own) or 0) for weight, own in sources or [(1.0, urls)])
+    sizes = [(weight, estimate_file_tokens(own) or 0) for weight, own in sources or [(1.0, urls)]]
+    stored = sum(weight * size for weight, size in sizes)
     if not stored:
         return None
     text_tokens = _estimate_row_tokens(urls[0])
@@ -53,16 +54,17 @@ def estimate_duration(
     num_scored = 0.0
     num_epochs = 0.0
     if isinstance(config, TuningConfig):
-        num_rows = max(1, round(num_tokens / row_tokens))
+        # A row that is held out takes its copies with it.
+        mean_copies = stored / sum(min(weight, 1) * size for weight, size in sizes)
+        num_distinct = round(num_tokens / row_tokens / mean_copies)
+        num_given, num_split_off = _estimate_heldout_rows(preparer, num_distinct)
+        num_rows = max(1, round((num_distinct - num_split_off) * mean_copies))
         if isinstance(config, OfflineConfig):
             config = config.within_tokens(num_rows, row_tokens, setup.max_tokens)
         chosen = config.chosen(num_rows, model.hidden_size)
         num_steps = chosen.steps_for(num_rows)
         num_tokens = num_steps * chosen.batch_size * row_tokens
-        num_given, num_split_off = _estimate_heldout_rows(preparer, num_rows)
-        # Steps that follow from the epochs were counted over all rows; fixed ones go over fewer.
-        num_trained = max(1.0, num_rows - num_split_off) if config.num_steps else num_rows
-        num_epochs = num_steps * chosen.batch_size / num_trained
+        num_epochs = num_steps * chosen.batch_size / num_rows
         share = 1 - _PASS_SHARE if config.lora else 1.0
         num_passes = math.ceil(num_steps / chosen.find_heldout_interval(num_steps)) + _NUM_VERDICT_PASSES
         num_scored = num_passes * min(config.heldout_examples, num_given + num_split_off)
