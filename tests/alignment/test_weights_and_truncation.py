@@ -5,6 +5,7 @@ from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from lib.alignment_jobs import files, run_job, run_task, task_of, write_model, write_rows
@@ -12,6 +13,7 @@ from typer.testing import CliRunner
 
 from tokenmill.alignment.examples import CutAnswer, Example, read_file
 from tokenmill.alignment.microbatches import IGNORED, rows_of
+from tokenmill.alignment.planning import duration
 from tokenmill.alignment.planning.checks import _check_generation_blocks
 from tokenmill.alignment.preferences.reward_model import RewardModelConfig, objective, scored_at_end
 from tokenmill.alignment.prepare import PrepareConfig, list_warnings, try_rows
@@ -433,6 +435,21 @@ def test_a_fixed_length_passes_more_often_over_rows_if_some_are_held_out(tmp_pat
     words = ["sft", f"--model={tmp_path}/model", f"--data={tmp_path}/a.jsonl", "--batch-size=10"]
     plan = invoke("plan", *words, "--details", *(f"--set={each}" for each in settings))
     assert f" 2 about {passes} about {2 * passes} " in " ".join(plan.split())
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize(("max_total_tokens", "num_steps"), [(0, 20), (3000, 8)])
+def test_held_out_rows_do_not_count_towards_the_planned_token_limit(
+    tmp_path, monkeypatch, max_total_tokens, num_steps
+):
+    write_model(tmp_path)
+    write_rows(tmp_path / "a.jsonl", [{"prompt": f"{n:030}", "completion": "1"} for n in range(400)])
+    monkeypatch.setattr(duration, "Duration", made := Mock(wraps=duration.Duration))
+    settings = ["chat_template=plain", f"inputs.tokenizer={tmp_path}/tokenizer.json"]
+    settings += ["examples.heldout_share=0.5", f"examples.max_total_tokens={max_total_tokens}"]
+    words = ["sft", f"--model={tmp_path}/model", f"--data={tmp_path}/a.jsonl", "--batch-size=10"]
+    invoke("plan", *words, "--epochs=1", *(f"--set={each}" for each in settings))
+    assert made.call_args.kwargs["num_steps"] == num_steps  # the limit is worth about 80 rows
 
 
 @pytest.mark.parametrize(

@@ -54,11 +54,10 @@ def estimate_duration(
     num_scored = 0.0
     num_epochs = 0.0
     if isinstance(config, TuningConfig):
-        # A row that is held out takes its copies with it.
         mean_copies = stored / sum(min(weight, 1) * size for weight, size in sizes)
-        num_distinct = round(num_tokens / row_tokens / mean_copies)
-        num_given, num_split_off = _estimate_heldout_rows(preparer, num_distinct)
-        num_rows = max(1, round((num_distinct - num_split_off) * mean_copies))
+        num_rows, num_heldout = _estimate_split(
+            preparer, stored / text_tokens, mean_copies, num_tokens / row_tokens
+        )
         if isinstance(config, OfflineConfig):
             config = config.within_tokens(num_rows, row_tokens, setup.max_tokens)
         chosen = config.chosen(num_rows, model.hidden_size)
@@ -67,7 +66,7 @@ def estimate_duration(
         num_epochs = num_steps * chosen.batch_size / num_rows
         share = 1 - _PASS_SHARE if config.lora else 1.0
         num_passes = math.ceil(num_steps / chosen.find_heldout_interval(num_steps)) + _NUM_VERDICT_PASSES
-        num_scored = num_passes * min(config.heldout_examples, num_given + num_split_off)
+        num_scored = num_passes * min(config.heldout_examples, num_heldout)
     per_token = model.flops_per_token(min(setup.text_tokens, round(row_tokens)), is_causal=True)
     flops = (share * num_tokens + _PASS_SHARE * num_scored * row_tokens) * per_token
     seconds = flops / (rate * request.num_tasks)
@@ -83,14 +82,22 @@ def find_preparer(origin: InputOrigin | None) -> InputOrigin | None:
     return origin if origin is not None and origin.role.name == "examples" else None
 
 
-def _estimate_heldout_rows(preparer: InputOrigin, num_rows: int) -> tuple[float, float]:
-    """Return the held-out rows that have their own input, and those that are split off ``num_rows``."""
+def _estimate_split(
+    preparer: InputOrigin, num_weighted: float, mean_copies: float, max_trained: float
+) -> tuple[int, float]:
+    """Return the numbers of training rows and of held-out rows; a held-out row takes its copies with it."""
+    num_rows = round(num_weighted / mean_copies)
     given = preparer.inputs.get("heldout_rows")
     urls = list(given.files().values()) if given else []
     num_given = (estimate_file_tokens(urls) or 0) / _estimate_row_tokens(urls[0]) if urls else 0
     amount = HeldoutAmount(preparer.option("heldout_share", 0.0), preparer.option("min_heldout_questions", 0))
     num_single: int = 0 if urls else min(preparer.option("num_heldout_rows", 0), num_rows // 2)
-    return num_given, max(num_single, num_rows * amount.share, amount.count_minimum(num_rows))
+    num_fixed = max(num_single, amount.count_minimum(num_rows))
+    num_left = max(1.0, (num_rows - max(num_fixed, num_rows * amount.share)) * mean_copies)
+    # The preparer's token limit counts only training rows, and it reads no further.
+    share_read = min(1.0, max_trained / num_left)
+    num_heldout = num_given + max(num_fixed, share_read * num_rows * amount.share)
+    return max(1, round(share_read * num_left)), num_heldout
 
 
 def _estimate_row_tokens(url: str) -> float:
