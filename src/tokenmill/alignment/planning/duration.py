@@ -96,8 +96,10 @@ def _estimate_split(
     num_left = max(1.0, (num_rows - max(num_fixed, num_rows * amount.share)) * mean_copies)
     # The preparer's token limit counts only training rows, and it reads no further.
     share_read = min(1.0, max_trained / num_left)
-    num_heldout = num_given + max(num_fixed, share_read * num_rows * amount.share)
-    return max(1, round(share_read * num_left)), num_heldout
+    num_trained = max(1, round(share_read * num_left))
+    if share_read < 1:
+        num_fixed = max(min(num_single, num_trained), amount.count_minimum(num_trained))
+    return num_trained, num_given + max(num_fixed, share_read * num_rows * amount.share)
 
 
 def _estimate_row_tokens(url: str) -> float:
