@@ -18,6 +18,7 @@ from packaging.utils import canonicalize_name
 
 from tokenmill.cli import COMMANDS
 from tokenmill.commit import find_commit
+from tokenmill.errors import MissingExtraError
 from tokenmill.values import missing_package
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -66,6 +67,50 @@ def test_without_extras_every_help_works_and_errors_name_an_extra(tmp_path):
     for line, text in printed.items():
         expected = "Usage:" if line.endswith("--help") else r"pip install 'tokenmill\[(serve|train)\]'"
         assert re.search(expected, text), line
+
+
+TRAIN_ALONE = """
+import sys
+sys.modules.update(dict.fromkeys(set(sys.argv[1:]) - set(sys.modules)))
+from typer.testing import CliRunner
+from tokenmill.cli import app
+
+small = "preset: test, seq_len: 64, batch_size: 2, microbatch_size: 1, num_steps: 2, heldout_sequences: 2"
+train = ["--set", f"jobs.train.config={{{small}, schedule: {{warmup_steps: 1}}}}"]
+train += ["--set", "jobs.train.resources.tasks=1", "--set", "jobs.tokens.config.heldout_share=0.1"]
+tune = ["--model", "runs/llama-10m", "--data", "chats.jsonl", "--steps", "1", "--chat-template", "plain"]
+for words in (
+    ["run", "llama-10m", "--data", "texts.jsonl", "--vocab-size", "280", "--executor", "local", *train],
+    ["run", "sft", "--executor", "local", *tune],
+    ["generate", "runs/sft", "one"],
+    ["export", "runs/sft", "exported"],
+):
+    result = CliRunner().invoke(app, words, catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+"""
+
+
+@pytest.mark.slow
+def test_the_extra_train_needs_no_other(tmp_path):
+    extras = PROJECT["optional-dependencies"]
+    installed = {"tokenmill", *with_dependencies([*PROJECT["dependencies"], *extras["train"]])}
+    owners = importlib.metadata.packages_distributions()
+    absent = {name for name in owners if installed.isdisjoint(map(canonicalize_name, owners[name]))}
+    assert {"trafilatura", "resiliparse", "gigatoken", "transformers"} <= absent
+    texts = [f"Text {number} has the square {number**2} and the cube {number**3}." for number in range(300)]
+    chats = [{"prompt": f"Square {number}", "completion": str(number**2)} for number in range(20)]
+    (tmp_path / "texts.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
+    (tmp_path / "chats.jsonl").write_text("".join(json.dumps(chat) + "\n" for chat in chats))
+    output(sys.executable, "-c", TRAIN_ALONE, *absent, cwd=tmp_path)
+
+
+def test_a_missing_parser_of_wikitext_names_an_extra_that_has_it_on_every_python(monkeypatch):
+    from tokenmill.data.wiki import render
+
+    monkeypatch.setitem(sys.modules, "mwparserfromhell", None)
+    with pytest.raises(MissingExtraError, match=r"tokenmill\[wikipedia\]"):
+        render._load_parser.__wrapped__()
+    assert Requirement(*PROJECT["optional-dependencies"]["wikipedia"]).marker is None
 
 
 @pytest.mark.parametrize(("module", "extra"), [("sklearn.cluster", "text"), ("starlette", "serve")])

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Make .venv from constraints.txt, or bring it up to date. Does nothing if it is as it should be.
 #
-#   tools/environment.sh               what tools/quickstart needs; no compiler
+#   tools/environment.sh               the extra `core`, for tools/quickstart and the README; no compiler
 #   tools/environment.sh --test        also what the quick tests need; no compiler
 #   tools/environment.sh --all         what all tests need; some of it is compiled from C++
 #   tools/environment.sh --versions newest    the same in .cache/versions/newest, with today's releases
@@ -29,7 +29,7 @@ versions=pinned
 venv=.venv
 log=.cache/environment.log
 case "$*" in
-'') part=quickstart extras=data,train ;;
+'') part=quickstart extras=core ;;
 --test) part=test extras=test ;;
 --all) ;;
 '--versions newest' | '--versions lowest') versions=$2 venv=.cache/versions/$2 log=.cache/versions/$2.log ;;
@@ -76,6 +76,8 @@ if [ "$part" = all ]; then # fasttext and kenlm come as C++ source
 fi
 
 began=$(date +%s)
+printed=$began
+if [ -t 2 ]; then interval=5; else interval=30; fi # in a log, only a slow installation shows its progress
 progress() { # one line: seconds, packages, size
     now="$(($(date +%s) - began)) s"
     size="$(du -sm "$venv" 2>/dev/null | cut -f 1) MB"
@@ -88,21 +90,24 @@ progress() { # one line: seconds, packages, size
         [ -n "$found" ] || found=$(grep -cE '^(Collecting|Processing) ' "$log") || true
         last=$(grep -E '^ *(Collecting|Processing|Download(ing|ed)|Building|Built|WARNING: Retrying) ' "$log" |
             tail -n 1 | sed 's/^ *//; s|^Processing .*/|Processing |' | cut -c 1-70)
-        say "  $now: finding and downloading packages, $found so far, $size${last:+; $last}"
+        if [ "$found" = 0 ]; then
+            say "  $now: preparing the installer and finding packages, $size${last:+; $last}"
+        else
+            say "  $now: finding and downloading packages, $found so far, $size${last:+; $last}"
+        fi
     fi
     if [ -z "${hinted:-}" ] && grep -qE '^(Collecting|Downloading) nvidia' "$log" && ! command -v nvidia-smi >/dev/null 2>&1; then
         hinted=yes
         say "  torch brings gigabytes of GPU libraries, and this machine has no GPU: see the head of constraints.txt for the small build"
     fi
 }
-with_progress() { # run a command with its output in the log and a line of progress every five seconds
+with_progress() { # run a command with its output in the log and a line of progress at every interval
     "$@" >>"$log" 2>&1 &
     job=$!
     trap 'kill "$job" 2>/dev/null || true; exit 143' INT TERM HUP
-    printed=$(date +%s)
     while kill -0 "$job" 2>/dev/null; do
-        sleep 1
-        if [ $(($(date +%s) - printed)) -ge 5 ]; then
+        sleep 0.2
+        if [ $(($(date +%s) - printed)) -ge "$interval" ]; then
             progress
             printed=$(date +%s)
         fi
@@ -119,7 +124,7 @@ give_up() { # installer
 mkdir -p "$(dirname "$log")"
 exec 9>"${log%.log}.lock"
 if command -v flock >/dev/null 2>&1; then
-    until flock -w 5 9; do say "  waiting for another tools/environment.sh to end"; done
+    until flock -w "$interval" 9; do say "  waiting for another tools/environment.sh to end"; done
 fi
 if is_made; then exit 0; fi
 

@@ -69,7 +69,7 @@ def installs(checkout: Path) -> list[str]:
 def test_it_installs_once_and_again_when_the_pins_change(checkout: Path) -> None:
     assert run(checkout)[0] == 0
     assert len(installs(checkout)) == 1
-    assert installs(checkout)[0].endswith("uv_install.py pinned -e .[data,train]")
+    assert installs(checkout)[0].endswith("uv_install.py pinned -e .[core]")
     assert run(checkout) == (0, "")
     assert len(installs(checkout)) == 1
     with (checkout / "constraints.txt").open("a") as stream:
@@ -103,12 +103,12 @@ def test_every_extra_but_remote_is_in_the_larger_one(checkout: Path) -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     run(checkout, "--all")
     extras = installs(checkout)[0].partition("[")[2].rstrip("]").split(",")
-    in_dev = {"test", "harness", "encoders", "transformers"}  # as far as the tests need them
+    in_dev = {"test", "harness", "encoders", "transformers", "wikipedia"}  # as far as the tests need them
     bundles = {"all", "standard", "core", "text", "code"}  # these only name other extras, or make up `data`
     assert {*extras, *bundles, "remote", *in_dev} == set(project["optional-dependencies"])
 
 
-def test_the_pins_satisfy_the_project_and_only_tokenizers_has_an_upper_bound() -> None:
+def test_the_pins_satisfy_the_project_and_only_two_libraries_have_an_upper_bound() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     lines = (ROOT / "constraints.txt").read_text().splitlines()
     pairs = [line.split("==") for line in lines if "==" in line and "#" not in line]
@@ -119,6 +119,8 @@ def test_the_pins_satisfy_the_project_and_only_tokenizers_has_an_upper_bound() -
                 assert pin in requirement.specifier, requirement
             if requirement.name == "tokenizers":  # no suite meets 1.0, since transformers holds it back
                 assert "1.0.1" not in requirement.specifier
+            elif requirement.name == "firecrawl-anydoc":
+                assert "0.3.0" not in requirement.specifier
             else:
                 assert {each.operator for each in requirement.specifier} <= {">=", "!="}, requirement
 
@@ -127,7 +129,7 @@ def test_pip_takes_over_if_uv_fails(checkout: Path) -> None:
     code, text = run(checkout, UV_STATUS="1")
     assert code == 0
     assert "uv failed, see .cache/environment-uv.log; pip takes over" in text
-    assert installs(checkout)[1].endswith("-c constraints.txt -e .[data,train]")
+    assert installs(checkout)[1].endswith("-c constraints.txt -e .[core]")
 
 
 def test_other_versions_have_their_own_environment_and_never_get_the_pins(checkout: Path) -> None:
@@ -147,11 +149,30 @@ def test_an_unknown_option_is_refused(checkout: Path) -> None:
     )
 
 
-def test_it_says_how_far_it_is(checkout: Path) -> None:
-    code, text = run(checkout, PIP_SECONDS="7")
+def run_with_clock(checkout: Path, seconds_per_call: int, **variables: str) -> list[str]:
+    """Lines of the script, whose clock advances by so many seconds whenever it is read."""
+    (checkout / "bin").mkdir()
+    (checkout / "now").write_text("0")
+    clock = checkout / "bin/date"
+    clock.write_text(f"#!/bin/sh\necho $(($(cat now) + {seconds_per_call})) >later\nmv later now\ncat now\n")
+    clock.chmod(0o755)
+    code, text = run(checkout, PATH=f"{clock.parent}:{os.environ['PATH']}", **variables)
     assert code == 0
+    return text.splitlines()
+
+
+def test_a_log_gets_only_the_first_and_the_last_line(checkout: Path) -> None:
+    first, last = run_with_clock(checkout, 0)
+    assert first.startswith("making .venv")
+    assert ".venv is ready" in last
+
+
+@pytest.mark.not_quick
+def test_a_slow_installation_says_how_far_it_is(checkout: Path) -> None:
+    text = "\n".join(run_with_clock(checkout, 30, PIP_SECONDS="1"))
     found = r"^  \d+ s: finding and downloading packages, 1 so far, \d+ MB; Collecting thing$"
     assert re.search(found, text, re.MULTILINE)
+    assert " 0 so far" not in text
 
 
 def test_when_it_is_ended_pip_is_too(checkout: Path) -> None:

@@ -61,7 +61,7 @@ def wiki_extractor(options: frozenset[str]) -> Callable[[bytes], str]:
 
 @functools.cache
 def _load_parser() -> Any:
-    return optional("mwparserfromhell", "reading MediaWiki dumps")
+    return optional("mwparserfromhell", "reading MediaWiki dumps", "wikipedia")
 
 
 def render_page(wikitext: str, site: WikiSite, *, keeps_holes: bool = False) -> Article:
