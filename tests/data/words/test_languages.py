@@ -1,5 +1,8 @@
 import gzip
 import json
+import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -36,6 +39,16 @@ def test_scripts_without_spaces(language: str) -> None:
     words = words_of(Document(id="a", text=text, metadata={"language": language}))
     assert words.hashes.tolist() == [word_hash(word) for word in found]
     assert words.num_sentences == 1
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("languages", [["lo"], ["th", "zh", "ja", "km"]], ids="-".join)
+def test_no_segmenter_writes_into_the_home(languages: list[str], tmp_path: Path) -> None:
+    program = "from tokenmill.data.words.languages import SEGMENTATION, segmenter\n"
+    program += "".join(f"list(segmenter(SEGMENTATION[{code!r}])({TEXTS[code][0]!r}))\n" for code in languages)
+    variables = {name: value for name, value in os.environ.items() if not name.startswith("PYTHAINLP")}
+    subprocess.run([sys.executable, "-c", program], env=variables | {"HOME": str(tmp_path)}, check=True)
+    assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.parametrize(

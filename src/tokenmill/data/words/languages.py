@@ -5,6 +5,7 @@ are split with a dictionary or, for Burmese, into syllables. ``spacy:CODE`` in p
 spaCy's own tokenizer of that language, and ``jieba`` the words of that package for Chinese.
 """
 
+import contextlib
 import functools
 import re
 import warnings
@@ -12,6 +13,7 @@ from collections.abc import Callable, Iterable
 
 from tokenmill.data.text.caching import cache_short
 from tokenmill.data.words.rules import pieces
+from tokenmill.environment import use_variable, variable
 from tokenmill.errors import ConfigError
 from tokenmill.native import optional
 
@@ -129,7 +131,8 @@ def _spacy(code: str) -> Segmenter:
     """Chunks repeat, so spaCy splits each one once."""
     spacy = optional("spacy", f"words by spaCy's rules for {code!r}", extra="spacy")
     try:
-        pipeline = spacy.blank(code)
+        with _importing_pythainlp():  # for Thai
+            pipeline = spacy.blank(code)
     except ImportError as error:
         raise ConfigError(
             f"spaCy cannot split the language {code!r}",
@@ -178,8 +181,16 @@ def _japanese() -> Segmenter:
     return cut
 
 
+def _importing_pythainlp() -> contextlib.AbstractContextManager[None]:
+    """Keep PyThaiNLP's import from creating a folder in the home, which may be read-only."""
+    if variable("PYTHAINLP_READ_MODE"):  # the older name; the package refuses both at once
+        return contextlib.nullcontext()
+    return use_variable("PYTHAINLP_READ_ONLY", "1")
+
+
 def _thai() -> Segmenter:
-    tokenize = optional("pythainlp.tokenize", "words of Thai", extra="languages").word_tokenize
+    with _importing_pythainlp():
+        tokenize = optional("pythainlp.tokenize", "words of Thai", extra="languages").word_tokenize
     return lambda text: tokenize(text, engine="newmm-safe", keep_whitespace=False)
 
 
@@ -190,7 +201,8 @@ def _khmer() -> Segmenter:
 
 
 def _lao() -> Segmenter:
-    cut: Segmenter = optional("laonlp.tokenize", "words of Lao", extra="languages").word_tokenize
+    with _importing_pythainlp():
+        cut: Segmenter = optional("laonlp.tokenize", "words of Lao", extra="languages").word_tokenize
     return cut
 
 
