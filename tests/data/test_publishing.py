@@ -180,7 +180,9 @@ def test_an_upload_creates_the_repository_and_continues_after_a_refusal(
     monkeypatch.setenv("HF_TOKEN", writable.token)
     writable.fault = lambda path, first: Reply(403) if "/commit/" in path and writable.commits else None
     resume = ("resume", tmp_path / "run", "--executor", "local")
-    assert "403" in invoke(*resume).output
+    refusal = " ".join(invoke(*resume).output.split())
+    assert "403" in refusal
+    assert "storage quota" in refusal  # the Hub gives a full account this status too
     assert "README.md" not in writable.files(REPOSITORY)
     writable.fault = lambda path, first: None
     assert invoke(*resume).exit_code == 0

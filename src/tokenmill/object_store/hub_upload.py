@@ -153,6 +153,8 @@ class _Repository:
             fix = f"unset HF_HUB_OFFLINE; then {self._fixes['again']}"
         elif status in (401, 403):
             fix = f"hf auth login, or export HF_TOKEN=TOKEN, with the right to write; {self._fixes['again']}"
+            if status == 403:  # the Hub has one status for a missing right and for a full account
+                fix = f"if the account's storage quota is used up, free space or raise the quota; else {fix}"
         elif isinstance(error, ValueError) or status in (400, 402, 404, 413, 422):
             fix = self._fixes["name"]
         else:
