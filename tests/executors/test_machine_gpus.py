@@ -3,6 +3,7 @@
 import logging
 import shutil
 import subprocess
+from dataclasses import replace
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 
@@ -141,3 +142,14 @@ def test_amd_gpus_count_only_with_a_torch_for_rocm(tmp_path, monkeypatch) -> Non
     monkeypatch.setenv("HIP_VISIBLE_DEVICES", "1,2")
     with pytest.raises(SubmissionError, match="export CUDA_VISIBLE_DEVICES=1,2; unset HIP_VISIBLE_DEVICES"):
         gpus.GpuPool().room(job("a", tmp_path, tasks=2, gpus=1), 2)
+
+
+@pytest.mark.parametrize("config", [{"device": "cuda"}, {"engine": {"device": "cuda:0"}}])
+def test_a_gang_that_names_cuda_needs_a_gpu_for_each_rank(config, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
+    entry = "tokenmill.training.trainer.run"
+    gang = Job(name="a", entry=entry, config=config, layout="gang", resources=Resources(tasks=2))
+    with pytest.raises(SubmissionError, match=r"(?s)too few GPUs.*2 GPUs.*jobs.a.resources.tasks=1"):
+        gpus.GpuPool().room(gang, 2)
+    assert gpus.GpuPool().room(replace(gang, config={"device": "auto"}), 2) == 2
+    assert gpus.GpuPool().room(replace(gang, layout="array"), 2) == 2

@@ -1,5 +1,6 @@
 """A task that was given a GPU uses it or fails."""
 
+import socket
 from dataclasses import replace
 from pathlib import Path
 
@@ -11,7 +12,7 @@ from tokenmill.errors import ConfigError, NodeError
 from tokenmill.inference.engine import EngineConfig, task_engine
 from tokenmill.parallel import gpu_check
 from tokenmill.parallel.gpu_check import check_matmul, choose_task_device
-from tokenmill.run_folder.jobs.job import Resources, Task
+from tokenmill.run_folder.jobs.job import GangPart, Resources, Task
 
 CPU = torch.device("cpu")
 
@@ -73,3 +74,88 @@ def test_one_wrong_value_is_a_fault_of_the_node(monkeypatch: pytest.MonkeyPatch)
 def test_a_device_that_raises_is_a_fault_of_the_node() -> None:
     with pytest.raises(NodeError, match="cannot compute"):
         check_matmul(torch.device("meta"), "here")
+
+
+def choose_in_gang(
+    folder: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    name: str,
+    places: list[tuple[str, int, str]],
+    *,
+    num_gpus: int = 1,
+    resources: Resources | None = None,
+    under_srun: bool = False,
+) -> list[str]:
+    """The devices of all ranks on the host ``a``, given each one's host, local rank and visible GPUs."""
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: num_gpus)
+    monkeypatch.setattr(torch.cuda, "set_device", lambda _: None)
+    monkeypatch.setattr(gpu_check, "check_matmul", lambda *_: None)
+    monkeypatch.setattr(socket, "gethostname", lambda: "a")
+    monkeypatch.delenv("SLURM_LOCALID", raising=False)
+    monkeypatch.delenv("SLURM_GPUS_PER_TASK", raising=False)
+    first = replace(new_task(folder), world_size=len(places))
+    first.job = replace(first.job, layout="gang", resources=resources or Resources(tasks=len(places)))
+    ranks = {
+        str(rank): {"rank": rank, "host": host, "local_rank": local_rank, "visible_gpus": visible}
+        for rank, (host, local_rank, visible) in enumerate(places)
+    }
+    first.publish("roster", {"ranks": ranks})
+    devices = []
+    for rank, (host, local_rank, _) in enumerate(places):
+        if under_srun:
+            monkeypatch.setenv("SLURM_LOCALID", str(local_rank))
+        if host == "a":
+            devices.append(str(choose_task_device(name, replace(first, rank=rank, local_rank=local_rank))))
+    return devices
+
+
+TWO_RANKS = [("a", 0, ""), ("a", 1, "")]
+WITH_GPUS = Resources(tasks=2, gpus=1)
+WITH_A_CPU_RANK = Resources(tasks=2, parts=(GangPart(ranks=1, gpus=0), GangPart(ranks=1, gpus=1)))
+
+
+@pytest.mark.parametrize(
+    ("name", "places", "options", "expected"),
+    [
+        ("auto", TWO_RANKS, {}, ["cpu", "cpu"]),
+        ("auto", [("a", 0, "3"), ("a", 1, "3")], {}, ["cpu", "cpu"]),
+        ("auto", [*TWO_RANKS, ("a", 2, "")], {"num_gpus": 2}, ["cpu"] * 3),
+        ("auto", TWO_RANKS, {"under_srun": True}, ["cpu", "cpu"]),
+        ("auto", TWO_RANKS, {"num_gpus": 2}, ["cuda:0", "cuda:1"]),
+        ("cuda:1", TWO_RANKS, {"num_gpus": 2}, ["cuda:0", "cuda:1"]),
+        ("auto", TWO_RANKS, {"resources": WITH_A_CPU_RANK}, ["cpu", "cuda:0"]),
+        # each rank sees only its own GPU: by the variable, or by cgroups
+        ("cuda", [("a", 0, "4"), ("a", 1, "5")], {}, ["cuda:0", "cuda:0"]),
+        (
+            "auto",
+            [("a", 0, "0"), ("a", 1, "0")],
+            {"resources": WITH_GPUS, "under_srun": True},
+            ["cuda:0"] * 2,
+        ),
+        ("auto", [("a", 0, "0"), ("b", 0, "0")], {}, ["cuda:0"]),
+        ("auto", [("a", 0, "0"), ("a", 0, "0")], {}, ["cuda:0", "cuda:0"]),  # two machines with one name
+    ],
+)
+def test_ranks_get_gpus_of_their_own_or_all_the_cpu(tmp_path, monkeypatch, name, places, options, expected):
+    assert choose_in_gang(tmp_path, monkeypatch, name, places, **options) == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "places", "options", "fix"),
+    [
+        ("cuda", TWO_RANKS, {}, "resources.tasks=1"),
+        ("auto", TWO_RANKS, {"resources": WITH_GPUS}, "resources.tasks=1"),
+        ("auto", [*TWO_RANKS, ("b", 0, "")], {}, "one rank for each GPU of a node"),
+    ],
+)
+def test_ranks_that_cannot_take_the_cpu_refuse_to_share(tmp_path, monkeypatch, name, places, options, fix):
+    with pytest.raises(ConfigError, match=f"(?s)ranks 0 and 1 would share GPU 0.*{fix}"):
+        choose_in_gang(tmp_path, monkeypatch, name, places, **options)
+
+
+def test_the_engine_of_a_task_takes_the_chosen_device(task: Task, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
+    monkeypatch.setattr(gpu_check, "choose_task_device", lambda *_: CPU)
+    assert task_engine(EngineConfig(), task).device == "cpu"

@@ -3,7 +3,8 @@
     job             a task sees
     array, gpus: N  N GPUs of its own
     gang, gpus: N   all GPUs of its job, as on SLURM: NCCL needs that, and ``local_rank`` picks one
-    without gpus    all GPUs; the tasks of an array each begin with another one, and reserve none
+    without gpus    all GPUs; the tasks of an array each begin with another one, and reserve none.
+                    A gang with more ranks than GPUs runs on the CPU (``parallel.gpu_check``).
 
 >>> share(("4", "5", "6", "7"), gpus=2, index=1), share(("4", "5", "6"), gpus=0, index=1)
 (('6', '7'), ('5', '6', '4'))
@@ -111,6 +112,14 @@ def gpus_of(job: Job, num_tasks: int) -> int:
     return round(num_tasks * job.resources.mean_gpus)
 
 
+def read_device(job: Job) -> str:
+    """Return the option ``device`` of a job whose entry is one of ours; empty if it has none."""
+    if not job.kind.is_built_in:
+        return ""
+    engine = job.config.get("engine") or {}
+    return str(job.config.get("device") or engine.get("device", ""))
+
+
 def warn_of_shortage(job: Job, num_tasks: int, ids: GpuIds) -> None:
     """Warn if ``num_tasks`` tasks that start on this machine in any case ask for more GPUs than it has."""
     wanted = gpus_of(job, num_tasks)
@@ -154,6 +163,8 @@ class GpuPool:
     def room(self, job: Job, num_tasks: int) -> int:
         """As ``SharesGpus.room``; without any GPU all tasks may start, after a warning."""
         if not job.resources.mean_gpus:
+            if job.layout == "gang" and read_device(job).startswith("cuda") and 0 < len(self.ids) < num_tasks:
+                raise _too_few(job, num_tasks, self.ids)
             return num_tasks
         if not self.ids:
             if job.name not in self._warned:
@@ -212,7 +223,7 @@ def _too_few(job: Job, wanted: int, ids: GpuIds) -> SubmissionError:
     if job.resources.parts:
         fewer = f"fewer GPUs in {setting}.parts"
     elif job.layout == "gang" and job.resources.gpus <= len(ids):
-        fewer = f"{setting}.tasks={len(ids) // job.resources.gpus}"
+        fewer = f"{setting}.tasks={len(ids) // max(1, job.resources.gpus)}"
     else:
         fewer = f"{setting}.gpus={len(ids)}"
     return SubmissionError(

@@ -480,7 +480,7 @@ def task_engine(config: EngineConfig, task: Task) -> EngineConfig:
     if task.world_size > 1:  # an array's next shard may get the kept engine, whose verdict must stay
         undo_turn_off()
     if config.device == "auto" or config.device.startswith("cuda"):
-        choose_task_device(config.device, task)
+        config = replace(config, device=str(choose_task_device(config.device, task)))
     config = resolve_engine(config, task.local_rank)
     devices.log_device(task.log, torch.device(config.device), DTYPES[config.dtype], plain=config.plain)
     return config

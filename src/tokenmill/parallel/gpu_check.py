@@ -1,10 +1,13 @@
 """The device of a task, with checks that the GPU which it was given is usable and computes correctly."""
 
+from typing import Any
+
 import torch
 
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, NodeError
 from tokenmill.executors.gangs.gpu_health import count_own_gpus, read_driver_version
+from tokenmill.executors.gangs.roll_call import list_node_ranks, spans_nodes
 from tokenmill.executors.machine_gpus import were_gpus_given
 from tokenmill.parallel.devices import choose_device, choose_dtype, install_command
 from tokenmill.run_folder.jobs.job import Task
@@ -20,16 +23,66 @@ _ON_CPU = "to compute on the CPU: --set jobs.JOB.resources.gpus=0"
 def choose_task_device(name: str, task: Task) -> torch.device:
     """``choose_device`` for a task: ``auto`` means its GPU if it was given one. A gang's GPU is tested.
 
+    The ranks of a gang never share a GPU, which NCCL would refuse. If a gang on one node asks for no GPUs
+    and finds too few, ``auto`` means the CPU for all its ranks.
+
     Raises:
-        ConfigError: there is no such device, or torch is a build without CUDA.
+        ConfigError: there is no such device, torch is a build without CUDA, or ranks would share a GPU.
         NodeError: torch cannot use the GPU on this node, or the GPU computes wrongly.
     """
     if name != "cpu" and count_own_gpus(task):
         require_given_gpu(f"node {task.host}")
+    if name != "cpu" and task.world_size > 1 and torch.cuda.is_available():
+        name = _choose_gang_device(name.partition(":")[0], task)  # cuda:1 cannot be the GPU of every rank
     device = choose_device(name, task.local_rank)
     if device.type == "cuda" and task.job.layout == "gang":
         check_matmul(device, f"node {task.host}, rank {task.rank}, {device}")
     return device
+
+
+def _choose_gang_device(name: str, task: Task) -> str:
+    """Return the name if each rank of this node has a GPU of its own, and else ``cpu`` where that is safe."""
+    asks_for_gpus = bool(task.job.resources.mean_gpus)
+    if name == "auto" and asks_for_gpus and not count_own_gpus(task):  # a part of the gang without GPUs
+        return "cpu"
+    # srun gives each rank its own GPUs. Where it binds them with cgroups, every rank calls its GPU 0.
+    is_from_srun = variable("SLURM_LOCALID") == str(task.local_rank)
+    if is_from_srun and (asks_for_gpus or variable("SLURM_GPUS_PER_TASK")):
+        return name
+    sharing = _describe_sharing(task)
+    if not sharing:
+        return name
+    fewer = f"--set jobs.{task.job.name}.resources.tasks={torch.cuda.device_count()}"
+    if spans_nodes(task):  # other nodes may have enough GPUs, and all ranks must compute alike
+        fix = "start at most one rank for each GPU of a node, or give the job the device cpu"
+    elif name == "auto" and not asks_for_gpus:
+        task.log.warning("%s, so the job runs on the CPU; to use the GPUs: %s", sharing, fewer)
+        return "cpu"
+    else:
+        fix = f"{fewer}, or give the job the device cpu"
+    raise ConfigError(
+        "this node has too few GPUs for its ranks",
+        where=f"job {task.job.name}, node {task.host}",
+        expected="a GPU for each rank",
+        got=sharing,
+        fix=fix,
+    )
+
+
+def _describe_sharing(task: Task) -> str:
+    """Name the first two ranks of this node that would take the same GPU; empty if there are none."""
+    num_gpus = torch.cuda.device_count()
+    owners: dict[str, dict[str, Any]] = {}
+    for here in list_node_ranks(task):
+        if task.job.resources.mean_gpus and not count_own_gpus(task, here["rank"]):
+            continue
+        # A launcher may show each rank other GPUs.
+        ids = (here["visible_gpus"] or ",".join(map(str, range(num_gpus)))).split(",")[:num_gpus]
+        gpu = ids[here["local_rank"] % len(ids)].strip()
+        first = owners.setdefault(gpu, here)
+        if first["local_rank"] != here["local_rank"]:  # equal ones are on two machines with the same name
+            return f"ranks {first['rank']} and {here['rank']} would share GPU {gpu}"
+    return ""
 
 
 def require_given_gpu(where: str) -> None:

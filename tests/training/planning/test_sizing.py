@@ -2,6 +2,7 @@
 
 import json
 import re
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.inputs.named_files import load_hardware
 from tokenmill.models.huggingface.families import family_of
+from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.training.planning import size_choice, sizing
 from tokenmill.training.planning.estimate import estimate_training
 from tokenmill.training.planning.sizing import sized
@@ -50,6 +52,24 @@ def shards(folder: Path, count: int, **values: Any) -> list[str]:
     return [write_tokens(folder / f"{seed}.tokens", seed=seed, **values) for seed in range(count)]
 
 
+@pytest.mark.parametrize(
+    ("visible", "own_gpus", "expected"), [("0", 0, "cpu"), ("0", 1, "cuda"), ("0,1", 0, "auto")]
+)
+def test_the_device_of_the_training_is_measured(tmp_path, monkeypatch, visible, own_gpus, expected) -> None:
+    def measure(config: SizingConfig, *_: object) -> None:
+        raise StopIteration(config.device)
+
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+    monkeypatch.setattr(size_choice, "_fastest", measure)
+    tokens = shards(tmp_path, 1, num_documents=3000)
+    task = task_for(str(tmp_path), {"tokens": tokens, "heldout": tokens})
+    task.job = replace(task.job, resources=Resources(gpus=own_gpus))
+    with pytest.raises(StopIteration, match=expected):
+        sizing.run(SizingConfig(num_ranks=2), task)
+    assert size_choice.uses_gpu_here(SizingConfig(num_ranks=2)) == (visible == "0,1")
+
+
+@pytest.mark.not_quick
 def test_a_model_grows_with_the_data_and_the_machine(tmp_path: Path, speed: dict[str, float]) -> None:
     little = shards(tmp_path / "little", 2, num_documents=3000)
     much = [url for url in little for _ in range(40)]
@@ -68,6 +88,7 @@ def test_a_model_grows_with_the_data_and_the_machine(tmp_path: Path, speed: dict
     assert decays == [1, 0], "text that is read often must not be learned by heart"
 
 
+@pytest.mark.not_quick
 @pytest.mark.usefixtures("speed")
 @pytest.mark.parametrize("budget", [{"flops": 1e10}, {"minutes": 1}])
 def test_factors_change_batch_and_rate_within_the_budget(tmp_path, budget):
@@ -79,6 +100,7 @@ def test_factors_change_batch_and_rate_within_the_budget(tmp_path, budget):
     assert other["learning rate"] == pytest.approx(3 * plain["learning rate"], rel=0.01)
 
 
+@pytest.mark.not_quick
 @pytest.mark.usefixtures("speed")
 def test_a_preset_is_kept(tmp_path: Path) -> None:
     found = chosen(tmp_path / "a", shards(tmp_path, 1, num_documents=3000), preset="test")
@@ -115,6 +137,7 @@ def test_too_little_text_is_refused_with_what_is_needed(tmp_path: Path) -> None:
         sizing.run(SizingConfig(min_tokens=100), task)
 
 
+@pytest.mark.not_quick
 @pytest.mark.usefixtures("speed")
 @pytest.mark.parametrize(
     ("budget", "words"),
@@ -153,6 +176,7 @@ def test_the_vocabulary_grows_with_the_budget(tmp_path: Path) -> None:
     assert sizes == [8192, 32_768]
 
 
+@pytest.mark.not_quick
 def test_single_options_override_the_choice(tmp_path: Path) -> None:
     tokens = shards(tmp_path, 1, num_documents=3000)
     found = chosen(tmp_path / "a", tokens, flops=1e10)["config"]

@@ -32,11 +32,11 @@ def roll_call_seconds(task: Task) -> float:
     return max(START_SECONDS, _NUM_AWAITED_CALLS * task.job.resources.gpu_check_seconds)
 
 
-def count_own_gpus(task: Task) -> int:
-    """Number of GPUs that the job asks for this rank."""
+def count_own_gpus(task: Task, rank: int | None = None) -> int:
+    """Number of GPUs that the job asks for a rank; by default, for the task's."""
     resources = task.job.resources
     by_rank = [part.gpus for part in resources.parts for _ in range(part.ranks)]
-    return by_rank[task.rank] if by_rank else resources.gpus
+    return by_rank[task.rank if rank is None else rank] if by_rank else resources.gpus
 
 
 def check_gpu_health(task: Task) -> None:

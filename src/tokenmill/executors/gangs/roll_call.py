@@ -14,6 +14,7 @@ from typing import Any
 
 import tokenmill
 from tokenmill import storage
+from tokenmill.environment import variable
 from tokenmill.errors import GangError, StartError, WorldError
 from tokenmill.run_folder.files.versions import installation_id, read_code_digest
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
@@ -82,6 +83,7 @@ def call_roll(
     # One rank of a node does it, since it opens every source file.
     own["code_digest"] = read_code_digest() if task.rank == 0 or task.local_rank == 0 else ""
     own["installation"] = installation_id()
+    own |= {"local_rank": task.local_rank, "visible_gpus": variable("CUDA_VISIBLE_DEVICES")}
     own["time"] = clock()
     if not task.publish(f"here-{task.rank}", own):
         raise _duplicate_rank_error(task, own)
@@ -110,6 +112,13 @@ def spans_nodes(task: Task) -> bool:
     """Return whether a roll call has found ranks on several hosts."""
     roster = task.published(_ROSTER) or {"ranks": {}}
     return len({here["host"] for here in roster["ranks"].values()}) > 1
+
+
+def list_node_ranks(task: Task) -> list[dict[str, Any]]:
+    """Return what the ranks on this host have reported at the roll call, in the order of their ranks."""
+    roster = task.published(_ROSTER) or {"ranks": {}}
+    ranks = [here for here in roster["ranks"].values() if here["host"] == socket.gethostname()]
+    return sorted(ranks, key=lambda here: here["rank"])
 
 
 def _duplicate_rank_error(task: Task, own: Mapping[str, Any]) -> GangError:

@@ -12,7 +12,7 @@ from tokenmill.executors.demands import JobGroup
 from tokenmill.executors.frozen.snapshot import estimate_snapshot_bytes
 from tokenmill.executors.kernel_needs import list_kernel_needs
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.machine_gpus import GpuPool
+from tokenmill.executors.machine_gpus import GpuPool, read_device
 from tokenmill.executors.planning.estimate import JobEstimate, problem_text
 from tokenmill.executors.planning.groups import count_waits
 from tokenmill.executors.sites.billing import GPU, BilledHours
@@ -292,6 +292,12 @@ def _warn_of_other_device(needs: Mapping[str, JobNeeds], machine: Machine | None
         if machine and each.num_gpus and not machine.num_gpus:
             return [
                 f"{name} is planned for GPUs, and would run far slower on this machine's CPU: --site NAME"
+            ]
+        is_auto_gang = each.job.layout == "gang" and not each.num_gpus and read_device(each.job) == "auto"
+        if machine and is_auto_gang and 0 < machine.num_gpus < each.preview.tasks:
+            return [
+                f"{name} runs on the CPU, since it has more ranks than this machine has GPUs; "
+                f"to use the GPUs: --set jobs.{name}.resources.tasks={machine.num_gpus}"
             ]
         is_guess = each.duration and each.duration.basis == "typical" and each.duration.seconds
         if machine and machine.num_gpus and is_guess and not each.num_gpus:

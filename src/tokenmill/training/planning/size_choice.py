@@ -131,6 +131,9 @@ def choose(config: SizingConfig, task: Task) -> None:
     shards = [open_shards([piece.url for piece in task.inputs(name)]) for name in ("tokens", "heldout")]
     num_tokens, num_heldout = (sum(shard.num_tokens for shard in split) for split in shards)
     _check(config, task, num_tokens, num_heldout)
+    if config.device == "auto" and config.dial == "minutes" and 0 < len(visible_gpus()) < config.num_ranks:
+        # The training's ranks will not share a GPU. If this job has asked for one, they ask for theirs too.
+        config = replace(config, device="cuda" if task.job.resources.gpus else "cpu")
     budget = _budget(config, num_tokens, shards[0][0].vocab_size)
     if config.flops:
         choice = _Choice(config=training_for(budget, _factors(config)))
@@ -189,7 +192,7 @@ def guess_flops(config: SizingConfig) -> float:
 
 def uses_gpu_here(config: SizingConfig) -> bool:
     """Return whether the speed would be measured on a GPU, if the job ran on this machine."""
-    return config.device == "cuda" or (config.device == "auto" and bool(visible_gpus()))
+    return config.device == "cuda" or (config.device == "auto" and len(visible_gpus()) >= config.num_ranks)
 
 
 def typical_flops(hardware: Hardware, dtype: str, num_threads: int, *, is_gpu: bool) -> float:
