@@ -37,7 +37,7 @@ _MODULES = {
 __all__ = list(_MODULES)
 __all__.remove("map")  # `import *` must not replace the builtin
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 
 sys.meta_path.insert(0, moved.Finder)
 

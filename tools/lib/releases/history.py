@@ -34,6 +34,7 @@ RELEASES = (
     Release("de19a9d", "de19a9d906fe9afc26030398d59c6a24258e5e58"),
     Release("74766a9", "74766a99995b1ed1c9cecd439de5aa3be2122aa6"),
     Release("0.5", "e362d28457a14121b6ca34d62f10cefd2de3ecb4"),
+    Release("0.6", "f0a37977385ffa1c70f0ebfcb7963478d0536441"),
 )
 
 
