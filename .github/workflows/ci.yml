@@ -18,7 +18,7 @@ env:
   PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
 
 jobs:
-  # The README's command, as an ordinary user.
+  # Lint and the README's command, as an ordinary user.
   quick:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
@@ -29,7 +29,19 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
+      - run: tools/test --lint
       - run: tools/test
+
+  # What a user gets today: the wheel, without constraints, on the newest Python that tokenmill supports.
+  install:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.14"
+      - run: tools/check_install
 
   job:
     name: ${{ matrix.job }}
@@ -43,7 +55,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        job: [types, data, models, runs, slow, slurm, gpu, releases, faults]
+        job: [types, readme, data, models, runs, slow, slurm, gpu, releases, faults]
     steps:
       - uses: actions/checkout@v5
         with:
