@@ -9,11 +9,12 @@ import torch
 from lib.tasks import new_task
 from rounding import rounding_limit
 from training_programs import MODEL, VOCAB_SIZE, changed
-from training_runs import metrics, one, two
+from training_runs import files, metrics, one, plots, two
 
+from tokenmill import checkpoint
 from tokenmill.errors import ConfigError
 from tokenmill.models.huggingface.families import family_of
-from tokenmill.tokens.shards import ShardOutput
+from tokenmill.tokens.shards import ShardOutput, TokenShard
 from tokenmill.training.bigram_init import Bigrams, fit_bigrams
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.training_data import TrainingData
@@ -22,6 +23,7 @@ from tokenmill.training.training_loop import open_pieces
 ZERO = replace(MODEL, init="zero_outputs", tied_embeddings=False, qk_norm="head")
 
 
+@pytest.mark.not_quick
 def test_the_fit_reaches_the_entropy_of_a_chain():
     """Every id is followed by one of two others; the id 0 never occurs."""
     draw = np.random.default_rng(0)
@@ -36,6 +38,7 @@ def test_the_fit_reaches_the_entropy_of_a_chain():
     assert loss.item() == pytest.approx(math.log(2), abs=0.02)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("share", [0.0, 0.01, 0.9])
 def test_sources_count_by_their_weight_and_not_by_their_size(tmp_path, share):
     """The id 1 is followed by 2 in a small source, and by 3 in a large one."""
@@ -66,6 +69,47 @@ def test_a_training_begins_below_chance_in_any_layout(tmp_path, inputs):
         tmp_path / "two", inputs, replace(config, parallel=ParallelConfig(sharding="parameters"))
     )
     assert first_loss(outcome, "two") == pytest.approx(want, rel=1e-6)
+
+
+def compute_bigram_loss(folder, ids):
+    """Return the loss of a checkpoint whose blocks add nothing, from its two tables alone."""
+    opened = checkpoint.open_folder(str(folder))
+    embedding, head = (opened.read(f"model.{name}.weight") for name in ("embed", "head"))
+    normed = torch.nn.functional.rms_norm(embedding[ids[:-1]], embedding.shape[1:], eps=ZERO.norm_eps)
+    return torch.nn.functional.cross_entropy(normed @ head.T, ids[1:]).item()
+
+
+def test_the_losses_before_the_first_step_are_those_of_the_last_sample_and_outlast_a_stop(tmp_path, inputs):
+    options = {"bigram_init_steps": 30, "heldout_sequences": 1, "last_heldout_sequences": 10**6}
+    config = changed(model=ZERO, num_steps=3, keep_initial=True, mask_document_starts=False, **options)
+    one(tmp_path, inputs, config, stop_after=1)
+    outcome = one(tmp_path, inputs, config)
+
+    *earlier, last = metrics(outcome, tmp_path)
+    assert not any("heldout_loss_before" in record for record in earlier)
+    [shard] = map(TokenShard, inputs["heldout"])
+    ids = torch.from_numpy(shard.ids.astype(np.int64))
+    ids = ids[: (len(ids) - 1) // config.seq_len * config.seq_len + 1]
+    assert last["heldout_loss_before"] == {
+        "untrained": pytest.approx(math.log(VOCAB_SIZE)),
+        "bigram_init": pytest.approx(compute_bigram_loss(tmp_path / "progress/initial", ids), rel=1e-5),
+    }
+    assert plots(tmp_path)["Loss"]["held out"][0][0] == 0
+    assert f"initial/{checkpoint.INDEX_NAME}" in [output["name"] for output in outcome.outputs]
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize(
+    "parallel", [ParallelConfig(sharding="parameters"), ParallelConfig(tp=2), ParallelConfig(pp=2)]
+)
+def test_measuring_and_keeping_the_start_changes_no_weight(tmp_path, inputs, parallel):
+    config = changed(model=ZERO, num_steps=2, bigram_init_steps=5, parallel=parallel)
+    two(tmp_path / "plain", {"tokens": inputs["tokens"]}, config)
+    two(tmp_path / "measured", inputs, replace(config, keep_initial=True))
+    plain, measured = (files(tmp_path / name, 2) for name in ("plain", "measured"))
+    assert plain.pop(checkpoint.INDEX_NAME) != measured.pop(checkpoint.INDEX_NAME)
+    assert plain == measured
+    assert checkpoint.open_folder(str(tmp_path / "measured/progress/initial")).state.step == 0
 
 
 def test_models_that_do_not_suit_are_refused(tmp_path, inputs):

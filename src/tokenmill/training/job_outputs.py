@@ -7,7 +7,7 @@ from typing import Any
 from tokenmill import checkpoint, storage
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.checkpointing.saving import adopt_checkpoint, adopt_kept
-from tokenmill.training.trainer_config import TrainerConfig
+from tokenmill.training.trainer_config import INITIAL_OUTPUT, TrainerConfig
 
 __all__: list[str] = []
 
@@ -21,6 +21,8 @@ def publish_outputs(config: TrainerConfig, task: Task, records: Sequence[Mapping
         adopt_kept(
             task, task.progress_url, [each for each in steps if each % every == 0 or each == config.num_steps]
         )
+    if config.keep_initial:
+        adopt_checkpoint(task, storage.join(task.progress_url, INITIAL_OUTPUT), INITIAL_OUTPUT)
     with task.output("metrics/metrics.jsonl") as file:
         for record in records:
             file.write(storage.dump_json(record))

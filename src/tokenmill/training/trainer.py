@@ -6,6 +6,7 @@ inputs   one or more inputs of token shards (``mixture`` names them), one of hel
          weights     optional: fitted shares, in place of those in ``mixture`` (``mixing/weights.py``)
 outputs  checkpoint/…  the files of the last checkpoint
          ema/…  with ``ema_decay``, the moving average of the weights as a checkpoint
+         initial/…  with ``keep_initial``, the weights of step 0 as a checkpoint
          metrics/metrics.jsonl  a line per logged step
 """
 
@@ -31,7 +32,7 @@ from tokenmill.training.planning.checks import check_training
 from tokenmill.training.planning.estimate import estimate_training
 from tokenmill.training.planning.sizing import INPUT as SIZE
 from tokenmill.training.planning.sizing import sized
-from tokenmill.training.trainer_config import EMA_OUTPUT, TrainerConfig
+from tokenmill.training.trainer_config import EMA_OUTPUT, INITIAL_OUTPUT, TrainerConfig
 
 __all__ = ["ports_of_training", "run"]
 
@@ -39,7 +40,11 @@ __all__ = ["ports_of_training", "run"]
 def ports_of_training(config: TrainerConfig) -> Ports:
     """Inputs and outputs of a training."""
     needs = tuple(config.mixture)
-    gives = ("checkpoint", "checkpoints", "metrics", *([EMA_OUTPUT] if config.ema_decay else []))
+    gives: tuple[str, ...] = ("checkpoint", "checkpoints", "metrics")
+    if config.ema_decay:
+        gives += (EMA_OUTPUT,)
+    if config.keep_initial:
+        gives += (INITIAL_OUTPUT,)
     takes = (config.heldout_input, "checkpoint", SIZE, *config.compared_heldout)
     return Ports(needs=needs, takes=takes, gives=gives, packages=("torch",))
 

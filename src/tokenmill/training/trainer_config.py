@@ -49,6 +49,7 @@ _PLACEMENT = (
     "save_in_background",
     "keep_checkpoints",
     "keep_checkpoints_every_steps",
+    "keep_initial",
     "checkpoint_every_steps",
     "checkpoint_every_seconds",
     "straggler_seconds",
@@ -59,6 +60,8 @@ _PLACEMENT = (
 """Fields that do not affect what a run learns, and so may change between attempts."""
 EMA_OUTPUT = "ema"
 """Name of the output with the moving average of the weights, and of its held-out curve."""
+INITIAL_OUTPUT = "initial"
+"""Name of the output with the weights of step 0."""
 SIZE_INPUT = "size"
 """Name of the input whose values complete the config of a training."""
 SIZED_SECTIONS = ("schedule", "optimizer", "guard", "parallel")
@@ -168,6 +171,9 @@ class TrainerConfig:
     """Newest checkpoints to keep."""
     keep_checkpoints_every_steps: int = 0
     """Checkpoints at multiples of this step are kept and form the output ``checkpoints``; 0: none."""
+    keep_initial: bool = added(False)
+    """Keep the weights of step 0 as the output ``initial``, so that a job can evaluate them. Only for a
+    training from scratch."""
     save_in_background: bool = True
     """Write checkpoints in a background thread, from a copy in host memory."""
     guard: GuardConfig = field(default_factory=GuardConfig)

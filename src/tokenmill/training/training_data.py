@@ -131,11 +131,16 @@ class TrainingData:
         check_tokenizer(shards, tokenizer_sha256=self._tokenizer_sha256)
         return self._heldout_stream(shards)
 
-    def initialise(self, learner: Learner) -> None:
-        """Give a learner the weights of a training from scratch."""
+    def initialise(self, learner: Learner, before_bigrams: Callable[[], None] = lambda: None) -> None:
+        """Give a learner the weights of a training from scratch.
+
+        ``before_bigrams`` is called between the random and the bigram initialization, if there is one.
+        """
         config = self._config
         learner.model.initialise(config.seed)
         if config.bigram_init_steps:
+            learner.optimizer.refresh()
+            before_bigrams()
             load_bigrams(self._bigrams, learner, num_steps=config.bigram_init_steps, seed=config.seed)
         learner.optimizer.refresh()
 

@@ -28,7 +28,6 @@ from tokenmill.training.checkpointing.checkpointer import (
     load_weights,
     read_metrics,
 )
-from tokenmill.training.checkpointing.ema import publish_ema
 from tokenmill.training.checkpointing.masters import load_masters
 from tokenmill.training.checkpointing.previous_run import (
     ANCESTORS,
@@ -38,6 +37,7 @@ from tokenmill.training.checkpointing.previous_run import (
 )
 from tokenmill.training.checkpointing.saving import LocalTensor
 from tokenmill.training.checkpointing.start_model import check_places
+from tokenmill.training.checkpointing.weight_outputs import publish_ema, write_initial
 from tokenmill.training.compute_settings import collecting_together, compute_settings
 from tokenmill.training.custom.callbacks import Callbacks
 from tokenmill.training.custom.calls import CallbackCalls
@@ -46,7 +46,7 @@ from tokenmill.training.gang import connect
 from tokenmill.training.hook import Hook, HookRunner
 from tokenmill.training.job_outputs import publish_outputs
 from tokenmill.training.learner import StepResult, build_learner
-from tokenmill.training.monitoring.heldout import HeldoutComparison, heldout_note
+from tokenmill.training.monitoring.heldout import BigramStart, HeldoutComparison, heldout_note
 from tokenmill.training.monitoring.metrics import TimeLeft
 from tokenmill.training.monitoring.profiler import StepProfiler
 from tokenmill.training.monitoring.records import is_logged, measure_heldout, step_fields
@@ -158,6 +158,7 @@ class _TrainingLoop:
         self._time_left = TimeLeft()
         self._ancestors: Sequence[str] = ()
         self._comparison = HeldoutComparison(config, task, data, self._learner)
+        self._bigram_start = BigramStart(config, task, data, self._learner)
         task.pace.expect(factor=config.slow_step_factor, least_seconds=config.slow_step_seconds)
 
     def run(self) -> None:
@@ -193,10 +194,7 @@ class _TrainingLoop:
         check_learner(self._config, self._task, self._world, self._learner, step + 1)
         compiling = ", which torch.compile makes slow" if self._config.parallel.compile else ""
         self._task.report_phase(f"starting the first step{compiling}")
-        self._comparison.measure_before(step)
-        if self._comparison.first[:1] == [step]:
-            point = {"consumed_tokens": self._batches.consumed_tokens(step)}
-            self._watch.status.add_point(step, {**point, "heldout_loss": self._comparison.first[1]})
+        self._measure_start(step)
         self._run_hook(step)
         keeping = keeping_diverged_steps(self._task, lambda: self._checkpointer.metrics)
         with keeping, collecting_together(self._world.device) as collect:
@@ -204,6 +202,16 @@ class _TrainingLoop:
                 step = self._step(step + 1)
                 collect(step)
         self._comparison.report()
+
+    def _measure_start(self, step: int) -> None:
+        """Measure the held-out losses that the end is compared with, and begin the held-out curve."""
+        loss = self._bigram_start.measure_initialized() if step == 0 else None
+        self._comparison.measure_before(step)
+        if self._comparison.first[:1] == [step]:
+            loss = self._comparison.first[1]
+        if loss is not None:
+            point = {"consumed_tokens": self._batches.consumed_tokens(step), "heldout_loss": loss}
+            self._watch.status.add_point(step, point)
 
     def _learn(self, step: int) -> StepResult:
         overlap = self._world.device.type == "cuda"  # on a CPU, messages take the cores that compute
@@ -268,7 +276,7 @@ class _TrainingLoop:
             self._learner.weights.evaluating(),
         ):
             heldout = measure_heldout(self._config, step, self._learner, self._data)
-            return heldout | self._comparison.measure_curves()
+            return heldout | self._comparison.measure_curves() | self._bigram_start.list_fields(step)
 
     def _record(self, step: int, result: StepResult, measured: Mapping[str, Any]) -> dict[str, Any]:
         place = {"step": step, "consumed_tokens": self._batches.consumed_tokens(step)}
@@ -300,7 +308,7 @@ class _TrainingLoop:
         self._saved_step = step
         self._learner.refused.clear()  # to skip them would undo this checkpoint
         counters = self._learner.counters() | self._data.counters() | self._comparison.counters()
-        counters |= self._callbacks.counters()
+        counters |= self._bigram_start.counters() | self._callbacks.counters()
         counters |= {ANCESTORS: list(self._ancestors)} if self._ancestors else {}
         with (
             self._task.doing("save", f"the save after step {step}"),
@@ -382,6 +390,7 @@ class _TrainingLoop:
         self._ancestors = self._ancestors or counters.get(ANCESTORS, ())
         self._data.follow(state)
         self._comparison.restore(counters)
+        self._bigram_start.restore(counters)
         self._callbacks.restore(counters)
         self._set_schedules(self._config.batches.after(**counters.get("begun_after", {})))
         self._learner.restore(counters)
@@ -395,13 +404,15 @@ class _TrainingLoop:
         """Start from a previous run, the input ``checkpoint`` or scratch; return the steps already done."""
         previous = self._find(find_previous_run)
         if previous is not None and not previous.obstacle:
+            if (
+                self._config.keep_initial
+            ):  # the seed gives the same weights, and the other folder may be removed
+                self._initialise_weights()
             return self._continue(previous)
         if not (pieces := self._task.inputs("checkpoint")):
             if previous is not None:
                 self._task.log.warning("starting from scratch: %s", previous.advice(self._task.job))
-            source = " from the bigram counts of the text" if self._config.bigram_init_steps else ""
-            self._task.report_phase(f"initializing the weights{source}")
-            self._data.initialise(self._learner)
+            self._initialise_weights()
             return self._record_start(0, "")
         opened = checkpoint.open_pieces(pieces)
         if previous is not None:
@@ -416,6 +427,14 @@ class _TrainingLoop:
         self._task.log.info("starting from the weights of %s", opened.url)
         self._data.branch_from_weights(opened.state)
         return self._record_start(0, opened.url)
+
+    def _initialise_weights(self) -> None:
+        """Give the model the weights of step 0."""
+        source = " from the bigram counts of the text" if self._config.bigram_init_steps else ""
+        self._task.report_phase(f"initializing the weights{source}")
+        self._data.initialise(self._learner, self._bigram_start.measure_untrained)
+        if self._config.keep_initial:
+            write_initial(self._task, self._learner, self._identity.build_state(0, 0, {}))
 
     def _record_start(self, step: int, url: str) -> int:
         """Record what determines the samples after a step and its checkpoint's URL; return the step."""

@@ -69,6 +69,21 @@ class RunIdentity:
     tuning: Mapping[str, Any] | None = None
     """The facts of a fine-tuning that are known from its start. They are recorded, but need not match."""
 
+    def build_state(self, step: int, consumed_tokens: int, counters: Mapping[str, Any]) -> State:
+        """Return all that a checkpoint of this run holds besides its tensors."""
+        extra: dict[str, Any] = {
+            "config": dict(self.config),
+            "tokenizer_sha256": self.tokenizer_sha256,
+            "counters": dict(counters),
+            "tokenmill": __version__,
+            **layer_code(self.model),
+        }
+        if self.context_len:
+            extra[CONTEXT_KEY] = self.context_len
+        if self.tuning:
+            extra[TUNING_KEY] = dict(self.tuning)
+        return State(step=step, consumed_tokens=consumed_tokens, model=self.model, extra=extra)
+
     def differences(self, state: State, *, with_config: bool = True) -> dict[str, tuple[Any, Any]]:
         """Dotted key -> (our value, the checkpoint's) for each difference in model, tokenizer and config."""
         defaults = {
@@ -165,18 +180,7 @@ class Checkpointer:
             GangError: a rank is lost.
         """
         self._background.wait()
-        extra: dict[str, Any] = {
-            "config": dict(self._identity.config),
-            "tokenizer_sha256": self._identity.tokenizer_sha256,
-            "counters": dict(counters or {}),
-            "tokenmill": __version__,
-            **layer_code(self._identity.model),
-        }
-        if self._identity.context_len:
-            extra[CONTEXT_KEY] = self._identity.context_len
-        if self._identity.tuning:
-            extra[TUNING_KEY] = dict(self._identity.tuning)
-        state = State(step=step, consumed_tokens=consumed_tokens, model=self._identity.model, extra=extra)
+        state = self._identity.build_state(step, consumed_tokens, counters or {})
         token = self._begin_save(step)
         own = tensors_to_write(held)
         num_bytes = sum(item.values.nbytes for item in own)

@@ -24,7 +24,7 @@ _FREE_OPTIONS = (
 """Prefixes of the options that a longer context or a training changes, while weights keep their meaning."""
 _START_OPTIONS = ("init", "init_std")
 """Options that say nothing of a trained model, and that an export drops."""
-_MODEL_PORTS = ("", "checkpoint", "checkpoints", "ema", "reward_model")
+_MODEL_PORTS = ("", "checkpoint", "checkpoints", "ema", "initial", "reward_model")
 _KEEP_OPTION = "keep_checkpoints_every_steps"
 _MAX_SHOWN = 3
 _MAX_VALUE_CHARS = 40

@@ -17,6 +17,8 @@ _BEFORE = "heldout_before"
 """Counter of a checkpoint: the losses before the first step, which a later attempt cannot measure."""
 _FIRST = "heldout_first"
 """Counter of a checkpoint: ``HeldoutComparison.first``."""
+_BIGRAM_START = "bigram_start"
+"""Counter of a checkpoint: the losses of a ``BigramStart``."""
 _AMPLE_SHARE = 0.3  # a hash chooses the documents, so of a handful a smaller share often takes none
 
 
@@ -130,3 +132,54 @@ class HeldoutComparison:
             with self._task.doing("evaluation", f"the evaluation of the input {name}"):
                 losses[name] = self._learner.evaluate(stream, self._num_sequences)
         return losses
+
+
+class BigramStart:
+    """Measures the held-out loss before and after a bigram initialization. All ranks call it together.
+
+    That initialization takes the place of the steep fall with which a loss begins, so the steps alone seem to
+    learn little. The losses are measured on the sample of the last step, and become a part of its record.
+    """
+
+    def __init__(self, config: TrainerConfig, task: Task, data: TrainingData, learner: Learner) -> None:
+        self._config = config
+        self._task = task
+        self._data = data
+        self._learner = learner
+        self._num_sequences = config.heldout_sequences_at(config.num_steps)
+        self._losses: dict[str, float] = {}
+
+    def measure_untrained(self) -> None:
+        """Measure the random weights."""
+        self._losses = {}
+        if (loss := self._measure(self._num_sequences)) is not None:
+            self._losses = {"num_sequences": self._num_sequences, "untrained": loss}
+
+    def measure_initialized(self) -> float | None:
+        """Measure the weights of step 0, and return the first point of the held-out curve, if it has one."""
+        if not self._losses or (loss := self._measure(self._num_sequences)) is None:
+            return None
+        self._losses["bigram_init"] = loss
+        if self._num_sequences == self._config.heldout_sequences:
+            return loss
+        return self._measure(self._config.heldout_sequences)  # the curve is drawn on the usual sample
+
+    def list_fields(self, step: int) -> dict[str, Any]:
+        """Return the fields for the record of a step; only the last step has one."""
+        losses = dict(self._losses)
+        if step != self._config.num_steps or losses.pop("num_sequences", None) != self._num_sequences:
+            return {}
+        return {"heldout_loss_before": losses}
+
+    def counters(self) -> dict[str, Any]:
+        """Return the values for a checkpoint, which ``restore`` reads."""
+        return {_BIGRAM_START: self._losses} if self._losses else {}
+
+    def restore(self, counters: Mapping[str, Any]) -> None:
+        """Take the losses from the counters of a checkpoint."""
+        self._losses = dict(counters.get(_BIGRAM_START, self._losses))
+
+    def _measure(self, num_sequences: int) -> float | None:
+        with self._task.doing("evaluation", "the evaluation before the first step"):
+            loss = self._learner.evaluate(self._data.heldout, num_sequences)
+        return None if loss is None else finite(loss)

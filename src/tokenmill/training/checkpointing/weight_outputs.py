@@ -1,0 +1,73 @@
+"""The outputs ``ema`` and ``initial``: checkpoints of weights alone, which any job reads as a model."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from tokenmill import checkpoint, storage
+from tokenmill.checkpoint import State
+from tokenmill.parallel.collectives import Group, barrier, gather_objects
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.training.checkpointing.saving import LocalTensor, adopt_checkpoint, boxes_of, tensors_to_write
+from tokenmill.training.learner import Learner
+from tokenmill.training.optimization.weights import EMA_KIND
+from tokenmill.training.trainer_config import EMA_OUTPUT, INITIAL_OUTPUT
+
+__all__: list[str] = []
+
+_PREFIX = f"optimizer.{EMA_KIND}."
+
+
+def write_initial(task: Task, learner: Learner, state: State) -> None:
+    """Write the weights of step 0, which become the output ``initial`` when the training ends.
+
+    Args:
+        task: one rank of the training; all must call this.
+        learner: this rank's, before the first step.
+        state: the description of step 0.
+    """
+    with task.doing("result", "the output of the initial weights"):
+        weights = [item for item in learner.held() if item.name.startswith("model.")]
+        _write(storage.join(task.progress_url, INITIAL_OUTPUT), weights, state, learner.model.layout.everyone)
+
+
+def publish_ema(task: Task, learner: Learner, last_url: str) -> None:
+    """Write the output ``ema``, if there is an average: its parameters, and the buffers as they are.
+
+    Args:
+        task: one rank of the training; all must call this.
+        learner: this rank's, after the last step.
+        last_url: folder of the training's last checkpoint.
+    """
+    if learner.average is None:
+        return
+    with task.doing("result", "the output of the moving average"):
+        held = learner.held()
+        if not learner.average.num_updates:  # every step was skipped
+            held = [item for item in held if item.name.startswith("model.")]
+        folder = storage.join(task.progress_url, EMA_OUTPUT)
+        everyone = learner.model.layout.everyone
+        _write(folder, _select_averaged(held), checkpoint.open_folder(last_url).state, everyone)
+        if everyone.rank == 0:
+            adopt_checkpoint(task, folder, EMA_OUTPUT)
+
+
+def _select_averaged(held: Sequence[LocalTensor]) -> list[LocalTensor]:
+    """Return the tensors of the model, with the average in place of each one that has an average."""
+    model = [
+        replace(item, name=item.name.replace(_PREFIX, "model.", 1))
+        for item in held
+        if item.name.startswith(_PREFIX)
+    ]
+    averaged = {item.name for item in model}
+    return model + [item for item in held if item.name.startswith("model.") and item.name not in averaged]
+
+
+def _write(folder: str, weights: Sequence[LocalTensor], state: State, everyone: Group) -> None:
+    if everyone.rank == 0:
+        storage.remove(storage.join(folder, checkpoint.INDEX_NAME))  # that of an earlier attempt
+    barrier(everyone)
+    shard = checkpoint.write_shard(folder, everyone.rank, boxes_of(tensors_to_write(weights), copy=False))
+    shards = gather_objects(shard, everyone)
+    if everyone.rank == 0:
+        extra = {key: value for key, value in state.extra.items() if key != "counters"}
+        checkpoint.write_index(folder, replace(state, extra=extra), shards)
