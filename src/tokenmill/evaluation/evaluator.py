@@ -20,6 +20,7 @@ from tokenmill.evaluation.limits import MAX_REFUSED_SHARE
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import DETAILS_VERSION, duplicate_item_error
 from tokenmill.evaluation.scoring import HeldoutText, question_ids
+from tokenmill.evaluation.tasks.continuations import build_continuations
 from tokenmill.evaluation.tasks.conversations import ConversationsConfig
 from tokenmill.evaluation.tasks.core import CORE_TASKS
 from tokenmill.evaluation.tasks.core_items import check_core_model
@@ -66,6 +67,7 @@ def evaluate_shard(config: EvaluateConfig, task: Task) -> tuple[Record, list[Rec
     questions = [
         *read_items(config, task, manager),
         *_select_shard(task, "heldout", _read_heldout(config, task)),
+        *_select_shard(task, "heldout", _build_continuations(config, task, manager.warnings)),
         *_read_texts(config, task, manager.warnings),
     ]
     for warning in manager.warnings:
@@ -181,6 +183,17 @@ def _read_heldout(config: EvaluateConfig, task: Task) -> Iterator[HeldoutText]:
         if (stripped := ids[len(begin) :] if ids[: len(begin)] == begin else ids)
     )
     yield from itertools.islice(texts, config.max_heldout_documents or None)
+
+
+def _build_continuations(config: EvaluateConfig, task: Task, warnings: list[str]) -> list[Item]:
+    if not config.num_continuations:
+        return []
+    documents = {text.id: text.ids for text in _read_heldout(config, task)}
+    decode = load_tokenizer(task.inputs("tokenizer")).decode
+    items = build_continuations(documents, decode, config.num_continuations)
+    if not items:
+        warnings.append("the held-out text is too short for the task continuation; hold out more documents")
+    return items
 
 
 def _select_shard(task: Task, name: str, records: Iterable[T]) -> Iterator[T]:
@@ -356,6 +369,8 @@ def make_header(config: EvaluateConfig, panel: ModelBackend, asker: TaskManager)
             del values["writing"][key]
     if config.writing.max_refused_share == MAX_REFUSED_SHARE:
         del values["writing"]["max_refused_share"]
+    if not config.num_continuations:
+        del values["num_continuations"]
     if config.conversations is None:
         del values["conversations"]
     elif not config.conversations.tool_calls:

@@ -80,6 +80,7 @@ class InTrainingConfig:
                 "evaluation.max_heldout_documents",
                 "0: the trainer measures it",
             ),
+            (evaluation.num_continuations > 0, "evaluation.num_continuations", "0"),
         ):
             if is_wrong:
                 raise ConfigError(

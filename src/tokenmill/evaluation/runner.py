@@ -48,8 +48,9 @@ def ports_of_evaluation(config: EvaluateConfig) -> Ports:
         for name in names
         if name not in known
     ]
+    heldout = ("heldout",) if config.num_continuations else ()
     return Ports(
-        needs=(*model, *(["tasks"] if reasons else [])),
+        needs=(*model, *heldout, *(["tasks"] if reasons else [])),
         takes=takes if model else (*takes, "tokenizer"),
         gives=("details", "results"),
         reasons={"tasks": reasons[0]} if reasons else {},
