@@ -1,7 +1,10 @@
 """Boards and lines."""
 
 import sys
+from dataclasses import replace
+from types import SimpleNamespace
 
+import pytest
 from rich.console import Console
 
 from tokenmill.executors.run_state import JobStatus
@@ -30,32 +33,71 @@ STEPS = [
 ]
 
 
-def test_lines_where_there_is_no_terminal(capsys):
+@pytest.fixture
+def clock(monkeypatch):
+    clock = SimpleNamespace(now=100.0)
+    monkeypatch.setattr("tokenmill.operations.progress.time.monotonic", lambda: clock.now)
+    return clock
+
+
+def read_lines(capsys):
+    return [line.split(" ", 1)[1] for line in capsys.readouterr().err.splitlines()]
+
+
+def test_a_file_gets_one_line_for_each_short_job_and_one_for_the_start(capsys, clock):
     with progress() as display:
-        for step in STEPS:
-            display.tick([step], None)
-    lines = capsys.readouterr().err.splitlines()
-    assert len(lines) == 11  # once per tenth, and the end
-    assert lines[-1].endswith("split: complete 100/100 shards")
+        for name in ("first", "second", "third"):
+            for step in [status("planned"), status("planned", activity="queued"), *STEPS]:
+                clock.now += 0.05
+                display.tick([replace(step, name=name)], None)
+    assert read_lines(capsys) == [
+        "first: running 0/100 shards",
+        "first: complete 100/100 shards",
+        "second: complete 100/100 shards",
+        "third: complete 100/100 shards",
+    ]
 
 
-def test_lines_say_how_long_a_training_still_takes(capsys, monkeypatch):
-    now = 100.0
-    monkeypatch.setattr("tokenmill.operations.progress.time.monotonic", lambda: now)
+def test_a_long_job_says_that_it_waits_and_runs_and_then_reports_ever_more_rarely(capsys, clock):
+    times = []
+    with progress() as display:
+        for second in range(20_000):
+            clock.now += 1
+            waits = second < 500
+            display.tick(
+                [status("planned", activity="queued") if waits else status(done=second // 1000)], None
+            )
+            times += [(second, line) for line in read_lines(capsys)]
+    assert times[:3] == [
+        (10, "split: queued 0/100 shards"),
+        (500, "split: running 0/100 shards"),
+        (531, "split: running 0/100 shards"),
+    ]
+    assert sum(second < 1100 for second, _ in times) <= 10
+    assert times[-1][0] - times[-2][0] == 3600
+
+
+def test_lines_say_how_long_a_training_still_takes(capsys, clock):
     training = status(num_shards=1, running=1, message="step 20 of 400, loss 7.100")
     with progress() as display:
         assert display.wants_views
         display.tick([training], [JobView(status=training, usage=Usage(), left_seconds=200.0)])
         display.tick([training], None)
-        now = 131.0
+        clock.now = 131.0
         display.tick([training], None)
         display.tick([status("complete", 1, 1)], None)
-    reported = [line.split(" ", 1)[1] for line in capsys.readouterr().err.splitlines()]
-    assert reported == [
+    assert read_lines(capsys) == [
         "split: running 0/1, 3 min 20 s left",
         "split: step 20 of 400, loss 7.100, 3 min 20 s left",
         "split: complete 1/1",
     ]
+
+
+def test_a_watcher_prints_each_tenth(capsys):
+    with progress() as display:
+        for step in STEPS:
+            display.show([JobView(status=step, usage=Usage())], {})
+    assert len(read_lines(capsys)) == 11  # once per tenth, and the end
 
 
 def test_lines_of_a_watcher(capsys):
@@ -69,6 +111,7 @@ def test_lines_of_a_watcher(capsys):
     )
 
 
+@pytest.mark.not_quick
 def test_a_board_on_a_terminal(capsys, monkeypatch):
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     with progress() as display:
@@ -144,7 +187,6 @@ def test_a_job_that_goes_on_after_a_failure_shows_it_once(capsys):
     assert [line.partition("map: ")[2] for line in capsys.readouterr().err.splitlines()] == [
         "first failure: shard 0: why",
         "running 0/9 shards, 1 failed",
-        "running 4/9 shards, 1 failed",
         "failed 8/9 shards, 1 failed",
     ]
 

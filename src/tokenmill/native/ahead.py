@@ -45,7 +45,7 @@ _CHOOSING_OPTIONS = ("extractor", "only_html", "variant", "keep_structure", "kee
 """Options by which a job or a block calls other kernels, the most important first."""
 _MAX_CHILDREN = 8
 """A child takes about 350 MB."""
-_PROGRESS_SECONDS = 10
+_PROGRESS_SECONDS = 20
 
 
 def compile_ahead(recipe: object, *, is_here: bool = True, wait: bool = False) -> None:

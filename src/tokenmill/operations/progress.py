@@ -5,7 +5,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
 from tokenmill.executors.run_state import JobStatus
@@ -17,10 +17,23 @@ from tokenmill.operations.watch import JobView
 
 __all__ = ["Display", "progress", "verify_progress"]
 
-_MESSAGE_SECONDS, _MESSAGE_SHARE = 10.0, 0.02
-"""Time between two messages of a job: these seconds, or this share of its run time if that is longer."""
-_RUN_SECONDS = 30.0
-"""The same for the remaining time of the whole run."""
+
+@dataclass(frozen=True)
+class _Pace:
+    """Time between two messages: these seconds, or this share of the time since the first if longer."""
+
+    seconds: float
+    share: float
+
+
+_DRIVER_PACE = _Pace(seconds=30.0, share=0.5)
+_DRIVER_RUN_PACE = _Pace(seconds=120.0, share=0.5)
+_WATCHER_PACE = _Pace(seconds=10.0, share=0.02)
+_WATCHER_RUN_PACE = _Pace(seconds=30.0, share=0.02)
+_MAX_SILENT_SECONDS = 3600.0
+_SHORT_STATE_SECONDS = 10.0
+"""A driver prints no line for a state that a job leaves within this time."""
+_ENDS = ("complete", "failed", "cancelled", "stopped")
 _VERIFY_SECONDS = 10.0
 """Time between two progress lines of ``verify``."""
 
@@ -94,16 +107,23 @@ class NoDisplay:
 
 
 class _Lines:
-    """Prints a line when a job's state changes and at each tenth of its shards; its messages now and then."""
+    """Progress for a file or a pipe.
+
+    A driver prints one line for a short job, when it ends. A job that stays in a state for a while gets a
+    line then, and further ones ever more rarely. A watcher, whose user is waiting, prints every change.
+    """
 
     wants_views = True
 
     def __init__(self) -> None:
         self._shown: dict[str, tuple[str, int]] = {}
+        self._states: dict[str, tuple[str, float]] = {}
+        """The state of each job, and the time at which the driver saw it first."""
         self._message_times: dict[str, tuple[float, float]] = {}
         self._left: dict[str, str] = {}
         self._failing: set[str] = set()
         self._latest: Sequence[JobStatus] = ()
+        self._has_started = False
 
     def tick(self, statuses: Sequence[JobStatus], views: Sequence[JobView] | None) -> None:
         self._latest = statuses
@@ -113,16 +133,16 @@ class _Lines:
             left = self._left.get(status.name) if status.state == "running" else ""
             if status.state == "failed" and status.done + status.failed < (status.num_shards or 0):
                 self._show_first_failure(status)
-                self._line(replace(status, state="running", message=""), "")
+                self._driver_line(replace(status, state="running", message=""), "")
             else:
-                self._line(status, f", {left}" if left else "")
-        self._run_line(views or ())
+                self._driver_line(status, f", {left}" if left else "")
+        self._run_line(views or (), _DRIVER_RUN_PACE)
 
     def close(self) -> None:
         """Correct the last line of a failed job whose other shards were given up."""
         for status in self._latest:
             if status.state == "failed":
-                self._line(status, "")
+                self._driver_line(status, "")
 
     def _show_first_failure(self, status: JobStatus) -> None:
         """The run's error comes only after the other shards, which may take hours."""
@@ -133,35 +153,65 @@ class _Lines:
     def show(self, views: Sequence[JobView], queue: Mapping[str, str]) -> None:
         for view in views:
             more = [rate_label(view), tasks_label(view), queue.get(view.status.name, "")]
-            self._line(view.status, "".join(f", {text}" for text in more if text))
-        self._run_line(views)
+            self._watcher_line(view.status, "".join(f", {text}" for text in more if text))
+        self._run_line(views, _WATCHER_RUN_PACE)
 
-    def _run_line(self, views: Sequence[JobView]) -> None:
+    def _run_line(self, views: Sequence[JobView], pace: _Pace) -> None:
         """Print the remaining time of the run now and then, unless it is that of its one remaining job."""
         eta = estimate_run(views)
         num_remaining = sum(view.status.state != "complete" for view in views)
-        if eta.left_seconds and num_remaining > 1 and self._is_message_due("whole run", _RUN_SECONDS):
+        if eta.left_seconds and num_remaining > 1 and self._is_message_due("whole run", pace):
             _print(f"whole run: {eta.label}")
 
-    def _line(self, status: JobStatus, more: str) -> None:
-        tenth = 10 * status.done // status.num_shards if status.num_shards else 0
-        current = (state_label(status), tenth)
-        if self._shown.get(status.name, ("waiting", 0)) != current:
-            self._shown[status.name] = current
-            failed = f", {status.failed} failed" if status.failed else ""
-            unit = " shards" if (status.num_shards or 0) > 1 else ""
-            _print(f"{status.name}: {current[0]} {shards_done(status)}{unit}{failed}{more}")
-        elif status.state != "failed" and (status.message or more) and self._is_message_due(status.name):
-            _print(f"{status.name}: {status.message or shards_done(status)}{more}")
+    def _driver_line(self, status: JobStatus, more: str) -> None:
+        state = state_label(status)
+        if self._states.get(status.name, ("", 0.0))[0] != state:
+            self._states[status.name] = state, time.monotonic()
+        if self._shown.get(status.name, ("waiting", 0))[0] == state:
+            if state == "running" and self._is_message_due(status.name, _DRIVER_PACE):
+                self._print_message(status, more)
+            return
+        has_lasted = time.monotonic() - self._states[status.name][1] >= _SHORT_STATE_SECONDS
+        is_first_work = state == "running" and not self._has_started  # it shows that the run has started
+        if state in _ENDS or has_lasted or is_first_work:
+            self._has_started = self._has_started or state == "running"
+            self._print_state(status, more)
 
-    def _is_message_due(self, name: str, seconds: float = _MESSAGE_SECONDS) -> bool:
+    def _watcher_line(self, status: JobStatus, more: str) -> None:
+        has_message = status.state != "failed" and bool(status.message or more)
+        if self._shown.get(status.name, ("waiting", 0)) != _summarize(status):
+            self._print_state(status, more)
+        elif has_message and self._is_message_due(status.name, _WATCHER_PACE):
+            self._print_message(status, more)
+
+    def _print_state(self, status: JobStatus, more: str) -> None:
+        self._shown[status.name] = _summarize(status)
+        failed = f", {status.failed} failed" if status.failed else ""
+        unit = " shards" if (status.num_shards or 0) > 1 else ""
+        _print(f"{status.name}: {state_label(status)} {shards_done(status)}{unit}{failed}{more}")
+
+    def _print_message(self, status: JobStatus, more: str) -> None:
+        if status.message and (status.num_shards or 0) <= 1:
+            _print(f"{status.name}: {status.message}{more}")
+        elif status.message:
+            _print(f"{status.name}: {shards_done(status)} shards, {status.message}{more}")
+        else:
+            self._print_state(status, more)
+
+    def _is_message_due(self, name: str, pace: _Pace) -> bool:
         """Rate limit, so that a job's messages do not flood the log."""
         now = time.monotonic()
         first, last = self._message_times.setdefault(name, (now, now))
-        if now - last < max(seconds, _MESSAGE_SHARE * (now - first)):
+        if now - last < min(max(pace.seconds, pace.share * (now - first)), _MAX_SILENT_SECONDS):
             return False
         self._message_times[name] = first, now
         return True
+
+
+def _summarize(status: JobStatus) -> tuple[str, int]:
+    """Return the state of a job, and how many tenths of its shards are done."""
+    tenth = 10 * status.done // status.num_shards if status.num_shards else 0
+    return state_label(status), tenth
 
 
 def _print(line: str) -> None:
