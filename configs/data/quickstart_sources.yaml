@@ -91,6 +91,7 @@ pages:
     folder: docs/usrman
     suffix: .html
     url: https://mpi4py.readthedocs.io/en/3.1/
+    stubs: ["reference/*"]  # 333 pages, each for one constant or class
   - package: pygame
     version: 2.6.1
     file: pygame-2.6.1-cp311-cp311-manylinux_2_17_x86_64.manylinux2014_x86_64.whl

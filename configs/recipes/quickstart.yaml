@@ -1,7 +1,7 @@
 # End to end: From raw web pages to an evaluated language model
 #
-# Small enough for two cores and ten minutes. In a checkout, tools/quickstart makes the inputs and runs it. The
-# extractor and the filters are those of the recipe web.
+# Small enough for two cores. In a checkout, tools/quickstart makes the inputs and runs it with a shorter training.
+# The extractor and the filters are those of the recipe web.
 #
 #     tokenmill run quickstart --data "CRAWL/*.warc.gz" --items high-signal
 #
@@ -79,6 +79,7 @@ jobs:
   train:
     entry: tokenmill.training.trainer.run
     inputs: {tokens: tokens.train, heldout: tokens.heldout, size: size.size}
+    config: {keep_initial: true}
     layout: gang
     resources: {tasks: 2}
 
@@ -94,17 +95,37 @@ jobs:
       checkpoint: train.checkpoint
       tokenizer: tokenizer.tokenizer
       heldout: tokens.heldout
+    # The benchmarks need facts. Choosing the continuation of a held-out passage does not.
+    config: {num_continuations: 600}
     sharding: {mode: count, count: 2}
     resources: {tasks: 2}
   results:
     entry: tokenmill.evaluation.runner.run_merge
     inputs: {details: evaluate.details}
     sharding: {mode: whole}
+  evaluate-step-0:
+    entry: tokenmill.evaluation.runner.run
+    inputs:
+      items: items
+      checkpoint: train.initial
+      tokenizer: tokenizer.tokenizer
+      heldout: tokens.heldout
+    config: ${jobs.evaluate.config}
+    sharding: {mode: whole}
+  leaderboard:
+    entry: tokenmill.evaluation.analysis.leaderboard.run
+    inputs: {before: evaluate-step-0.results, after: results.results}
+    config:
+      models: {step 0: before, trained: after}
+      columns: [step 0, trained]
+      brief: true
+      note: Chance is expected on the usual benchmarks, since they need facts.
+    sharding: {mode: whole}
   generate:
     entry: tokenmill.inference.writing.run
     inputs: {checkpoint: train.checkpoint, tokenizer: tokenizer.tokenizer}
     config:
-      prompts: ["A view function is", "The database connection", "If you want to install", "This release fixes"]
-      max_new_tokens: 80
+      prompts: ["A view function is", "The database connection", "This release fixes"]
+      max_new_tokens: 30
       sampling: {temperature: 0.7, top_p: 0.95, seed: 1}
     sharding: {mode: whole}

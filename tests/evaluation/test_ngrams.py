@@ -52,3 +52,18 @@ def test_a_training_is_shown_beside_them_on_its_own_windows(tmp_path):
     found = json.loads(port(task, "baseline")[0].read_text())["nats_per_token"]
     assert found == {"bigram": pytest.approx(want), "the trained model": 0.5}
     assert task.report.figures[0]["rows"] == [["bigram", f"{want:.2f}"], ["the trained model", "0.50"]]
+
+
+def test_the_losses_before_the_first_step_are_rows_of_the_same_table(tmp_path):
+    tokens = write_tokens(tmp_path / "0.tokens", seed=0)
+    record = {"heldout_loss": 0.5, "seq_len": 16, "heldout_sequences": 2}
+    record["heldout_loss_before"] = {"untrained": 99.0, "bigram_init": 0.6}
+    (tmp_path / "metrics.jsonl").write_text(json.dumps(record))
+    task = new_task(tmp_path, tokens=[tokens], heldout=[tokens], metrics=[tmp_path / "metrics.jsonl"])
+    run(NgramConfig(orders=(1,)), task)
+    assert [row[0] for row in task.report.figures[0]["rows"]] == [
+        "the untrained model",
+        "unigram",
+        "after bigram initialization, step 0",
+        "the trained model",
+    ]

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tokenmill.operations.report_sections.results import results_html
-from tokenmill.operations.results import print_next, print_results, results_of
+from tokenmill.operations.results import UNTRAINED_ROW, print_next, print_results, results_of
 
 REPORT = json.loads((Path(__file__).parents[1] / "executors/golden" / "quickstart_report.json").read_text())
 
@@ -43,6 +43,16 @@ def test_the_end_of_the_quickstart(printed):
     titles = ["Documents", "Loss in", "Held-out text", "Multiple choice", "Generated text", "Read"]
     places = [text.index(f"\n{title}") for title in titles]
     assert places == sorted(places)
+
+
+@pytest.mark.parametrize(("first_row", "has_ends"), [("unigram", True), (UNTRAINED_ROW, False)])
+def test_a_table_of_the_losses_from_the_start_replaces_the_ends_of_the_curve(printed, first_row, has_ends):
+    table = {"kind": "table", "title": "Held-out loss beside", "columns": ["model", "loss"]}
+    table["rows"] = [[first_row, "9.01"]]
+    baseline = {**REPORT["jobs"][-1], "name": "baseline", "parents": ["train"], "figures": [table]}
+    text = printed({**REPORT, "jobs": [*REPORT["jobs"], baseline]})
+    assert "9.01" in text
+    assert ("training 9.08 -> 5.65" in text) == has_ends
 
 
 @pytest.mark.parametrize(

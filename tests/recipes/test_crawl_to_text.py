@@ -2,6 +2,7 @@
 
 import json
 import random
+import re
 import subprocess
 
 from lib.program import TOKENMILL
@@ -67,7 +68,7 @@ def test_a_model_completes_the_sentence_that_its_pages_share(tmp_path):
         "jobs.train.config.schedule.warmup_steps=5",
         "jobs.generate.config.max_new_tokens=4",
     ]
-    call(
+    summary = call(
         tmp_path,
         "run",
         "quickstart",
@@ -79,4 +80,9 @@ def test_a_model_completes_the_sentence_that_its_pages_share(tmp_path):
     counters = {job["name"]: job["counters"] for job in collect(str(tmp_path / "run"))["jobs"]}
     assert counters["filter"]["read/documents"] == NUM_STORIES + 2
     assert counters["tokens"]["train_documents"] + counters["tokens"]["heldout_documents"] == NUM_STORIES
+    titles = [line for line in summary.splitlines() if line.startswith(("Held-out", "Multiple", "Scores"))]
+    assert titles == ["Held-out loss beside n-gram models", "Scores by benchmark"]
+    assert re.search(r"^benchmark .* random +step 0 +trained", summary, re.MULTILINE)
+    assert re.search(r"^continuation +accuracy per character +\d+ +25.0 ", summary, re.MULTILINE)
+    assert "Chance is expected" in summary
     assert ENDING in call(tmp_path, "generate", "run", BEGINNING, "--temperature=0", "--max-new-tokens=12")

@@ -17,6 +17,8 @@ from tokenmill.backends.slurm.scripts.mounts import _of_source
 from tokenmill.errors import ConfigError, InputError, StorageError
 from tokenmill.listing.locations import files_of_paths, list_input
 from tokenmill.recipes import find_recipe, load_recipe
+from tokenmill.recipes.editions import EDITION
+from tokenmill.recipes.loading import load_edition
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.sample_data.archives import load_sources, small
@@ -44,12 +46,13 @@ def index(tmp_path, monkeypatch):
     request = {"doc_id": 0, "native_id": 0, "doc": {"goal": "Go", "sol1": "x", "sol2": "y", "label": 1}}
     with zipfile.ZipFile(wheel, "w") as archive:
         archive.writestr("docs/a.html", "<p>A page.</p>")
+        archive.writestr("docs/reference/b.html", "<p>A stub.</p>")
         archive.writestr("piqa.gz", gzip.compress(json.dumps(request).encode()))
     own = {"file": wheel.name, "sha256": storage.sha256_of(str(wheel)), "licence": "MIT"}
     real = small(load_sources())
     sources = replace(
         real,
-        pages=(replace(real.pages[0], folder="docs", **own),),
+        pages=(replace(real.pages[0], folder="docs", stubs=("reference/*",), **own),),
         items=replace(real.items, member="{task}.gz", tasks={"piqa": 1}, **own),
     )
     variables = {"PIP_CONFIG_FILE": "/dev/null", "UV_NO_CONFIG": "1", "PIP_NO_INDEX": "1"}
@@ -75,7 +78,7 @@ def test_the_sources_never_change():
     assert hashlib.sha256(content).hexdigest().startswith("2d762d9d61bd7638")
 
 
-@pytest.mark.parametrize(("name", "file"), [("pages", "pages-00000.warc.gz"), ("items", "items.jsonl")])
+@pytest.mark.parametrize(("name", "file"), [("pages-v2", "pages-00000.warc.gz"), ("items", "items.jsonl")])
 def test_a_download_is_made_once_and_credited(name, file, index, cache):
     files = list_input(f"sample://{name}")
     assert [each.url for each in files] == [str(cache / name / file)]
@@ -83,6 +86,15 @@ def test_a_download_is_made_once_and_credited(name, file, index, cache):
     index.unlink()
     shutil.rmtree(cache / "downloads")
     assert list_input(f"sample://{name}#first=1") == files
+
+
+@pytest.mark.parametrize(("edition", "has_stubs"), [(8, True), (EDITION, False)])
+def test_only_runs_that_began_with_the_stubs_read_them(edition, has_stubs, index):
+    recipe = load_edition(find_recipe("own-model"), ["inputs.documents=sample://pages"], edition)
+    [location] = recipe.inputs["documents"]
+    content = b"".join(gzip.decompress(storage.read_bytes(file.url)) for file in list_input(location))
+    assert b"A page." in content
+    assert (b"A stub." in content) == has_stubs
 
 
 def test_a_wrong_checksum_leaves_no_sample(index, cache):
@@ -96,7 +108,7 @@ def test_a_wrong_checksum_leaves_no_sample(index, cache):
 def test_a_simulation_downloads_nothing(recipe, index, cache):
     name, key = recipe.split()
     loaded = load_recipe(name, [f"inputs.{key}=sample://pages"], need_inputs=False)
-    assert loaded.inputs[key] == ("sample://pages",)
+    assert loaded.inputs[key] == ("sample://pages-v2",)
     assert not cache.exists()
 
 
@@ -113,7 +125,9 @@ def test_identities_and_tasks_do_not_depend_on_their_own_cache(tmp_path, monkeyp
 
 
 def test_wrong_uses_are_answered(cache):
-    with pytest.raises(ConfigError, match=r"(?s)chat, items, maths, pages, preferences.*mean 'maths'"):
+    with pytest.raises(
+        ConfigError, match=r"(?s)chat, items, maths, pages, pages-v2, preferences.*mean 'maths'"
+    ):
         list_input("sample://math")
     with pytest.raises(InputError, match="a sample is data"):
         load_recipe("sft", ["inputs.model=sample://chat"])

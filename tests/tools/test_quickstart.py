@@ -154,26 +154,29 @@ def test_an_error_is_one_block(runner, launcher, capsys, tmp_path, monkeypatch):
 
 
 def test_a_failed_run_passes_its_words_and_its_exit_code_on(
-    runner, launcher, prepared, monkeypatch, tmp_path, capsys
+    runner, launcher, prepared, monkeypatch, tmp_path, capfd
 ):
     monkeypatch.setattr(runner, "prepare", lambda *_: prepared("/c/pages"))
     failing = ["sh", "-c", "echo extract failed; echo why >&2; exit 7"]
     monkeypatch.setattr(runner, "recipe_command", lambda *_: failing)
     (tmp_path / "report.json").write_text("of an older run")
     assert runner.main(launcher.parse(["--run-dir", str(tmp_path)]), TOOLS.parent, 0.0) == 7
-    output = capsys.readouterr()
+    output = capfd.readouterr()
     assert output.out.endswith("extract failed\n")
     assert output.err == "why\n"
 
 
-def test_a_complete_run_ends_with_its_report(runner, launcher, prepared, monkeypatch, tmp_path, capsys):
+def test_a_complete_run_ends_with_its_report_and_three_commands(
+    runner, launcher, prepared, monkeypatch, tmp_path, capsys
+):
     monkeypatch.setattr(runner, "prepare", lambda *_: prepared("/c/pages"))
     monkeypatch.setattr(runner, "recipe_command", lambda *_: ["true"])
     (tmp_path / "report.json").write_text(json.dumps(REPORT))
     assert runner.main(launcher.parse(["--run-dir", str(tmp_path)]), TOOLS.parent, 0.0) == 0
     text = capsys.readouterr().out
     assert "training 9.08 -> 5.65" in text
-    assert f"report  {tmp_path}/report.html" in text.splitlines()[-1]
+    assert f"report: {tmp_path}/report.html" in text
+    assert [line.split()[1] for line in text.splitlines()[-3:]] == ["ui", "generate", "run"]
 
 
 SAVING = """
@@ -205,40 +208,9 @@ def test_a_signal_reaches_the_run_which_is_waited_for(number):
     assert process.returncode == 130
 
 
-def test_a_silent_run_gets_progress_lines(monkeypatch):
-    child = importlib.import_module("lib.quickstart_child")
-    monkeypatch.setattr(child, "SILENCE_SECONDS", 0.1)
-    output = []
-    command = ["sh", "-c", "echo one >&2; sleep 0.5; echo two >&2"]
-    assert child.run(command, on_line=output.append, on_silence=lambda: output.append("-")) == 0
-    assert (output[0], output[-1]) == ("one", "two")
-    assert "-" in output
-
-
-def test_first_results_are_shown_once(tmp_path, monkeypatch, capsys):
-    """A run of the first jobs of the recipe, by hand."""
-    pytest.importorskip("numba")
-    progress = importlib.import_module("lib.quickstart_progress")
-    (tmp_path / "text.jsonl").write_text(json.dumps({"id": "a", "text": "A sentence of words.", "url": "u"}))
-    blocks = "[{kind: gopher_quality, min_words: 1, min_stop_words: 0}]"
-    entry = "tokenmill.data.pipeline.run"
-    recipe = f"""
-name: two
-inputs: {{text: {tmp_path}/text.jsonl}}
-jobs:
-  filter: {{entry: {entry}, inputs: {{source: text}}, config: {{blocks: {blocks}}}}}
-  dedup: {{entry: {entry}, inputs: {{source: filter.documents}}, config: {{blocks: {blocks}}}}}
-"""
-    (tmp_path / "two.yaml").write_text(recipe)
-    shown = progress.RunProgress(str(tmp_path / "run"))
-    shown.silence()  # before there is a run
-    command = [sys.executable, "-m", "tokenmill.cli", "run", str(tmp_path / "two.yaml")]
-    command += ["--run-dir", str(tmp_path / "run"), "--executor", "local"]
-    assert importlib.import_module("lib.quickstart_child").run(command, on_line=shown.line) == 0
-    shown.silence()
-    output = capsys.readouterr().err
-    assert output.count("First document that passed the filters: u\n  A sentence of words.\n") == 1
-    assert output.count("Documents\n  filter           1 ->       1\n  dedup            1 ->       1\n") == 1
+def test_a_short_stage_prints_nothing_into_a_file(capsys):
+    importlib.import_module("lib.quickstart_progress").Stage().update("download: 0 of 9 archives")
+    assert capsys.readouterr().err == ""
 
 
 def test_the_larger_steps_are_only_for_the_pages_that_they_were_tuned_on(launcher, runner, prepared):

@@ -1,7 +1,8 @@
 """Held-out loss of n-gram models: a baseline that shows whether a language model has learned anything.
 
     inputs   tokens, heldout   token shards
-             metrics           optional, of a training: its held-out loss is shown too, on the same tokens
+             metrics           optional, of a training: its held-out loss is shown too, on the same tokens,
+                               and that before and after its bigram initialization
     outputs  baseline/baseline.json
 
 The models are interpolated Kneser-Ney with one discount (Chen and Goodman 1998, section 3). N-grams are
@@ -18,6 +19,7 @@ from numpy.typing import NDArray
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
+from tokenmill.operations.results import UNTRAINED_ROW
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
@@ -30,6 +32,8 @@ _Ids = NDArray[np.uint64]
 _DISCOUNT = 0.8
 _MIX, _SHIFT = np.uint64(0x9E3779B97F4A7C15), np.uint64(31)
 _MAX_ORDER = 8
+_STAGES = {"untrained": UNTRAINED_ROW, "bigram_init": "after bigram initialization, step 0"}
+"""Row of each loss that a training has measured before its first step."""
 _NAMES = {1: "unigram", 2: "bigram", 3: "trigram"}
 
 
@@ -88,6 +92,7 @@ def run(config: NgramConfig, task: Task) -> None:
         _NAMES.get(order, f"{order}-gram"): float(each[labels].mean())
         for order, each in ngram_losses(counted, text, shards[0].vocab_size, config.orders)
     }
+    losses |= {_STAGES[stage]: loss for stage, loss in last.get("heldout_loss_before", {}).items()}
     if last.get("heldout_loss") is not None:
         losses["the trained model"] = last["heldout_loss"]
     rows = [[name, f"{loss:.2f}"] for name, loss in sorted(losses.items(), key=lambda item: -item[1])]

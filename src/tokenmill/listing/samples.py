@@ -5,6 +5,7 @@ listing, as that of any URL, and its tasks read the pinned files.
 """
 
 import pkgutil
+import re
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
@@ -21,7 +22,8 @@ WRITERS = {
     "preferences": "tokenmill.sample_data.rows:write_preferences",
     "maths": "tokenmill.sample_data.rows:write_maths",
     "sources": "tokenmill.sample_data.rows:write_sources",
-    "pages": "tokenmill.sample_data.pages:write_sample",
+    "pages": "tokenmill.sample_data.pages:write_first_sample",
+    "pages-v2": "tokenmill.sample_data.pages:write_sample",
     "items": "tokenmill.sample_data.items:write_sample",
 }
 """The function that fills the folder of each sample. Like a job's entry, it is known here only by its name.
@@ -33,6 +35,15 @@ The content of a released sample must not change, since its name stands for it i
 def locate_cache() -> Path:
     """Return the folder that holds the samples, and the downloads that they are made from."""
     return user_cache() / "samples"
+
+
+def name_newest_sample(location: str) -> str:
+    """Return the location of the newest version of a sample, and any other location as it is.
+
+    >>> name_newest_sample("sample://pages#first=1")
+    'sample://pages-v2#first=1'
+    """
+    return re.sub(rf"^{SCHEME}pages/?(?=$|#)", f"{SCHEME}pages-v2", location)
 
 
 def list_sample(location: str) -> list[storage.FileInfo]:

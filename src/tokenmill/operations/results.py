@@ -8,7 +8,7 @@ and users, so they are printed without control characters.
 
 import shlex
 import textwrap
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
@@ -41,8 +41,12 @@ VERDICT_TITLE = "Verdict of "
 CHANGES_TITLE = "Before and after "
 ANSWERS_TITLE = "Held-out answers of "
 """Title prefixes of the figures with which a tuning ends; the name of its job follows."""
-_SCORES = ("Held-out loss", "Held-out text", "Centered accuracy", "Multiple choice", "Written answers")
+SCORES_NOTE_TITLE = "Note on the scores"
+UNTRAINED_ROW = "the untrained model"
+"""A table with this row has the held-out loss of a training from its start to its end, on one text."""
+_EVALUATION_TABLES = ("Held-out text", "Centered accuracy", "Multiple choice", "Written answers")
 """Title prefixes of an evaluation's tables; a model's name may follow."""
+_SCORES = ("Held-out loss", *_EVALUATION_TABLES)
 _SCORECARD = "Scores by benchmark"
 """Title of the table of a recipe's ``benchmarks``; it replaces those of their jobs, which name no model."""
 _SCORECARD_JOBS = ("evaluate-", "results-", "lm-eval-", "leaderboard")
@@ -102,11 +106,34 @@ def results_of(report: Mapping[str, Any]) -> list[dict[str, Any]]:
             elif figure["kind"] == "table" and (job["is_last"] or figure["title"].startswith(_ALWAYS)):
                 is_known = any({**table, "job": job["name"]} == result for table in tables)
                 tables += [] if is_known else [result]  # a job that merges one shard repeats its tables
-    if any(table["title"] == _SCORECARD for table in tables):
-        kept = (_SCORECARD, "Warnings of benchmarks")
-        tables = [one for one in tables if one["title"] in kept or not one["job"].startswith(_SCORECARD_JOBS)]
+    tables = _drop_replaced_by_scorecard(tables, report)
     tables.sort(key=lambda figure: [not figure["title"].startswith(title) for title in _SCORES])
     return losses + tables + texts + verdicts
+
+
+def _drop_replaced_by_scorecard(
+    tables: list[dict[str, Any]], report: Mapping[str, Any]
+) -> list[dict[str, Any]]:
+    """Return the tables without those whose scores a scorecard shows too."""
+    scorecards = {table["job"] for table in tables if table["title"] == _SCORECARD}
+    if not scorecards:
+        return tables
+    merges = _list_parents(report, scorecards)
+    evaluations = merges | _list_parents(report, merges)
+
+    def is_replaced(table: Mapping[str, Any]) -> bool:
+        if table["title"] in (_SCORECARD, SCORES_NOTE_TITLE, "Warnings of benchmarks"):
+            return False
+        if table["job"] in evaluations and table["title"].startswith(_EVALUATION_TABLES):
+            return True
+        return bool(table["job"].startswith(_SCORECARD_JOBS))
+
+    return [table for table in tables if not is_replaced(table)]
+
+
+def _list_parents(report: Mapping[str, Any], names: Collection[str]) -> set[str]:
+    """Return the names of the jobs and inputs that some jobs read."""
+    return {parent for job in report["jobs"] if job["name"] in names for parent in job.get("parents", ())}
 
 
 def _find_loss(job: Mapping[str, Any]) -> list[Mapping[str, Any]]:
@@ -132,14 +159,17 @@ def _row_notes(figure: Mapping[str, Any], job: Mapping[str, Any]) -> dict[str, A
 
 
 @filtered_streams()
-def print_results(report: Mapping[str, Any]) -> None:
-    """Print the funnel, results and unread records of ``report.json``, if it has any."""
-    print_funnel(report["funnel"])
+def print_results(report: Mapping[str, Any], *, with_content: bool = True) -> None:
+    """Print the funnel, results and unread records of ``report.json``, if it has any.
+
+    ``with_content=False`` leaves out the funnel by kind of content.
+    """
+    print_funnel(report["funnel"], with_content=with_content)
     for job in report["jobs"]:
         for table in consent_figures(job, only_notable=True):
             _print_table(table)
     results = results_of(report)
-    if losses := [figure for figure in results if figure["kind"] == "series"]:
+    if losses := _choose_losses(results, report):
         _print_losses(losses, has_final=any(each["title"].startswith(_FINAL_LOSSES) for each in results))
     _print_repeated(report)
     for figure in results:
@@ -161,6 +191,22 @@ def print_results(report: Mapping[str, Any]) -> None:
         _print_skipped(job)
     for warning in language_warnings(report):  # last, beside the error of a job that got no documents
         print(f"\nwarning: {warning}")
+
+
+def _choose_losses(
+    results: Sequence[Mapping[str, Any]], report: Mapping[str, Any]
+) -> list[Mapping[str, Any]]:
+    """Return the plots of the loss, but not of trainings whose loss a table shows from the start.
+
+    The ends of such a plot mislead, since a bigram initialization has fitted the first batches already.
+    """
+    baselines = [
+        figure["job"]
+        for figure in results
+        if figure["kind"] == "table" and any(row[0] == UNTRAINED_ROW for row in figure["rows"])
+    ]
+    in_tables = _list_parents(report, baselines)
+    return [figure for figure in results if figure["kind"] == "series" and figure["job"] not in in_tables]
 
 
 def _print_repeated(report: Mapping[str, Any]) -> None:

@@ -138,7 +138,7 @@ def print_heading(text: str) -> None:
 
 
 @filtered_streams()
-def print_funnel(funnel: Sequence[Mapping[str, Any]]) -> None:
+def print_funnel(funnel: Sequence[Mapping[str, Any]], *, with_content: bool = True) -> None:
     """Print the rows of ``funnel_of``: documents that each job kept, and its main drop reasons."""
     if not funnel:
         return
@@ -157,7 +157,8 @@ def print_funnel(funnel: Sequence[Mapping[str, Any]]) -> None:
         others = num_in - kept - sum(count for _, count in shown)
         if others > 0:
             print(f"  {'':<{width}}  {-others:>9,}  for other reasons; the report has them")
-    _print_content(list_content(funnel), width)
+    if with_content:
+        _print_content(list_content(funnel), width)
 
 
 def _print_content(rows: Sequence[Mapping[str, Any]], width: int) -> None:

@@ -1,6 +1,6 @@
 """Editions of recipes: a new run gets today's, and a run that has begun keeps the one in its record.
 
-An edition differs from the one before it in up to four ways:
+An edition differs from the one before it in up to five ways:
 
 - Shipped recipes have other jobs. Their last files of edition N are in ``configs/recipes/earlier/N``.
 - Options have other defaults. These are written into the jobs here, while the config classes keep the first
@@ -9,13 +9,16 @@ An edition differs from the one before it in up to four ways:
   From edition 7 on, skipped files give none, and Office files little.
 - Added jobs have other options: from edition 6 on, evaluations and exports read external models in place.
   Evaluations then also score tool calls.
+- A sample has other content: from edition 9 on, ``sample://pages`` stands for ``sample://pages-v2``.
 """
 
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.listing.samples import name_newest_sample
 from tokenmill.recipes.draft import RecipeDraft, is_shipped, paths_of
 from tokenmill.recipes.keys.block_defaults import find_new_defaults
 from tokenmill.run_folder.jobs.job import Recipe
@@ -30,6 +33,7 @@ _EXACT_INTERVAL_EDITION = 6
 _NEAR_COPIES_EDITION = 6
 _LICENCE_EDITION = 7
 _EXACT_TOKENIZER_EDITION = 8
+_PAGES_WITHOUT_STUBS_EDITION = 9
 _MIN_HELDOUT_QUESTIONS = 50
 """Enough to show that a fifth of the answers have become right."""
 
@@ -71,6 +75,19 @@ def write_new_defaults(draft: RecipeDraft) -> RecipeDraft:
             config = {"heldout_points": 0, **config}
         draft = draft.with_job(name, {**job, "config": config})
     return draft
+
+
+def use_newest_samples(draft: RecipeDraft) -> RecipeDraft:
+    """Replace ``sample://pages`` by its second version, since the content of a name never changes."""
+    if (draft.edition or EDITION) < _PAGES_WITHOUT_STUBS_EDITION:
+        return draft
+    inputs = dict(draft.inputs)
+    for name, value in draft.inputs.items():
+        paths = list(paths_of(value))
+        newest = [name_newest_sample(path) for path in paths]
+        if newest != paths:
+            inputs[name] = newest
+    return replace(draft, inputs=inputs)
 
 
 def has_new_defaults(recipe: Recipe) -> bool:

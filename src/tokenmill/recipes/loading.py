@@ -19,7 +19,7 @@ from tokenmill.recipes.continued import drop_unused_tokenizing, move_partial_mod
 from tokenmill.recipes.custom_layers import complete_custom_layers, share_allowed_code
 from tokenmill.recipes.divided_jobs import align_bloom_jobs, align_publishing_jobs
 from tokenmill.recipes.draft import RecipeDraft, paths_of
-from tokenmill.recipes.editions import file_of_edition, write_new_defaults
+from tokenmill.recipes.editions import file_of_edition, use_newest_samples, write_new_defaults
 from tokenmill.recipes.external_models import (
     import_encoders,
     import_external_models,
@@ -182,7 +182,8 @@ def _fetch_named_benchmarks(draft: RecipeDraft) -> RecipeDraft:
 
 
 PASSES: tuple[Callable[[RecipeDraft], RecipeDraft], ...] = (
-    # These four turn what the user typed into paths, URLs and results, before any other pass reads an input.
+    # These five turn what the user typed into paths, URLs and results, before any other pass reads an input.
+    use_newest_samples,
     expand_paths,
     resolve_data_names,
     use_models_of_runs,

@@ -30,6 +30,8 @@ class PageSource(Archive):
     """``.html``, or ``.txt`` for reStructuredText."""
     url: str
     """URL under which the project publishes the pages."""
+    stubs: tuple[str, ...] = ()
+    """Patterns of generated pages without prose, which are left out."""
 
 
 @dataclass(frozen=True, kw_only=True)

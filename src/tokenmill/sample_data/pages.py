@@ -3,6 +3,7 @@
 import tarfile
 import zipfile
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path, PurePosixPath
 
@@ -22,8 +23,16 @@ HTML_SUFFIXES = (".html", ".htm", ".xhtml")
 
 
 def write_sample(folder: Path) -> None:
-    """Write the files of ``sample://pages``."""
-    sources = small(load_sources()).pages
+    """Write the files of ``sample://pages-v2``, which new runs read for ``sample://pages``."""
+    _write_sample(small(load_sources()).pages, folder)
+
+
+def write_first_sample(folder: Path) -> None:
+    """Write the files of ``sample://pages`` for the runs that began with them, stubs included."""
+    _write_sample([replace(source, stubs=()) for source in small(load_sources()).pages], folder)
+
+
+def _write_sample(sources: Sequence[PageSource], folder: Path) -> None:
     downloads = download_for_sample(sources, folder, f"the documentation of {len(sources)} Python projects")
     write_pages(sources, downloads, folder)
 
@@ -70,6 +79,8 @@ def _members(source: PageSource, downloads: Path) -> Iterator[tuple[str, int, by
             continue
         page = inner.relative_to(source.folder)
         if NO_PROSE.intersection(page.parts) or not data.strip():
+            continue
+        if any(page.match(pattern) for pattern in source.stubs):
             continue
         published = page.with_suffix("") if source.suffix == ".txt" else page
         yield f"{published}/" if source.suffix == ".txt" else str(published), seconds, data

@@ -23,6 +23,7 @@ from tokenmill.evaluation.metrics import Estimate, mean_of
 from tokenmill.evaluation.uncertainty import extreme_interval, interval
 from tokenmill.html.markup import Html, join, tag
 from tokenmill.html.page import card, full_page
+from tokenmill.operations.results import SCORES_NOTE_TITLE
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.values import added
@@ -81,6 +82,10 @@ class LeaderboardConfig:
     """Names of the models in the order of the scorecard's columns; with them the report has it too."""
     fixes: Literal["job", "section", "command"] = added("job")
     """Options that warnings name: of a ``job``, of the ``section`` benchmarks, or of the ``command``."""
+    brief: bool = added(False)
+    """Leave perplexities, the mean and the notes out of the report's scorecard; the page keeps them."""
+    note: str = added("")
+    """A sentence that is printed below the scorecard, to say what to expect of the scores."""
 
     @property
     def sources(self) -> dict[str, tuple[str, ...]]:
@@ -132,8 +137,10 @@ def run(config: LeaderboardConfig, task: Task) -> None:
         columns, cells = table_of(board)
         task.report.table(config.title, columns=columns, rows=cells)
     if config.columns:
-        columns, cells = scorecard.table_of(results)
+        columns, cells = scorecard.table_of(results, is_brief=config.brief)
         task.report.table(scorecard.TITLE, columns=columns, rows=cells)
+        if config.note:
+            task.report.note(SCORES_NOTE_TITLE, config.note)
         if warnings := scorecard.warnings_of(results, config.fixes):
             task.report.note("Warnings of benchmarks", *warnings, kind="warning")
 

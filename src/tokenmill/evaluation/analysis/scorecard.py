@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any, Literal
 
 from tokenmill.evaluation.analysis.signal import LOWER_IS_BETTER
@@ -250,9 +250,14 @@ def percent(score: Estimate) -> str:
     return f"{100 * score.value:.1f}{error}"
 
 
-def table_of(models: Models) -> tuple[list[str], list[list[str]]]:
-    """Columns and cells for display; a column that no benchmark needs is left out."""
+def table_of(models: Models, *, is_brief: bool = False) -> tuple[list[str], list[list[str]]]:
+    """Columns and cells for display; a column that no benchmark needs is left out.
+
+    A brief table has only the benchmarks' scores in percent, without their mean and notes, if there are any.
+    """
     rows = rows_of(models)
+    if is_brief:
+        rows = [replace(row, counts={}) for row in rows if row.is_share and row.num_items] or rows
     columns = [
         ("benchmark", [row.benchmark for row in rows]),
         ("metric", [row.metric.replace("_", " ") for row in rows]),
