@@ -87,6 +87,7 @@ def test_a_fallback_computes_the_same_and_warns_once(name, take_away, caplog):
     assert caplog.text.count(name) == 1
 
 
+@pytest.mark.not_quick
 def test_the_installed_libraries_need_no_fallback(monkeypatch):
     monkeypatch.setattr(internals, "_verdicts", {})
     names = [f"numba.core.{name}" for name in native._CACHE_INTERNALS]

@@ -1,5 +1,6 @@
 import pickle
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -10,6 +11,7 @@ NAMES = st.sampled_from(["documents", "length_max", "length_min"])
 COUNTERS = st.lists(st.tuples(NAMES, st.integers(-100, 100)), max_size=20)
 
 
+@pytest.mark.not_quick
 @given(st.lists(COUNTERS, max_size=6))
 def test_merging_in_parts_equals_adding_all(parts: list[list[tuple[str, int]]]) -> None:
     whole, merged = Counters(), Counters()

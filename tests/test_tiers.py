@@ -36,7 +36,7 @@ def test_ci_runs_a_slow_test_of_every_folder_that_has_one():
     assert not missing, "add a slow test of each of these folders to slow_cases in tests/tiers.toml"
 
 
-@pytest.mark.parametrize(("tier", "jobs"), [("quick", ["quick"]), ("ordinary", CI_JOBS), ("all", ["long"])])
+@pytest.mark.parametrize(("tier", "jobs"), [("ordinary", CI_JOBS), ("all", ["long"])])
 def test_the_steps_of_a_tier_have_each_area_once(tier, jobs):
     steps = [step for step in list_steps() if step.job in jobs and f"--tier={tier}" in step.arguments]
     assert sorted(re.findall(r"--area=(\w+)", " ".join(step.arguments for step in steps))) == sorted(AREAS)

@@ -110,6 +110,7 @@ def test_an_entry_that_lacks_a_package_is_reported(tmp_path, monkeypatch):
         values.load_entry("needs_a_package.run")
 
 
+@pytest.mark.not_quick
 def test_a_worker_starts_without_what_it_does_not_need():
     code = "import sys, tokenmill.executors.worker; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

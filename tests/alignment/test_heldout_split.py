@@ -84,6 +84,7 @@ REWRITES = {
 }
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("names", [*([name] for name in REWRITES), list(REWRITES)], ids=", ".join)
 def test_rewritten_short_questions_are_one_group(names):
     rows = [
@@ -103,6 +104,7 @@ def test_near_copies_with_other_answers_are_one_group():
     assert len({side.group for side in sides_of(rows, share=1)}) == 20
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("count", [100, 400])
 def test_a_template_with_slots_keeps_its_verdict(count):
     slots = itertools.product(text("who", 12).split(), text("what", 10).split(), text("how", 4).split())
@@ -124,6 +126,7 @@ TEMPLATED = {
 }
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", TEMPLATED)
 def test_a_template_is_no_group(name):
     rows = TEMPLATED[name]
@@ -131,6 +134,7 @@ def test_a_template_is_no_group(name):
     assert 0 < sum(side.is_heldout for side in sides_of(rows, share=0.2)) <= len(rows) / 2
 
 
+@pytest.mark.not_quick
 def test_instructions_too_rare_for_a_template_are_no_groups_either():
     rows = rows_of(f"{text(seed % 12, 40)} {seed}" for seed in range(360))
     assert len({side.group for side in sides_of(rows, share=1)}) > 0.75 * len(rows)
@@ -183,6 +187,7 @@ def test_dropped_rows_do_not_count(tmp_path):
     assert list(map(len, prepare(tmp_path, DEFAULTS | {"max_tokens": 50}, rows=rows))) == [18, 6]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("limit", [0, 100_000])
 @pytest.mark.parametrize("name", ["rows", "heldout_rows"])
 def test_given_rows_are_held_out_and_their_copies_counted(tmp_path, name, limit):

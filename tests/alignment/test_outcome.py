@@ -73,6 +73,7 @@ def answered(tokenizer, expected, before, after, questions=None):
     return evidence_of({"loss": [8] * len(rows)}, {"loss": [1] * len(rows)}, first=first, final=final)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("expected", "before", "after", "outcome"),
     [
@@ -149,6 +150,7 @@ def test_the_permutation_test_is_that_of_fisher_for_two_labels():
     assert found.p_value == pytest.approx(fisher.pvalue, abs=0.006)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("preference", "loss", "outcome"),
     [

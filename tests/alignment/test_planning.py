@@ -70,6 +70,7 @@ def plan(inputs, tmp_path):
     return planned
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("recipe", "model", "overrides", "jobs"),
     [
@@ -96,6 +97,7 @@ def test_model_rows_and_gpus_are_enough(plan, recipe, model, overrides, jobs):
         assert 16e9 < each.values["total_bytes"] < 80e9
 
 
+@pytest.mark.not_quick
 def test_nothing_is_given_up_without_need(plan):
     def chosen(model, *overrides, hardware=""):
         return plan("sft", model, *overrides, hardware=hardware)[1]["sft"].values["config"]
@@ -111,6 +113,7 @@ def test_nothing_is_given_up_without_need(plan):
     assert chosen("8b", *gpus("sft", 8), hardware="h200") == roomy != chosen("8b", *gpus("sft", 8))
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("key", "value"),
     [
@@ -155,6 +158,7 @@ def test_every_fix_of_a_refusal_fits(plan, recipe, model, overrides, advice):
         assert fixed.values["total_bytes"] / 2**30 == pytest.approx(float(size), abs=0.051)
 
 
+@pytest.mark.not_quick
 def test_a_task_that_samples_must_hold_the_whole_policy(plan):
     assert plan("rlhf", "70b", "jobs.rollouts.resources.gpus=1")[1]["rollouts"].values == {}
     array = ("jobs.rollouts.resources.gpus=1", "jobs.policy.config.rollouts.num_parts=8")
@@ -176,6 +180,7 @@ def test_jobs_of_earlier_releases_are_recognised():
         assert not {"triton", "offload", "sharding"} & {*former, *former["parallel"]}
 
 
+@pytest.mark.not_quick
 def test_run_refuses_before_it_writes_anything(inputs, tmp_path):
     overrides = [f"--set={each}" for each in (*inputs("sft", "70b"), *gpus("sft", 2))]
     result = CliRunner().invoke(app, ["run", "sft", "--run-dir", str(tmp_path / "run"), *overrides])
@@ -195,6 +200,7 @@ def test_memory_of_the_host_is_raised_unless_it_is_set(plan, capsys):
     assert f"memory_bytes={resources['sft'].memory_bytes:_}" in capsys.readouterr().err
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("option", "shown"), [("plain=false", "22.7"), ("plain=true", None), ("check_first_step=false", None)]
 )
@@ -271,6 +277,7 @@ def test_muon_holds_the_states_that_are_planned(small, tmp_path):
     assert choose(asked, 1e9).peaks["learning"].parts["optimizer"] == state
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("gpu", "reserved_bytes", "usable"),
     [

@@ -55,6 +55,7 @@ def test_rates_equal_those_of_transformers(name, warmup, own, small, tmp_path):
     assert [each["learning_rate"] for each in records] == pytest.approx([0.01 * factor(n) for n in range(7)])
 
 
+@pytest.mark.not_quick
 def test_batches_in_tokens_are_full_and_end_with_the_epochs(small, tmp_path, monkeypatch):
     batches = []
     objective = sft.objective
@@ -69,6 +70,7 @@ def test_batches_in_tokens_are_full_and_end_with_the_epochs(small, tmp_path, mon
     assert len(lines) - len(batches[-1]) < 2 * count
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("block_bytes", [1, 1000])
 def test_offsets_and_lengths_are_read_across_blocks_and_files(block_bytes, small, monkeypatch):
     pieces = small["conversations"]["examples"] * 3
@@ -144,6 +146,7 @@ def test_a_stopped_or_checked_training_has_the_same_weights(small, tmp_path):
         torch.testing.assert_close(weights(resumed, prefix), weights(checked, prefix), rtol=0, atol=0)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("method", ["qlora", "dpo", "grpo"])
 def test_kept_checkpoints_are_the_results_of_shorter_trainings(method, small, tmp_path):
     module, kind, own = METHODS[method]
@@ -157,6 +160,7 @@ def test_kept_checkpoints_are_the_results_of_shorter_trainings(method, small, tm
     torch.testing.assert_close(weights(mean), {name: (second[name] + third[name]) / 2 for name in third})
 
 
+@pytest.mark.not_quick
 def test_a_training_that_stops_early_keeps_its_last_model(small, tmp_path):
     config = SHORT | DROPOUT | {"dtype": "bfloat16", "nf4": True, "keep_checkpoints_every_steps": 3}
     config |= {"learning_rate": 1e-30, "heldout_every_steps": 1, "early_stopping_patience": 1}
@@ -164,6 +168,7 @@ def test_a_training_that_stops_early_keeps_its_last_model(small, tmp_path):
     assert {each.name.split("/")[1] for each in outputs["checkpoints"]} == {"step-000002"}
 
 
+@pytest.mark.not_quick
 def test_dropout_changes_the_training_but_no_measurement(small, tmp_path):
     inputs = small["conversations"]
     dropped = run_job("sft", SHORT | DROPOUT, tmp_path / "a", **inputs)

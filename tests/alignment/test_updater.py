@@ -17,6 +17,7 @@ def notes_of(task, title):
     return [row[0] for each in task.report.figures if each["title"].startswith(title) for row in each["rows"]]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 @pytest.mark.parametrize(("module", "kind"), [("sft", "conversations"), ("dpo", "preferences")])
 def test_frozen_parameters_stay_and_all_others_learn(module, kind, dtype, small, tmp_path):
@@ -30,6 +31,7 @@ def test_frozen_parameters_stay_and_all_others_learn(module, kind, dtype, small,
     assert f"freeze {sum(before[name].numel() for name in frozen):,} of" in note
 
 
+@pytest.mark.not_quick
 def test_the_gradient_norms_of_two_frozen_halves_add_up(small, tmp_path):
     def first_norm(name, *rules):
         config = SHORT | {"optimizer": {"rules": list(rules)}} if rules else SHORT
@@ -51,6 +53,7 @@ def test_the_report_names_a_rule_for_weights_that_lora_leaves_frozen(small, tmp_
     assert notes_of(task, "Warnings of the optimizer") == [warning]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("names", "lora", "refusal"),
     [

@@ -76,6 +76,7 @@ def test_scores_and_greedy_text_are_those_of_transformers(folder, model):
     assert model.generate("The cat", max_new_tokens=5) == model.tokenizer.decode(greedy.tolist())
 
 
+@pytest.mark.not_quick
 def test_scores_obey_the_chain_rule_and_cover_long_texts(model):
     whole, first = model.score([" cat sat", " cat"], context="The")
     assert whole == pytest.approx(first + model.score(" sat", context="The cat"), abs=1e-3)
@@ -152,6 +153,7 @@ def test_bad_arguments(model):
         model.chat([])
 
 
+@pytest.mark.not_quick
 def test_an_evaluation_picks_the_choices_that_score_prefers(model, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     choices = [" a", " q"]

@@ -173,6 +173,7 @@ def test_a_flag_that_replaces_a_request_is_named(flag, same, other):
     assert f'"{other}"` of site lab replaces the request of train' in warning
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("time", ["1h", "1-00:00:00"])
 def test_the_plan_counts_the_time_of_the_script(time, monkeypatch):
     monkeypatch.setenv("PATH", "")

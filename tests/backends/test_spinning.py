@@ -9,6 +9,7 @@ from tokenmill.executors.control.driver import run_recipe
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("policy", "threads", "num_threads", "count"),
     [("", 2, 1, "10000"), ("", 0, 2, "10000"), ("ACTIVE", 2, 1, None)],

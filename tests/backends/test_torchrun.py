@@ -93,6 +93,7 @@ def test_what_torchrun_has_not_started(environment: pytest.MonkeyPatch, name: st
         torchrun_rank()
 
 
+@pytest.mark.not_quick
 def test_ranks_that_do_not_come(environment: pytest.MonkeyPatch, tmp_path: Path) -> None:
     environment.setattr(torchrun, "START_SECONDS", 0.2)
     folder = tmp_path / "torchrun"

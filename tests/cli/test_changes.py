@@ -73,6 +73,7 @@ def test_other_inputs_and_other_shards_are_reported(values, change, tmp_path):
     assert f"({change}): it begins anew" in changed_jobs(new, url)[0]
 
 
+@pytest.mark.not_quick
 def test_a_custom_job_may_give_any_type_to_familiar_options(tmp_path, monkeypatch):
     names = ("num_steps", "writer", "reader", "blocks", "trainer", "model", "definition", "rollouts", "lora")
     fields = "".join(f"    {name}: int | None = None\n" for name in names)

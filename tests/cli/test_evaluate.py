@@ -147,6 +147,7 @@ def test_models_of_one_name_are_distinguished_by_their_runs(tmp_path: Path) -> N
     assert say("leaderboard", *runs, "--quiet") == (0, "second/step-5\nfirst/step-5\n")
 
 
+@pytest.mark.not_quick
 def test_the_evaluations_of_one_run(tmp_path: Path) -> None:
     """Two trainings whose checkpoints have the same names, each evaluated by a job of its own."""
     run = tmp_path / "ablation"

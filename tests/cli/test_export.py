@@ -102,6 +102,7 @@ def test_a_temporary_folder_on_nfs_does_not_cost_the_export(made, tmp_path, monk
     assert Path(attempts[0]).exists() == stays_busy
 
 
+@pytest.mark.not_quick
 def test_rounding_is_measured_against_the_training(made, tmp_path):
     assert exported(made / "full", tmp_path / "a", "--dtype", "bfloat16")["rounding_share"] == pytest.approx(
         1, abs=0.02
@@ -130,6 +131,7 @@ def test_the_recipe_warns_too(made, tmp_path):
     assert (tmp_path / "latest/export/model/config.json").exists()
 
 
+@pytest.mark.not_quick
 def test_commands_name_the_job_and_warn_of_a_base_model(made, tmp_path):
     def generate(place, *options):
         return invoke("generate", place, "the", "--max-new-tokens", 1, *options)
@@ -174,6 +176,7 @@ def plan_sft(made, *settings, code=1):
     return invoke("plan", "sft", "--run-dir", made / "next", "--executor", "local", *options, code=code)
 
 
+@pytest.mark.not_quick
 def test_a_run_given_as_a_model_means_its_checkpoint(made):
     fitting = [f"inputs.model={made}/full:sft.checkpoint", f"inputs.tokenizer={made}/full:examples.tokenizer"]
     assert f"fix: --model {made}/full:sft.checkpoint" in plan_sft(made, f"inputs.model={made}/full:sft")
@@ -185,6 +188,7 @@ def test_a_run_given_as_a_model_means_its_checkpoint(made):
     assert load_recipe("dpo", [rows, f"inputs.model={made}/full"]) == load_recipe("dpo", [rows, *fitting])
 
 
+@pytest.mark.not_quick
 def test_a_plan_refuses_a_pointer_that_it_would_read_and_an_unknown_family(made, tmp_path):
     folder = shutil.copytree(made / "published", tmp_path / "clone")
     pointer = "version https://git-lfs.github.com/spec/v1\noid sha256:0\nsize 9\n"
@@ -198,6 +202,7 @@ def test_a_plan_refuses_a_pointer_that_it_would_read_and_an_unknown_family(made,
         assert "git lfs pull" in plan_sft(made, f"inputs.model={model}")
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("words", "message"),
     [
@@ -225,6 +230,7 @@ def test_refusals_leave_nothing(words, message, made, tmp_path, monkeypatch):
     assert Path("published/config.json").exists()
 
 
+@pytest.mark.not_quick
 def test_another_tokenizer_and_an_unfinished_run_are_refused(made, tmp_path):
     (tmp_path / "tokenizer.json").write_bytes(train(["the cat sat"], vocab_size=300).data)
     other = ["--tokenizer", tmp_path / "tokenizer.json"]
@@ -234,6 +240,7 @@ def test_another_tokenizer_and_an_unfinished_run_are_refused(made, tmp_path):
     assert "only the untrained model" in invoke("export", tmp_path / "run", tmp_path / "a", code=1)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", ["folder", "file.gguf"])
 def test_a_long_export_shows_its_progress(made, tmp_path, monkeypatch, name):
     monkeypatch.setattr("tokenmill.telemetry._MIN_MEASURED_SECONDS", 0.0)

@@ -71,6 +71,7 @@ def test_earlier_attempts_are_shown_before_the_job_has_a_new_plan(replaced, tmp_
     assert "a number below 1" in invoke("logs", tmp_path, "train/1").stderr
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("pattern", "content"),
     [("attempts/*.json", ""), ("attempts/*.json", "{}"), ("submissions/*/intent.json", ""), ("job.yaml", "")],
@@ -89,6 +90,7 @@ def test_a_damaged_earlier_folder_is_named_and_hides_nothing_else(
     assert [each["attempt"] for each in json.loads(result.stdout)] == ["bb-0"]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("jobs", "outcome"),
     [([], "lost"), (None, "lost"), ([QueuedJob("n", "7", "ada", "RUNNING", "gpu", "")], "running")],

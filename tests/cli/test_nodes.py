@@ -24,6 +24,7 @@ def nodes(run, *words):
     return CliRunner().invoke(app, ["nodes", run, "--quiet", *words])
 
 
+@pytest.mark.not_quick
 def test_nodes_are_excluded_and_cleared_with_an_event_each(run):
     assert nodes(run, "--exclude", "n[1-2]", "--exclude", "n3").stdout == "n1,n2,n3\n"
     assert nodes(run, "--clear", "n2").stdout == "n1,n3\n"
@@ -36,6 +37,7 @@ def test_nodes_are_excluded_and_cleared_with_an_event_each(run):
     ]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("words", [("--exclude", "../run"), ("--exclude", "n[2-1]"), ("--clear", "n1")])
 def test_bad_names_change_nothing(run, words):
     assert nodes(run, *words).exit_code == 1

@@ -58,6 +58,7 @@ def refusal(*words: str) -> str:
     return result.stderr
 
 
+@pytest.mark.not_quick
 def test_every_shipped_recipe_has_a_stage_and_a_summary_on_one_line() -> None:
     rows = shown()
     assert sorted(row["name"] for row in rows) == SHIPPED
@@ -137,6 +138,7 @@ def test_a_tokenizer_is_optional_where_a_model_may_bring_it() -> None:
     assert required("on-the-fly") == ["documents", "tokenizer"]
 
 
+@pytest.mark.not_quick
 def test_a_file_without_a_header_and_with_entries_that_are_not_installed() -> None:
     Path("own.yaml").write_text(OWN)
     assert invoke("own.yaml").stdout == (
@@ -156,6 +158,7 @@ def test_a_file_without_a_header_and_with_entries_that_are_not_installed() -> No
     assert invoke("own.yaml", "--quiet").stdout == shown("own.yaml")["command"] + "\n"
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("header", "expected"),
     [
@@ -193,6 +196,7 @@ def test_unknown_recipes_get_the_nearest_names_and_the_command() -> None:
     )
 
 
+@pytest.mark.not_quick
 def test_refused_copies_write_nothing(tmp_path: Path) -> None:
     Path("mine.yaml").write_text("edited")
     assert "exists already" in refusal("sft", "--copy", "mine.yaml")
@@ -218,6 +222,7 @@ def test_a_copy_into_the_home_folder(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert invoke("sft", "--copy=~/mine.yaml", "--quiet").stdout == f"{tmp_path}/mine.yaml\n"
 
 
+@pytest.mark.not_quick
 def test_no_entry_and_no_large_package_is_imported() -> None:
     code = "import sys; from tokenmill import cli; sys.argv[1:] = ['recipes', 'rlhf']\ntry: cli.main()\n"
     code += "finally: print({'numpy', 'torch', 'submitit', 'tokenmill.alignment'} & sys.modules.keys())"

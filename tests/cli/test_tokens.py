@@ -46,6 +46,7 @@ def test_documents_as_text(files: tuple[str, str]) -> None:
     assert "… (4,413)" in reported
 
 
+@pytest.mark.not_quick
 def test_ids_without_a_tokenizer(files: tuple[str, str]) -> None:
     assert invoke(files[0], "--first", "2", "--quiet").stdout == "0\n"
     assert invoke(files[0], "--first", "1", "--documents", "1", "--quiet").stdout.endswith(" …\n")

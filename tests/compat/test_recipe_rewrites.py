@@ -2,6 +2,8 @@
 
 import pkgutil
 
+import pytest
+
 from tokenmill import config, recipes
 from tokenmill.recipes.budget.config import BudgetConfig
 
@@ -37,6 +39,7 @@ def test_external_models_and_encoders_are_imported(tmp_path):
     assert inputs["job-encoder-0"] == "a"
 
 
+@pytest.mark.not_quick
 def test_a_budget_is_split_as_in_a_loaded_recipe():
     file = config.load_yaml(recipes.find_recipe("chat-model")).mapping
     jobs = {name: job for name, job in file["jobs"].items() if "${" not in str(job)}

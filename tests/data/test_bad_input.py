@@ -263,6 +263,7 @@ def test_the_command_accounts_for_every_record_of_external_archives(
     assert found["documents"] + found["skipped"] + found["broken"] == 1646
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("on_broken", ["count", "stop"])
 def test_the_command_counts_bad_files_or_stops(tmp_path: Path, on_broken: str) -> None:
     (tmp_path / "in").mkdir()
@@ -291,6 +292,7 @@ def test_the_command_counts_bad_files_or_stops(tmp_path: Path, on_broken: str) -
     assert not [name for name in counters["second"] if name.startswith("read/broken")]
 
 
+@pytest.mark.not_quick
 def test_no_documents_at_all(tmp_path: Path) -> None:
     """Deduplication of nothing is nothing; training a tokenizer on it is a clear stop."""
     path = tmp_path / "a.jsonl"

@@ -73,6 +73,7 @@ def judge(index: Path, text: str, **settings: object) -> tuple[str | None, Docum
     return block.judge(document), document
 
 
+@pytest.mark.not_quick
 def test_an_item_is_found_however_it_is_written(make_index: MakeIndex) -> None:
     index = make_index()
     shouted = "Intro. " + QUESTION.upper().replace("1,000", "27") + " End."

@@ -127,6 +127,7 @@ def test_workbooks_and_damaged_documents(read, tmp_path, whole):
     assert "poster" in again.text
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("shard_bytes", [10, 10**9])
 def test_too_little_is_judged_for_the_whole_job(read, shard_bytes):
     files = NOTES | {f"{number}.csv": b"a,b\n1,2\n" for number in range(28)}

@@ -108,6 +108,7 @@ jobs:
     return report
 
 
+@pytest.mark.not_quick
 def test_filters_that_judged_nothing_warn_once(tmp_path, capsys):
     report = run_two_shards(tmp_path, {})
     capsys.readouterr()
@@ -119,6 +120,7 @@ def test_filters_that_judged_nothing_warn_once(tmp_path, capsys):
         assert warning in (tmp_path / "run/report.html").read_text()
 
 
+@pytest.mark.not_quick
 def test_a_shard_with_nothing_to_judge_is_only_a_note(tmp_path, capsys):
     report = run_two_shards(tmp_path, {"license": "MIT", "url": "https://a.test/dropped/x/1"})
     rows = {figure["title"]: figure.get("rows") for figure in report["jobs"][0]["figures"]}

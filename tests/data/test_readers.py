@@ -53,6 +53,7 @@ def test_cuts_at_the_edges_of_frames(tmp_path: Path, whole: Whole, cut: Cut) -> 
     assert [document.id for document in read_documents(pieces)] == [str(i) for i in range(len(TEXTS))]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", FILES)
 def test_pieces_give_every_document_once(tmp_path: Path, whole: Whole, cut: Cut, name: str) -> None:
     path = tmp_path / name

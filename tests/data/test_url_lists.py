@@ -94,6 +94,7 @@ def test_the_list_that_comes_with_tokenmill(compile_files: Callable[..., str]) -
     assert block.judge(Document(id="a", text="", url="https://site.test/casino")) == "hard_word"
 
 
+@pytest.mark.not_quick
 def test_millions_of_domains_stay_in_their_file(tmp_path: Path) -> None:
     hashes = np.sort(np.random.default_rng(1).integers(0, 2**64, 4_500_000, np.uint64, endpoint=False))
     hashes[1000] = name_hash("bad.example")

@@ -42,6 +42,7 @@ def facts(documents: Sequence[Document]) -> list[object]:
     return [(d.id, d.text, d.url, d.metadata) for d in documents]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("max_file_bytes", [0, 1, 5000])
 @pytest.mark.parametrize("name", FORMATS)
 def test_what_is_written_is_read(

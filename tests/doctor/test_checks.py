@@ -96,6 +96,7 @@ def test_partners_choose_each_other_in_the_same_round(nodes: str) -> None:
             assert all((nodes[other] == nodes[rank]) == (partners_of is node_partners) for other in met)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("is_gpu", [False, True])
 def test_every_layout_is_valid_for_its_number_of_ranks(is_gpu: bool) -> None:
     for world_size in (*range(2, 13), 64, 512):
@@ -114,6 +115,7 @@ def test_a_layout_on_gpus_has_direct_buckets_over_a_whole_node(world_size: int) 
     assert max(size for size in sizes if has_own_bucket(shape, size)) >= min(world_size, 8)
 
 
+@pytest.mark.not_quick
 def test_a_kernel_that_is_wrong_on_every_device_differs_from_the_reference(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -125,6 +127,7 @@ def test_a_kernel_that_is_wrong_on_every_device_differs_from_the_reference(
     assert "fast paths (dense): deviates" in finding.text
 
 
+@pytest.mark.not_quick
 def test_sound_kernels_keep_well_within_the_tolerance_of_bfloat16() -> None:
     results = {name: compare(case, CPU, torch.bfloat16) for name, case in kernel_cases().items()}
     assert {name: each for name, each in results.items() if each["error"] > each["tolerance"] / 2} == {}

@@ -60,6 +60,7 @@ def test_a_dry_run_places_the_gang_by_its_job_and_not_by_the_nodes_to_check(tmp_
     assert "--nodes=3" not in result.stdout
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("words", "message"),
     [
@@ -92,6 +93,7 @@ def test_a_fine_tuning_is_checked_without_its_examples(model, tmp_path):
     assert (subject.partition("-")[0], verdict["outcome"]) == ("learning", "passed")
 
 
+@pytest.mark.not_quick
 def test_a_wrong_kernel_of_an_engine_is_a_fault_with_its_name(model, tmp_path):
     gang = plan("batch", f"inputs.model={model}", "jobs.answer.config.engine.seq_len=32")["answer"]
     with checking_on_cpu(), wrong_paged_attention(torch.neg):

@@ -35,6 +35,7 @@ def recipe_with(job):
     return config.parse_yaml(f"name: a\ninputs: {{a: null}}\njobs: {{b: {other}, c: {{{job}}}}}", "test")
 
 
+@pytest.mark.not_quick
 def test_the_generated_files_are_current():
     assert list(find_stale_files(ROOT)) == [], "run tools/reference, and commit what it writes"
 
@@ -45,6 +46,7 @@ def test_the_schema_has_the_sections_of_the_loader():
 
 
 @pytest.mark.parametrize("name", schemas.SCHEMAS)
+@pytest.mark.not_quick
 def test_the_command_prints_a_valid_schema(name):
     Draft7Validator.check_schema(json.loads(invoke("schema", name), parse_constant=pytest.fail))
     assert f"did you mean {name!r}" in CliRunner().invoke(app, ["schema", f"{name}s"]).stderr
@@ -139,6 +141,7 @@ def test_changes_of_a_model_are_checked_although_their_class_takes_any_key():
         assert VALIDATORS["recipe"].is_valid(values.mapping) is is_valid
 
 
+@pytest.mark.not_quick
 def test_a_copy_names_the_schema_once_and_keeps_its_description(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     invoke("recipes", "sft", "--copy", "a.yaml")

@@ -132,6 +132,7 @@ def test_it_continues_after_a_stop(
     assert len(names(second)) == 3
 
 
+@pytest.mark.not_quick
 def test_which_steps_and_how_long(
     trained_model: TrainedModel,
     training: Path,

@@ -67,6 +67,7 @@ def greedy(engine: Engine, tokenizer: Tokenizer, text: str, num: int) -> str:
     return tokenizer.decode(ids[before:])
 
 
+@pytest.mark.not_quick
 def test_answers_end_where_they_shall(engine: Engine, tokenizer: Tokenizer) -> None:
     queries = ["the cat sat", "Question: why?\nAnswer:", "12", "the dog on the log, "]
     whole = [greedy(engine, tokenizer, query, 12) for query in queries]
@@ -174,6 +175,7 @@ def test_a_prompt_that_is_too_long_loses_its_beginning(
 PROGRAM = {"judge": "python", "stops": ("\n",), "query": "def one():\n    return 1\n#"}
 
 
+@pytest.mark.not_quick
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="programs run on Linux only")
 def test_programs_are_run_where_that_is_allowed(engine: Engine, tokenizer: Tokenizer) -> None:
     good = problem(**PROGRAM, answers=("assert one() == 1",))

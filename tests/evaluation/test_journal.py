@@ -65,6 +65,7 @@ def test_records_are_there_as_soon_as_they_are_added(tmp_path: Path) -> None:
     assert len([*tmp_path.glob("progress/*/*/*")]) == 1
 
 
+@pytest.mark.not_quick
 def test_damaged_records_are_reported_and_left_out(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     write(attempt(tmp_path, "0-a"), RECORDS[1:3])
     write(attempt(tmp_path, "0-b"), RECORDS[:1])
@@ -90,6 +91,7 @@ def test_damaged_records_are_reported_and_left_out(tmp_path: Path, caplog: pytes
         assert left(other + data) == [*RECORDS[1:3], *RECORDS[:1]]
 
 
+@pytest.mark.not_quick
 def test_object_stores_get_ever_fewer_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     seconds, ends = 0.0, list[float]()
     monkeypatch.setattr(journal.storage, "is_local", lambda _: False)

@@ -116,6 +116,7 @@ def close(value: Any) -> Any:
     return pytest.approx(value, abs=1e-9) if isinstance(value, float) else value
 
 
+@pytest.mark.not_quick
 def test_results_are_those_of_the_model_itself(
     trained_model: TrainedModel, server: Server, tmp_path: Path
 ) -> None:
@@ -204,6 +205,7 @@ def test_there_is_one_model_to_ask(trained_model: TrainedModel, server: Server, 
     assert not server.received
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("defaults", "sampling", "named"),
     [

@@ -159,6 +159,7 @@ def test_the_score_of_a_suite_is_the_mean_of_what_counts() -> None:
 # --- many checkpoints in one job
 
 
+@pytest.mark.not_quick
 def test_many_checkpoints_in_one_job(trained_model: TrainedModel, tmp_path: Path) -> None:
     torch.set_num_threads(1)
     write_checkpoints(trained_model, tmp_path / "checkpoints")

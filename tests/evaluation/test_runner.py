@@ -106,6 +106,7 @@ def details(folder: Path) -> list[str]:
     return sorted(line for path in paths for line in path.read_text().splitlines()[1:])
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("mode", ["count", "pieces"])
 def test_sharding_changes_no_result(
     trained_model: TrainedModel, items: tuple[Piece, ...], tmp_path: Path, whole: Task, mode: Any

@@ -102,6 +102,7 @@ def test_the_end_of_a_sentence_with_a_gap_is_scored_alone(
     assert abs(partial[0] - record["logprobs"][0]) > 0.1
 
 
+@pytest.mark.not_quick
 def test_records_equal_one_forward_per_choice(trained_model: TrainedModel, tokenizer: Tokenizer) -> None:
     engine = engine_of(trained_model, dtype="float64")
     draw = random.Random(0)

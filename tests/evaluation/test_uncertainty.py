@@ -15,6 +15,7 @@ SCORES = RANDOM.normal(0.4, 1.0, 60).tolist()
 CLUSTERS = RANDOM.integers(0, 9, 60).tolist()
 
 
+@pytest.mark.not_quick
 def test_students_quantiles_are_those_of_scipy() -> None:
     for freedom in (1, 2, 3, 4, 7, 30, 201):
         for confidence in (0.5, 0.95, 0.999):
@@ -68,6 +69,7 @@ def test_a_difference_is_that_of_a_paired_test() -> None:
     assert grouped == clustered_mean(gains, CLUSTERS)
 
 
+@pytest.mark.not_quick
 def test_a_bootstrap_of_a_mean_is_as_sure_as_the_formula() -> None:
     scores = np.array(SCORES)
     found = bootstrap(lambda units: float(scores[units].mean()), len(scores), num_draws=4000)
@@ -79,6 +81,7 @@ def test_a_bootstrap_of_a_mean_is_as_sure_as_the_formula() -> None:
     assert other.stderr != found.stderr
 
 
+@pytest.mark.not_quick
 def test_a_bootstrap_of_a_median_is_that_of_scipy() -> None:
     scores = np.array(SCORES)
     expected = stats.bootstrap(

@@ -108,6 +108,7 @@ def cluster(tmp_path, monkeypatch):
     return Cluster(tmp_path)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("owner", [ME, COLLEAGUE])
 @pytest.mark.parametrize(
     ("states", "state", "text"),
@@ -149,6 +150,7 @@ def test_a_driver_reuses_its_own_poll_of_the_queue(cluster):
     assert cluster.calls("squeue") == 1
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("obstacle", ["down", "another cluster", "private"])
 @pytest.mark.parametrize("skew", [-3600, 3600])
 def test_heartbeats_decide_where_the_queue_proves_nothing(cluster, monkeypatch, obstacle, skew):

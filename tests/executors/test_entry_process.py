@@ -71,6 +71,7 @@ def test_an_entry_sees_what_plain_python_sees(executor, tmp_path, monkeypatch):
     assert executor.name != "processes" or share["method"] == "spawn"
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("act", "message"), [("exit no such sample", "no such sample"), ("exit", r"exit\(0\)")]
 )

@@ -62,6 +62,20 @@ class TestFakeSlurm(ExecutorContract):
         fake_slurm.configure(max_array_size=11)
         return SlurmExecutor(lab_site())
 
+    # Of the contract, only the comparison with the local executor is a quick test here.
+    @pytest.mark.not_quick
+    def test_a_second_run_does_nothing(self, executor, tmp_path):
+        super().test_a_second_run_does_nothing(executor, tmp_path)
+
+    @pytest.mark.not_quick
+    def test_one_failing_shard_stops_no_other_and_starts_no_child(self, executor, tmp_path):
+        super().test_one_failing_shard_stops_no_other_and_starts_no_child(executor, tmp_path)
+
+    @pytest.mark.not_quick
+    def test_a_rank_that_fails_fails_the_gang(self, executor, tmp_path):
+        super().test_a_rank_that_fails_fails_the_gang(executor, tmp_path)
+
+    @pytest.mark.not_quick
     def test_the_queue_knows_its_tasks(self, executor: SlurmExecutor, tmp_path: Path) -> None:
         check_tasks_left(executor, tmp_path)
 
@@ -74,6 +88,7 @@ class TestRealSlurm(ExecutorContract):
         assert executor.max_array_size == 11, "start the cluster with --max-array-size 11"
         return executor
 
+    @pytest.mark.not_quick
     def test_the_queue_knows_its_tasks(self, executor: SlurmExecutor, tmp_path: Path) -> None:
         check_tasks_left(executor, tmp_path)
 
@@ -131,6 +146,7 @@ def test_driver_of_processes_killed_then_resumed(text_folder: Path, tmp_path: Pa
     assert outputs(run) == outputs(tmp_path / "reference")
 
 
+@pytest.mark.not_quick
 def test_a_changed_config_has_another_folder_and_spares_the_parents(
     text_folder: Path, tmp_path: Path
 ) -> None:
@@ -145,6 +161,7 @@ def test_a_changed_config_has_another_folder_and_spares_the_parents(
     assert len(attempts(run, "upper")) == before
 
 
+@pytest.mark.not_quick
 def test_folders_of_something_else_are_refused(text_folder: Path, tmp_path: Path) -> None:
     recipe = make_recipe(text_folder)
     run = tmp_path / "run"
@@ -165,6 +182,7 @@ def test_folders_of_something_else_are_refused(text_folder: Path, tmp_path: Path
         run_recipe(recipe, str(run), LocalExecutor())
 
 
+@pytest.mark.not_quick
 def test_a_second_driver_is_refused(text_folder: Path, tmp_path: Path) -> None:
     run = tmp_path / "run"
     driver = start_driver(text_folder, run, "processes", shards=20, seconds=0.3)
@@ -177,6 +195,7 @@ def test_a_second_driver_is_refused(text_folder: Path, tmp_path: Path) -> None:
         driver.wait()
 
 
+@pytest.mark.not_quick
 def test_a_worker_of_another_version_is_refused(text_folder: Path, tmp_path: Path) -> None:
     run = tmp_path / "run"
     run_recipe(make_recipe(text_folder), str(run), LocalExecutor())
@@ -194,6 +213,7 @@ def test_a_worker_of_another_version_is_refused(text_folder: Path, tmp_path: Pat
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.not_quick
 def test_a_worker_outside_slurm_says_so(text_folder: Path, tmp_path: Path) -> None:
     run = tmp_path / "run"
     run_recipe(make_recipe(text_folder), str(run), LocalExecutor())
@@ -229,6 +249,7 @@ def test_an_entry_that_is_not_there_fails_with_its_name(text_folder: Path, tmp_p
         run_recipe(recipe, str(tmp_path / "run"), LocalExecutor())
 
 
+@pytest.mark.not_quick
 def test_a_lost_job_ends_with_the_last_words_of_its_tasks(text_folder: Path, tmp_path: Path) -> None:
     class Unresponsive(ProcessesExecutor):
         """Starts nothing, as a scheduler whose nodes kill every task at once."""
@@ -294,6 +315,7 @@ def test_tasks_share_the_shards_of_a_launch(text_folder: Path, tmp_path: Path) -
     assert folder.manifest() is not None
 
 
+@pytest.mark.not_quick
 def test_the_progress_of_an_attempt_is_reported(text_folder: Path, tmp_path: Path) -> None:
     received: list[str] = []
     recipe = make_recipe(text_folder, shards=4, seconds=0.2)
@@ -343,6 +365,7 @@ def test_an_error_that_would_repeat_is_not_tried_again(text_folder: Path, tmp_pa
     assert len(attempts(tmp_path / "run", "upper")) == 3
 
 
+@pytest.mark.not_quick
 def test_a_driver_does_not_rest_for_the_work_of_a_launch(
     text_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

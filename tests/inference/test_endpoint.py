@@ -354,6 +354,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", FAULTS)
 def test_faults_are_tried_again(server: Server, name: str) -> None:
     server.faults = [FAULTS[name]] * 2
@@ -466,6 +467,7 @@ def test_order_is_that_of_the_requests(server: Server) -> None:
         assert is_same(found, oracle(request.context, " ab", start=False))
 
 
+@pytest.mark.not_quick
 def test_connections_are_kept_open(server: Server) -> None:
     requests = [TextScoreRequest(context="the", continuations=("a", "b"))] * 10
     with connect(server, num_connections=2) as endpoint:
@@ -579,6 +581,7 @@ def test_a_proxy_gets_the_login_that_urllib_sends(
         assert proxy_logins(server.headers) == [None] * 3
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("scheme", ["http", "https"])
 @pytest.mark.parametrize(("status", "kind"), [(407, ConfigError), (503, EndpointError)])
 def test_the_password_of_a_proxy_is_never_shown(
@@ -674,6 +677,7 @@ def test_the_config_is_built_from_yaml_values() -> None:
     Endpoint(build(EndpointConfig, values, "job evaluate, config")).close()
 
 
+@pytest.mark.not_quick
 def test_no_torch_is_needed() -> None:
     code = "import sys; sys.modules['torch'] = None; import tokenmill.inference.endpoint"
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -75,6 +75,7 @@ def test_a_shared_context_equals_one_forward_per_continuation(
             assert score.is_greedy == greedy
 
 
+@pytest.mark.not_quick
 def test_of_equally_probable_tokens_the_first_counts() -> None:
     engine = make_engine(dtype="float64")
     engine.model.head_weight[48:96] = engine.model.head_weight[:48]
@@ -184,6 +185,7 @@ def test_results_do_not_depend_on_what_else_is_asked() -> None:
             assert abs(left.logprob - right.logprob) < 1e-12
 
 
+@pytest.mark.not_quick
 def test_unbatched_results_are_bitwise_independent_of_what_else_is_asked() -> None:
     engine = make_engine(batch_tokens=1)
     requests = make_requests(30)
@@ -222,6 +224,7 @@ def test_all_of_a_context_may_be_shared() -> None:
         assert score.logprob == pytest.approx(oracle(engine, (1, 2, 3), request.continuations[0])[0])
 
 
+@pytest.mark.not_quick
 def test_models_without_masks_score_each_continuation_alone() -> None:
     mamba = MambaConfig(num_heads=4, head_dim=4, state_size=4)
     model = Transformer(replace(preset("test", VOCAB), mamba=mamba))
@@ -340,6 +343,7 @@ def test_a_prompt_is_prefilled_once_for_its_samples_and_a_prefix_once_for_its_pr
     assert sum(read) == 64 + 3 * 32 + 3 * 4  # every sample computes the last, partly filled page
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("cache_tokens", [0, 100])
 def test_mamba_prefills_a_prompt_once_for_its_samples(cache_tokens: int) -> None:
     options = {"mamba": MambaConfig(num_heads=4, head_dim=4, state_size=4), "attention_layers": (0,)}
@@ -352,6 +356,7 @@ def test_mamba_prefills_a_prompt_once_for_its_samples(cache_tokens: int) -> None
         assert {text.ids for text in samples} == {greedy_without_cache(engine, prompt.ids, 4, None)}
 
 
+@pytest.mark.not_quick
 def test_a_prompt_longer_than_the_cache_still_runs() -> None:
     engine = make_engine(dtype="float64", cache_tokens=16)
     prompts = [Prompt(name=str(length), ids=tuple(range(length))) for length in (70, 3, 48)]
@@ -401,6 +406,7 @@ def test_a_text_ends_when_the_caller_says_so() -> None:
         assert text.finish_reason == ("stop" if sum(text.ids) % 4 == 0 else "length")
 
 
+@pytest.mark.not_quick
 def test_samples_differ_and_do_not_depend_on_the_batch() -> None:
     prompts = [Prompt(name=str(n), ids=(n + 1, 2, 3)[: n + 1]) for n in range(3)]
     sampling = SamplingConfig(temperature=1.5, top_k=50, seed=4)
@@ -435,6 +441,7 @@ def read_texts(folder: Path) -> list[dict[str, Any]]:
     return sorted(lines, key=lambda line: (line["prompt_index"], line["sample"]))
 
 
+@pytest.mark.not_quick
 def test_run_writes_texts(trained_model: TrainedModel, tmp_path: Path) -> None:
     config = GenerateConfig(
         prompts=("the cat", "", "why? " * 6),

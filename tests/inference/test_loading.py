@@ -43,6 +43,7 @@ def test_a_checkpoint_with_its_tokenizer_beside_it_or_named(
     assert load_model(str(tmp_path / "checkpoint"), CONFIG).name == "checkpoint"
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("stored", "options", "quantization", "weights"),
     [
@@ -96,6 +97,7 @@ def test_folders_of_hugging_face_and_gguf_files(tmp_path: Path) -> None:
         assert torch.equal(found.engine.model.logits(found.engine.model(ids)), wanted)
 
 
+@pytest.mark.not_quick
 def test_bfloat16_keeps_the_decay_of_mamba_in_float32(tmp_path):
     mamba = {"num_heads": 8, "head_dim": 8, "state_size": 4}
     model = Transformer(replace(preset("test", 300), hidden_size=32, intermediate_size=0, mamba=mamba))

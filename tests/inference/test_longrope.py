@@ -70,6 +70,7 @@ def test_texts_of_a_batch(engine: Engine, wanted: list[tuple[int, ...]]) -> None
     assert [text.ids for [text] in found] == wanted
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("kind", ["none", "ngram", "model"])
 def test_texts_that_come_and_go(engine: Engine, wanted: list[tuple[int, ...]], kind: str) -> None:
     draft = {"none": None, "ngram": NgramDraft(5), "model": ModelDraft(engine, 3)}[kind]

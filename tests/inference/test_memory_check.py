@@ -19,6 +19,7 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.tokenizer import train
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("weights", ["", "int8", "int4", "nf4"])
 def test_predicted_bytes(weights):
     heads = {"num_heads": 2, "num_kv_heads": 1, "head_dim": 64}
@@ -28,6 +29,7 @@ def test_predicted_bytes(weights):
     assert memory_check.weight_bytes(sizes, config) == pytest.approx(kept, rel=0.01)
 
 
+@pytest.mark.not_quick
 def test_the_message_names_what_fits(trained_model, monkeypatch):
     def load(**options):
         place = str(Path(trained_model.checkpoint[0].url).parent)

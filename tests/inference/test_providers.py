@@ -115,6 +115,7 @@ def is_row_answered(config, adapts=True):
     return "reason" not in answer
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", FAULTS)
 def test_evaluation_judge_and_batch_agree_on_a_fault(server, name):
     kind, response = FAULTS[name]

@@ -56,6 +56,7 @@ def test_servers_that_hang_are_replaced_until_the_limit(tmp_path):
     assert task.counters.values == {"server_restarts": 1}
 
 
+@pytest.mark.not_quick
 def test_a_missing_program_is_reported_with_its_option(tmp_path):
     with (
         VllmServer(VllmConfig(command=str(tmp_path / "none")), task_of(tmp_path / "own", {}), 8) as server,

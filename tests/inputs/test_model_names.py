@@ -121,6 +121,7 @@ def test_without_the_package_of_the_hub(monkeypatch: pytest.MonkeyPatch) -> None
         path_or_hub("team/mnie")
 
 
+@pytest.mark.not_quick
 def test_models_and_tokenizers_of_recipes(hub: Any) -> None:
     hub.commit("team/llama", FILES)
     Path("text.jsonl").write_text('{"text": "a"}\n')

@@ -22,6 +22,7 @@ def assert_same(got: tuple[Tensor, Tensor], want: tuple[Tensor, Tensor], leaves:
     torch.testing.assert_close((got, gradients[0]), (want, gradients[1]), rtol=0, atol=1e-12)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(("seq_len", "rate"), [(2, 0.1), (DELTA_CHUNK, 500.0), (2 * DELTA_CHUNK + 5, 0.02)])
 def test_chunks_equal_the_recurrence(seq_len: int, rate: float) -> None:
     leaves = inputs(seq_len, rate)

@@ -65,6 +65,7 @@ def test_a_star_import_keeps_the_builtin():
     assert "map" not in tokenmill.__all__
 
 
+@pytest.mark.not_quick
 def test_no_items():
     assert run_map(str, []) == []
 
@@ -116,11 +117,13 @@ def test_many_failed_shards_do_not_stop_the_others():
     assert results[-1] == 1
 
 
+@pytest.mark.not_quick
 def test_an_item_that_hangs_fails():
     with pytest.raises(MapError, match="hang_seconds"):
         run_map(time.sleep, [1000], overrides={"jobs.map.resources.hang_seconds": 0.01})
 
 
+@pytest.mark.not_quick
 def test_a_stopped_batch_repeats_neither_results_nor_failures(monkeypatch):
     def work(item):
         if item == 2:
@@ -159,6 +162,7 @@ def test_one_child_serves_all_shards_and_its_output_and_cpu_time_are_recorded():
     assert sum(commit["cpu_seconds"] for commit in folders_of("run")["map"].commits()) >= second[1]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("num_items", "options", "num_shards"),
     [(7, {}, 7), (2560, {}, 256), (2560, {"ntasks": 640}, 2560), (2560, {"ntasks": 8}, 128)],
@@ -186,6 +190,7 @@ def test_a_mistake_writes_nothing(items, options, message):
     assert not os.path.exists("run")
 
 
+@pytest.mark.not_quick
 def test_the_peak_memory_includes_the_child(monkeypatch):
     monkeypatch.setattr("tokenmill.executors.attempt.peak_rss_bytes", lambda: 0)
     run_map(lambda size: len(b"x" * size), [50 << 20])
@@ -212,6 +217,7 @@ def test_old_results_in_other_surroundings_come_with_a_warning(tmp_path, monkeyp
         assert all(part in warning for part in ("good' has changed", "is 99", "working folder"))
 
 
+@pytest.mark.not_quick
 def test_an_assignment_to_a_module_is_named(tmp_path, monkeypatch, capsys):
     Path("map_settings.py").write_text("A = 1\nB: dict = {1: 2}\nC = 1\nC += A\nD = [1]\nD.pop()\nCACHE = {}")
     monkeypatch.syspath_prepend(tmp_path)
@@ -224,6 +230,7 @@ def test_an_assignment_to_a_module_is_named(tmp_path, monkeypatch, capsys):
     assert "value of map_settings.A, map_settings.B. " in capsys.readouterr().err
 
 
+@pytest.mark.not_quick
 def test_a_stored_secret_is_named(monkeypatch, capsys):
     key = "made-up-0123456789"
     monkeypatch.setenv("LAB_API_KEY", key)
@@ -231,6 +238,7 @@ def test_a_stored_secret_is_named(monkeypatch, capsys):
     assert "holds the value of LAB_API_KEY" in capsys.readouterr().err
 
 
+@pytest.mark.not_quick
 def test_only_its_owner_can_edit_a_pickle():
     before = os.umask(0o002)
     try:
@@ -241,6 +249,7 @@ def test_only_its_owner_can_edit_a_pickle():
     assert {path.stat().st_mode & 0o777 for path in files} == {0o644}
 
 
+@pytest.mark.not_quick
 def test_damaged_or_untrusted_results_are_not_unpickled(monkeypatch):
     run_map(str, [1])
     [path] = Path("run").glob("jobs/*/data/results/*")
@@ -279,6 +288,7 @@ with run_kernel() as client:
     assert take_calls() == [1, 1, 2, 2]
 
 
+@pytest.mark.not_quick
 def test_the_next_call_retries_the_failures_of_a_stopped_batch(monkeypatch):
     def work(item):
         return os.path.getsize("mended")
@@ -300,6 +310,7 @@ def test_the_next_call_retries_the_failures_of_a_stopped_batch(monkeypatch):
     assert run_map(work, [1, 2]) == [0, 0]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("is_queued", [False, True])
 def test_only_a_scheduler_is_waited_for(is_queued, monkeypatch):
     class Interrupted(job._Batch):
@@ -328,6 +339,7 @@ def test_a_changed_variable_is_named(monkeypatch, capsys):
         assert ("$MODE had another value" in capsys.readouterr().err) == is_old
 
 
+@pytest.mark.not_quick
 def test_variables_that_slurm_leaves_behind_are_named(tmp_path, monkeypatch, capsys):
     Path("site.yaml").write_text("name: mine\nenvironment: [PASSED]")
     Path("map_modes.py").write_text("import os\nA = os.getenv('LEVEL'), os.getenv('PASSED')")
@@ -344,6 +356,7 @@ def test_variables_that_slurm_leaves_behind_are_named(tmp_path, monkeypatch, cap
     assert "reads $LEVEL, $MODE, but" in capsys.readouterr().err
 
 
+@pytest.mark.not_quick
 def test_a_batch_reports_its_first_failure_before_it_ends(monkeypatch):
     told = []
     monkeypatch.setattr(job.Task, "report_phase", lambda _, text: told.append(text))

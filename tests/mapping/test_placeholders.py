@@ -41,6 +41,7 @@ def run_both(command, *item, num_lists=1):
     return found
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("words", "expected"),
     [

@@ -278,6 +278,7 @@ def test_sizes_that_do_not_fit(make: Any, message: str) -> None:
         make()
 
 
+@pytest.mark.not_quick
 def test_layouts_that_do_not_fit() -> None:
     odd = replace(MIXERS["experts"], experts=replace(EXPERTS, num_experts=3))
     groups = replace(MIXERS["mamba"], mamba=replace(MAMBA, num_heads=6, num_groups=3))

@@ -105,6 +105,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("case", OPTIONS)
 def test_options_of_relatives(case: str) -> None:
     config = replace(CONFIG, **OPTIONS[case])

@@ -31,6 +31,7 @@ def needed_by(*blocks, **options):
     return " ".join(ahead.signatures(ahead.name_sections([job])))
 
 
+@pytest.mark.not_quick
 def test_listed_kernels_exist_and_their_types_are_read_as_written():
     assert len(LINES) > 20
     for line in LINES:
@@ -66,6 +67,7 @@ def test_a_recipe_gets_the_kernels_of_its_options_in_its_order():
         assert found.index(first) < found.index(second)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", ["sft", "dpo"])
 def test_a_tuning_needs_the_decoder_for_its_verdict(name):
     jobs = recipes.load_recipe(name, need_inputs=False).jobs

@@ -10,6 +10,7 @@ from tokenmill.run_folder.files.job_pause import open_pause
 from tokenmill.run_folder.reading import folders_of
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("is_common_crawl", "refusal", "seconds"),
     [(True, Reply(403), 60), (False, Reply(429, {"Retry-After": 200}), 200), (False, Reply(503), 0)],

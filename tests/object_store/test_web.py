@@ -40,6 +40,7 @@ def pieces_of(url, num_bytes, count, version=""):
     ]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("server", ["plain", "refusing", "cutting", "no ranges", "no lengths"])
 def test_any_seek_and_read_gives_the_bytes_of_the_file(web, server, monkeypatch):
     monkeypatch.setattr("tokenmill.object_store.ranges._MAX_CACHED_BLOCKS", 4)
@@ -123,6 +124,7 @@ def test_an_estimated_size_loses_and_repeats_nothing(web, name, factor):
     assert (account.num_bytes, account.broken, account.lost_files) == (len(data), {}, {})
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", MAKERS)
 def test_an_outage_is_never_damage(web, name):
     data = MAKERS[name](range(400))

@@ -281,6 +281,7 @@ def test_bad_weights_are_refused(weights: dict[str, Any]) -> None:
         SiteSection(billing_weights=weights)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("values", "num_nodes"),
     [("packing: never", 4), ("share_allocations: never", 2), ("share_allocations: always", 1)],

@@ -41,6 +41,7 @@ def run_sweep(folder, rates):
     return result.output
 
 
+@pytest.mark.not_quick
 def test_the_statistics_are_scipys():
     generator = np.random.default_rng(0)
     for _ in range(200):
@@ -52,6 +53,7 @@ def test_the_statistics_are_scipys():
     assert (welch_p_value([1, 1], [1, 1]), welch_p_value([1, 1], [2, 2])) == (None, None)
 
 
+@pytest.mark.not_quick
 def test_a_best_is_named_only_where_it_differs(tmp_path):
     output = run_sweep(tmp_path, "1e-5,1e-3")
     assert ["0.001", "2", "3.005", "0.005", "-", "100000", "best"] in map(str.split, output.splitlines())

@@ -40,6 +40,7 @@ def whole_map(name: str, leaves: list[Tensor]) -> list[Tensor]:
     return [torch.cat([pieces[0][rank], pieces[1][rank]]) for rank in range(2)]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", NAMES)
 def test_two_ranks_are_the_map_and_its_transpose(name: str) -> None:
     results = succeeded(pool(2).run(primitive, name, mesh=Mesh(tp=2)))

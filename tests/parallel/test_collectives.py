@@ -82,6 +82,7 @@ def test_a_group_of_one_needs_no_connection() -> None:
         assert world.group(("dp", "cp")) == group
 
 
+@pytest.mark.not_quick
 def test_a_rank_that_never_comes_is_named() -> None:
     store = Store(host="127.0.0.1", port=0, world_size=3, is_server=True, timeout_seconds=5)
     other = Store(host="127.0.0.1", port=store.port, world_size=3, is_server=False, timeout_seconds=5)
@@ -101,6 +102,7 @@ def test_a_rank_that_never_comes_is_named() -> None:
     assert "missing: rank 1" in str(errors[0])
 
 
+@pytest.mark.not_quick
 def test_nobody_at_the_rendezvous() -> None:
     store = Store(host="127.0.0.1", port=0, world_size=2, is_server=True, timeout_seconds=5)
     port = store.port

@@ -124,6 +124,7 @@ def test_lengths_that_cannot_be_divided() -> None:
         ring_attention(query, query, query, member(0, 2), kernels)
 
 
+@pytest.mark.not_quick
 def test_a_rank_that_is_gone() -> None:
     results = pool(2).run(in_world_but_one, Case(), mesh=Mesh(cp=2))
     assert isinstance(results[0], GangError)

@@ -43,6 +43,7 @@ def one_rank() -> World:
     return World(rank=0, mesh=Mesh(), device=CPU, store=None, timeout_seconds=1)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("num_microbatches", [1, 3])
 @pytest.mark.parametrize("bucket_bytes", [1, 8 * 8, 1_000_000])
 def test_two_ranks_equal_one_backward_pass(bucket_bytes: int, num_microbatches: int) -> None:
@@ -113,6 +114,7 @@ def test_ranks_that_lack_other_gradients_do_not_mix_them_up() -> None:
         assert result["unused"].tolist() == [0.0] * 3
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("shard", [False, True])
 def test_a_step_ends_when_the_last_bucket_has_come(shard: bool) -> None:
     for found, wanted in succeeded(pool(2).run(late, shard)):

@@ -34,6 +34,7 @@ def test_two_ranks(case: Case) -> None:
     check(case, succeeded(pool(2).run(in_world, case, mesh=Mesh(pp=2))))
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("case", CASES, ids=str)
 def test_one_rank_runs_the_same_code(case: Case) -> None:
     check(case, [by_pipeline(alone(torch.device("cpu")), case)])

@@ -80,6 +80,7 @@ TABLE = [
 ]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(("name", "chunks", "small", "large", "peak", "left"), TABLE)
 def test_known_figures(name: str, chunks: int, small: float, large: float, peak: float, left: float) -> None:
     def timeline(num_ranks: int, num_microbatches: int) -> Timeline:

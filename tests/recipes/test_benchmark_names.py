@@ -177,6 +177,7 @@ def test_a_path_goes_before_a_name() -> None:
     assert evaluation("piqa").inputs["items"] == (str(Path("piqa").absolute()),)
 
 
+@pytest.mark.not_quick
 def test_a_suite_brings_its_prompts_and_only_the_examples_that_they_need(hub: Any) -> None:
     publish_suite(hub, "letters")
     assert set(evaluation("high-signal").inputs) == {"model", "items"}

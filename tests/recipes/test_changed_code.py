@@ -65,6 +65,7 @@ def run_job(job: dict[str, Any], run_dir: str = "run", **inputs: str) -> Any:
     return tokenmill.run("mine.yaml", run_dir, executor="local", quiet=True)
 
 
+@pytest.mark.not_quick
 def test_an_edited_module_that_is_still_loaded_is_named(capsys: pytest.CaptureFixture[str]) -> None:
     def is_warned(divisor: int, run_dir: str) -> bool:
         Path("my_cell.py").write_text(f"{ENTRY}DIVISOR = {divisor}")
@@ -76,6 +77,7 @@ def test_an_edited_module_that_is_still_loaded_is_named(capsys: pytest.CaptureFi
     assert not is_warned(-1, "c")
 
 
+@pytest.mark.not_quick
 def test_a_redefined_function_is_noticed_and_a_new_run_takes_it(caplog: pytest.LogCaptureFixture) -> None:
     job = {"entry": "__main__.cell_job"}
     for source in (ENTRY, "\n\n" + ENTRY):  # the same code on other lines
@@ -119,6 +121,7 @@ def train(kind: str) -> None:
     run_job(job, tokens="a.tokens")
 
 
+@pytest.mark.not_quick
 def test_a_redefined_module_behind_a_layer_is_noticed(caplog: pytest.LogCaptureFixture) -> None:
     write_tokens(Path("a.tokens").absolute(), seed=0)
     for source in (LAYER, LAYER, LAYER.replace("tanh", "relu")):

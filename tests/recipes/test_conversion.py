@@ -88,6 +88,7 @@ def test_dpo_has_no_dropout_and_the_truncation_of_its_version():
     )
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("line", "change"),
     [
@@ -232,6 +233,7 @@ def read_inputs():
     return config.load_yaml(str(RECIPE)).mapping["inputs"]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("folder", ["data/a", "mine/a"])
 @pytest.mark.parametrize(
     ("line", "change"),
@@ -323,6 +325,7 @@ def test_only_the_chosen_columns_are_read():
     assert list(row) == ["messages"]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     "change", ["seed=1", "save_steps=0.5", "save_strategy=epoch", "save_total_limit=1", "use_peft=true"]
 )

@@ -68,6 +68,7 @@ def test_wrong_names_and_options_stop_the_recipe(documents: str, override: str, 
     assert MIXER in caught.value.where
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("overrides", "message"),
     [

@@ -34,6 +34,7 @@ def test_the_sharding_of_either_pass_is_that_of_both(recipe, first, merge, secon
         assert merge in jobs
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     "settings",
     [

@@ -123,6 +123,7 @@ def test_a_tokenizer_that_is_named_is_taken(folder):
     assert load(folder, folder / "three", f"inputs.tokenizer={named}").inputs["given-tokenizer"] == (named,)
 
 
+@pytest.mark.not_quick
 def test_runs_with_different_tokenizers_need_a_choice(folder, tmp_path):
     overrides = [f"inputs.crawl={write_crawl(tmp_path / 'other.jsonl', 'x y')}"]
     tokenmill.run(folder / "corpus.yaml", tmp_path / "other", overrides, executor="local")

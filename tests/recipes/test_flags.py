@@ -144,6 +144,7 @@ SAME = {
 }
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("line", SAME)
 def test_a_flag_gives_the_jobs_of_its_set(line):
     expected = recipes.load_recipe(translate(line)[0], shlex.split(SAME[line]), need_inputs=False)
@@ -289,6 +290,7 @@ def test_a_shorthand_is_a_recipe_with_flags(words, recipe, flags, folder):
     assert line.choose_run_dir(recipe, None) == folder
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("line", "shown"),
     [
@@ -351,6 +353,7 @@ def test_the_memory_of_a_node_is_divided_among_the_tasks_of_a_set():
     assert override.value["memory_bytes"] == 2 * GIB
 
 
+@pytest.mark.not_quick
 def test_no_exclusive_overrides_a_site(project):
     (project / "site.yaml").write_text("flags: {exclusive: true}")
     command = "plan own.yaml --data a.jsonl --site site.yaml"
@@ -379,6 +382,7 @@ def test_a_plan_says_how_it_has_understood_the_flags():
     assert "plan own.yaml --keep=1 --text-column a`" in invoke("plan own.yaml --keeep=1 --text-colum a", 2)
 
 
+@pytest.mark.not_quick
 @pytest.mark.usefixtures("project")
 def test_further_options_of_sbatch_reach_the_script():
     flags = [
@@ -406,6 +410,7 @@ def test_only_a_certain_type_of_gpu_is_assumed(constraint, name):
     assert PlacementOptions(constraint=constraint).hardware_name == name
 
 
+@pytest.mark.not_quick
 def test_an_output_with_an_ending_is_a_file(project):
     command = "run own.yaml --data a.jsonl b.jsonl --executor local --output"
     assert "--output all.jsonl" in invoke(f"{command} all.csv", 1)
@@ -440,6 +445,7 @@ def read_identities(folder):
     return [job["identity"] for job in json.loads((folder / "run.json").read_text())["jobs"]]
 
 
+@pytest.mark.not_quick
 def test_flags_keywords_and_set_give_one_identity(project):
     invoke("run own.yaml --data a.jsonl --documents b.jsonl --keep 0.99 -o flags --executor local")
     invoke("run own.yaml --set documents=[a.jsonl,b.jsonl] --set sample.share=0.99 -o set --executor local")
@@ -451,6 +457,7 @@ def test_flags_keywords_and_set_give_one_identity(project):
         assert read_identities(project / name) == read_identities(project / "set")
 
 
+@pytest.mark.not_quick
 @pytest.mark.usefixtures("project")
 def test_frozen_code_that_knows_no_flags_is_given_set(monkeypatch):
     invoke("run own.yaml --data a.jsonl --executor local")
@@ -459,6 +466,7 @@ def test_frozen_code_that_knows_no_flags_is_given_set(monkeypatch):
     assert sys.argv[2:] == ["--set", "jobs.read.config.blocks.sample.share=0.99", "runs/own", "--quiet"]
 
 
+@pytest.mark.not_quick
 @pytest.mark.usefixtures("project")
 def test_a_value_that_a_later_one_replaces_is_named():
     for command in ("plan", "run --quiet --executor local"):
@@ -502,6 +510,7 @@ def test_a_value_that_nothing_reads_is_named(line, is_unused):
     assert any("no effect" in note for note in recipes.replaced_mappings(*translate(line))) == is_unused
 
 
+@pytest.mark.not_quick
 def test_kto_leaves_the_pairs_that_a_reward_model_reads_too():
     [job] = [job for job in load("back-to-basics --job dpo --loss-type kto").jobs if job.name == "ranked"]
     assert config.plain(job.config)["kind"] == "preferences"
@@ -561,6 +570,7 @@ ANSWERS = {
 }
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("line", ANSWERS)
 @pytest.mark.usefixtures("project")
 def test_a_guess_is_answered_once(line):
@@ -581,6 +591,7 @@ def test_words_are_divided_between_command_and_recipe(typed, own, flags):
     assert (line.own_words, list(map(str, line.flags))) == (["sft", *own.split()], flags)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("site", "typed", "count"),
     [
@@ -633,6 +644,7 @@ def test_python_refuses_what_only_a_command_rewrites():
         tokenmill.plan("lora", "run", data="a")
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("recipe", ["sft", "dpo", "reward-model", "verifiable-rewards"])
 def test_eval_steps_is_exact_except_in_a_run_that_has_begun(recipe):
     name, overrides = translate(f"{recipe} --eval-steps 10")

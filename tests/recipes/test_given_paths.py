@@ -72,6 +72,7 @@ def test_only_options_that_hold_paths_are_expanded(data):
     assert {job.config["folder"] for job in jobs[-3:]} == {f"{data}/out"}
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     "overrides", [[], ["documents=$DATA/a.jsonl"], ["inputs+={documents: [$DATA/a.jsonl]}"]]
 )

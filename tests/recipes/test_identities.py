@@ -49,6 +49,7 @@ def test_the_jobs_of_a_recipe_keep_their_identities(name, tmp_path):
     assert found == json.loads(GOLDEN.read_text()).get(name), advice
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("edition", "name", "released"),
     [
@@ -62,6 +63,7 @@ def test_an_earlier_edition_has_the_jobs_that_were_released(edition, name, relea
     assert identities(name, str(tmp_path), edition=edition) == released, advice
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("hours", "gpus", "hardware", "identity"),
     [(4, 8, "h100", "530ea6e0c4fcf297"), (300, 64, "a100", "ef7b0e8294c6c2a0")],

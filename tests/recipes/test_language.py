@@ -120,6 +120,7 @@ def test_a_misspelt_key_gets_the_option_as_a_hint():
         load("web", "languge=de")
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", ["web", "chat-model"])
 def test_english_is_the_recipe_as_it_is(name):
     assert load(name, "language=en") == load(name)
@@ -152,6 +153,7 @@ def test_web_gets_the_published_rules_in_the_published_order():
     assert "consent" in blocks_of(jobs["extract"])
 
 
+@pytest.mark.not_quick
 def test_chat_model_gets_no_filter_that_it_lacks():
     blocks = blocks_of(load("chat-model", "language=de")["clean"])
     assert list(blocks) == list(blocks_of(load("chat-model")["clean"]))
@@ -164,6 +166,7 @@ def test_own_model_keeps_its_lenient_limits_and_needs_no_spacy():
     assert blocks["gopher_repetition"] == blocks_of(load("own-model")["clean"])["gopher_repetition"]
 
 
+@pytest.mark.not_quick
 def test_a_set_option_of_a_block_wins_even_if_it_is_the_default(caplog):
     given = [
         "gopher_quality.min_alphabetic_ratio=0.8",
@@ -180,6 +183,7 @@ def test_a_set_option_of_a_block_wins_even_if_it_is_the_default(caplog):
     assert "stays ['de', 'nl'] as you set it" in caplog.text
 
 
+@pytest.mark.not_quick
 def test_in_a_list_english_keeps_its_filters_and_an_option_holds_for_all():
     given = ["gopher_quality.min_words=20", "c4_quality.min_sentences=2"]
     filters = blocks_of(load("web", "language=[de,en]", *given)["filter"])["by_language"]["filters"]
@@ -189,6 +193,7 @@ def test_in_a_list_english_keeps_its_filters_and_an_option_holds_for_all():
         load("web", "language=[de,en]", "jobs.filter.config.blocks.gopher_quality.min_word=3")
 
 
+@pytest.mark.not_quick
 def test_each_document_is_judged_by_the_rules_of_its_language():
     # Unicode's word boundaries need no spaCy.
     jobs = load("web", "language=[de,en,ru]", *(f"{kind}.language=und" for kind in FINEWEB2_ORDER))
@@ -287,6 +292,7 @@ def test_korean_is_kept_without_its_word_splitter(shared_data, caplog):
     assert [pipeline.BLOCKS[type(each)](each).judge(document) for each in configs] == [None] * 4
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(("name", "factor"), [("CC-MAIN-1.warc.gz", 5.6 / 46), ("mine.warc.gz", 1.0)])
 def test_a_budget_expects_of_common_crawl_the_share_of_the_language(tmp_path, monkeypatch, name, factor):
     monkeypatch.setattr(LanguageConfig, "check_files", lambda *_: None)

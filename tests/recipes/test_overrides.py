@@ -33,6 +33,7 @@ def parsed(tmp_path, monkeypatch):
     return texts
 
 
+@pytest.mark.not_quick
 def test_a_run_parses_each_value_once_and_saves_it_as_text(parsed):
     options = ["--set", "lines=007", "--sweep", "split.target_bytes=50,60", "--executor", "local"]
     result = CliRunner().invoke(app, ["run", RECIPE, *options])

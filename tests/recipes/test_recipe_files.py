@@ -20,6 +20,7 @@ ROOT = Path(__file__).parents[2]
 RECIPES = sorted(path.stem for path in (ROOT / "configs" / "recipes").glob("*.yaml"))
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", RECIPES)
 def test_loads_and_its_jobs_read_each_other(name):
     recipe = recipes.load_recipe(name, need_inputs=False)

@@ -53,6 +53,7 @@ def test_folder_and_port_give_the_same_recipe_and_no_warning(run, caplog):
     assert not caplog.messages
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("name", "job"),
     [
@@ -72,6 +73,7 @@ def test_the_last_documents_of_a_recipe_are_refused_until_complete(name, job, tm
         recipes.load_recipe("rehydrate", [f"inputs.documents={folder}"])
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("name", "message"),
     [
@@ -101,6 +103,7 @@ def test_every_spelling_of_an_early_port_is_warned_of(run, early, caplog):
     assert warning.endswith(f"{run}:clean.kept")
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("port", "has_items", "steps"),
     [

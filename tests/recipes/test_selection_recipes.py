@@ -18,6 +18,7 @@ from tokenmill.operations.report import collect
 from tokenmill.values import plain
 
 
+@pytest.mark.not_quick
 def test_quality_buckets_fills_its_budget_and_holds_out_no_copy(tmp_path: Path) -> None:
     chance = random.Random(0)
     words = ["harbour", "sail", "anchor", "flour", "oven", "dough"]

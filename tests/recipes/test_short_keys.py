@@ -11,6 +11,7 @@ from tokenmill.errors import ConfigError
 RATE = "jobs.train.config.schedule.peak_learning_rate"
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("recipe", "short", "full"),
     [
@@ -47,6 +48,7 @@ def test_an_option_of_a_block_that_an_earlier_override_adds():
     assert recipes.full_overrides("own-model", texts)[1] == "jobs.parts.config.blocks.sample.share=0.5"
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("text", "answer"),
     [

@@ -65,6 +65,7 @@ def test_own_documents_replace_those_of_the_laptop_in_silence(tmp_path, command)
     assert not [text for text in ("given twice", "drops the", "tokens/prose") if text in said]
 
 
+@pytest.mark.not_quick
 def test_a_switch_hides_no_other_loss():
     own = ["inputs.documents=a", "inputs.documents=b", "jobs.stage1.config.schedule={warmup_steps: 1}"]
     overrides = [*translate(LAPTOP), *own]

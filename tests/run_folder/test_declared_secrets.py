@@ -35,6 +35,7 @@ def write_recipe(folder, job, **inputs):
     return path
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("kind", "executor"),
     [
@@ -73,6 +74,7 @@ def test_a_webhook_that_a_task_quotes_is_in_no_file(tmp_path, monkeypatch, reque
     assert not leaking_files(tmp_path / "run")
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("line", ['{"text": "Some words."}', "{broken"])
 def test_a_signed_input_is_only_in_the_records_that_tasks_need(tmp_path, web, line):
     (web.root / "a.jsonl").write_text(f"{line}\n")

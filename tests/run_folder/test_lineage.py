@@ -117,6 +117,7 @@ def test_a_project_goes_on_in_another_folder_with_the_same_jobs(project, is_copy
     assert "inputs.pages has changed" in mill(FIRST).output
 
 
+@pytest.mark.not_quick
 def test_a_renamed_run_is_not_confused_with_a_new_one_of_its_name(project):
     mill(FIRST)
     mill(f"{READER} runs/b")

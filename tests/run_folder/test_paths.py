@@ -4,6 +4,8 @@ import ast
 import re
 from pathlib import Path
 
+import pytest
+
 import tokenmill
 from tokenmill.object_store import names
 
@@ -21,6 +23,7 @@ def spells_a_name(source: str) -> bool:
     return any(NAMES.search(str(node.value)) for node in constants)
 
 
+@pytest.mark.not_quick
 def test_only_one_module_spells_the_names() -> None:
     sources = Path(tokenmill.__file__).parent.rglob("*.py")
     assert [path for path in sources if spells_a_name(path.read_text("utf-8"))] == [Path(names.__file__)]

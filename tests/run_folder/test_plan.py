@@ -29,6 +29,7 @@ def files(*sizes: int, suffix: str = ".jsonl") -> list[InputFile]:
     ]
 
 
+@pytest.mark.not_quick
 @given(st.lists(st.integers(0, 5000), min_size=1, max_size=20), st.integers(1, 3000), st.booleans())
 def test_pieces_cover_every_byte_once_in_order(sizes: list[int], target: int, split: bool) -> None:
     found = files(*sizes)

@@ -57,6 +57,7 @@ def test_the_progress_bar_of_a_library_stays_on_its_line(capsys):
     assert capsys.readouterr().err == "\r50%"
 
 
+@pytest.mark.not_quick
 def test_the_error_of_a_task_controls_no_terminal(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(Path(__file__).parents[1] / "support")
     monkeypatch.setenv("QUOTED", TEXT)

@@ -97,6 +97,7 @@ def test_structured_outputs_name_their_extra(client: TestClient, monkeypatch: py
     assert "pip install 'tokenmill[structured]'" in refused.text
 
 
+@pytest.mark.not_quick
 def test_grammars_that_are_too_complex(client: TestClient) -> None:
     def chain(length: int) -> dict[str, Any]:
         links = {str(n): {"type": "array", "items": {"$ref": f"#/$defs/{n + 1}"}} for n in range(length)}

@@ -64,6 +64,7 @@ def test_the_address_is_there_once_the_server_answers(
     assert "/health" not in caplog.text
 
 
+@pytest.mark.not_quick
 def test_a_server_that_ends_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     task = start(tmp_path, "raise SystemExit('no model here')", monkeypatch)
     with pytest.raises(EndpointError, match=r"exit code 1(.|\n)*no model here"):
@@ -78,6 +79,7 @@ def test_a_dry_run_downloads_and_writes_nothing(tmp_path: Path, monkeypatch: pyt
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.not_quick
 def test_a_job_does_not_ignore_the_address_of_a_local_server(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     submitted = []

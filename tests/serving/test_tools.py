@@ -180,6 +180,7 @@ def test_a_forced_call_keeps_to_its_schema(name: str) -> None:
     assert found["message"].get("reasoning") == ("Hm." if name == "deepseek" else None)
 
 
+@pytest.mark.not_quick
 def test_constraints_allow_what_a_model_writes_by_itself() -> None:
     form = {"type": "json_schema", "json_schema": {"schema": {"enum": [4]}}}
     with served("qwen", f"{CALL}\n{CALL}") as (client, _):
@@ -207,6 +208,7 @@ def test_faulty_replies_are_counted() -> None:
     assert {"tokenmill_malformed_calls_total 1", "tokenmill_unfinished_reasoning_total 1"} <= set(counts)
 
 
+@pytest.mark.not_quick
 def test_requests_with_tools_that_are_refused() -> None:
     broken = {"role": "assistant", "tool_calls": [{"function": {"name": "twice", "arguments": "{a"}}]}
     impossible = [{"name": "twice", "parameters": {"properties": {"a": {"type": "nothing"}}}}]

@@ -25,6 +25,7 @@ def run(job: Job = JOB, faults: Faults | None = None, **machines: Any) -> Outcom
     return outcome
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("machines", "num_jobs", "hours"),
     [

@@ -61,6 +61,7 @@ def test_every_shard_is_done_once_and_seconds_add_up() -> None:
     assert outcome.makespan_seconds >= sum(seconds) / 8
 
 
+@pytest.mark.not_quick
 def test_cores_count() -> None:
     one, four = (simulate(one_job(cpus=cpus), scenario_of()) for cpus in (1, 4))
     assert four.core_hours["useful"] == pytest.approx(4 * one.core_hours["useful"])
@@ -104,6 +105,7 @@ def test_starts_take_time() -> None:
     assert simulate(one_job(tasks=64), slow).slot_seconds["start"] > 0
 
 
+@pytest.mark.not_quick
 def test_speculation_helps_against_a_straggler() -> None:
     faults = Faults(slow_shards=(150,), slow_factor=50)
     scenario = scenario_of(faults=faults)
@@ -167,6 +169,7 @@ def test_children_wait_and_gangs_need_all_their_slots() -> None:
     assert outcome.core_hours["useful"] > 16 * 2 * 600 / 3600
 
 
+@pytest.mark.not_quick
 def test_checkpoints_save_what_was_done() -> None:
     gang = Job(name="train", entry="x.y", inputs={"in": "pages"}, layout="gang", resources=Resources(tasks=2))
     faults = Faults(kill_seconds=(1000.0,))
@@ -179,6 +182,7 @@ def test_checkpoints_save_what_was_done() -> None:
     assert spans[0].makespan_seconds - spans[1].makespan_seconds > 800
 
 
+@pytest.mark.not_quick
 def test_packing_saves_starts() -> None:
     machines = replace(QUIET, starts_per_second=2)
     scenario = scenario_of(num_shards=400, mean=1.0, machines=machines, compare=Compare(packing=(1, 50)))
@@ -275,6 +279,7 @@ def test_scenarios_of_the_checkout_are_valid() -> None:
         load_scenario("extractoin", [])
 
 
+@pytest.mark.not_quick
 def test_the_page_and_the_command(tmp_path: Path) -> None:
     scenario = tmp_path / "s.yaml"
     scenario.write_text(

@@ -1,7 +1,7 @@
 """A plugin of pytest that chooses tests by tier and by area. tests/tiers.toml has the lists.
 
     --tier=lint         the rule tests
-    --tier=quick        those, and the quick tests; the default if no path is given
+    --tier=quick        the quick tests; the default if no path is given
     --tier=ordinary     every test that is not slow
     --tier=slow-cases   one fixed case of each kind of slow test
     --tier=all          every test; the default for paths
@@ -56,7 +56,7 @@ def is_file_chosen(path, config):
     tier = choose_tier(config)
     if tier in _FILES and not path.startswith(_FILES[tier]):
         return False
-    if tier == "quick" and path.startswith(tuple(LISTS["not_quick"])):
+    if tier == "quick" and path.startswith((*LISTS["not_quick"], *LISTS["lint"])):
         return False
     return find_area(path) in (config.getoption("--area") or AREAS)
 

@@ -39,6 +39,7 @@ KINDS: dict[str, Callable[[Any], list[Any]]] = {
 }
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_id_but_the_first_of_a_document_is_a_label_once(kind: str) -> None:
     shards = [Lengths(lengths) for lengths in KINDS[kind](np.random.default_rng(0))]

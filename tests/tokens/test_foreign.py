@@ -47,6 +47,7 @@ def plan(urls):
     return shards_at(InputOrigin(files=lambda: {url: url for url in urls}))
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("suffix", FOLDERS)
 @pytest.mark.parametrize(("name", "dtype"), [("narrow", "uint16"), ("wide", "uint32")])
 def test_a_foreign_file_reads_like_a_token_shard(folder, suffix, name, dtype, monkeypatch):

@@ -93,6 +93,7 @@ def test_without_shuffles_documents_stay_in_order(
     assert sorted(files) == [f"tokens/{number:05d}.tokens" for number in range(len(sizes))]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("num_tasks", [2, 3, 40])
 def test_any_number_of_tasks_gives_the_same_files(tmp_path: Path, paths: list[Path], num_tasks: int) -> None:
     config = ShardMergeConfig(target_tokens=100, chunk_tokens=20, seed=3)
@@ -207,6 +208,7 @@ def test_golden_bytes(tmp_path: Path, paths: list[Path], parts: list[list[list[i
     assert digest == "24d38d65fc14435bce4de1629365829505b7c527d01cc08f46731df76fc95fee"
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(("documents", "chunks"), [(True, True), (False, True), (True, False)])
 def test_a_stored_order_gives_the_same_files(
     tmp_path: Path,

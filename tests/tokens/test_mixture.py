@@ -50,6 +50,7 @@ def test_every_prefix_is_within_one_sample_of_its_share(seed: int) -> None:
     assert taken == quota
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     "weights",
     [
@@ -78,6 +79,7 @@ def test_weights_are_taken_as_they_are_written() -> None:
     assert quotas({"a": 3, "b": 6}) == {"a": 1, "b": 2}
 
 
+@pytest.mark.not_quick
 def test_weights_without_a_small_denominator_are_rounded() -> None:
     weights = {"a": 0.7123456789, "b": 0.2, "c": 0.1}
     quota, total = quotas(weights), sum(weights.values())
@@ -99,6 +101,7 @@ def test_each_epoch_holds_each_sample_once_in_a_new_order() -> None:
     assert by_epoch["a", 0] != by_epoch["a", 1]
 
 
+@pytest.mark.not_quick
 def test_the_order_does_not_depend_on_the_order_of_names_or_on_history() -> None:
     one = Mixture(sizes={"a": 50, "b": 7}, weights={"b": 1, "a": 3}, seed=1)
     two = Mixture(sizes={"b": 7, "a": 50}, weights={"a": 3, "b": 1}, seed=1)
@@ -187,6 +190,7 @@ def test_a_stage_without_a_source() -> None:
         StagedMixture(sizes={"a": 1}, stages=[(0, {"a": 1.0}), (2, {"a": 0.0})], seed=0)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("seed", range(3))
 def test_exact_shares_hold_in_every_prefix_and_for_trillions_of_samples(seed):
     rng = random.Random(seed)
@@ -228,6 +232,7 @@ def test_a_batch_of_a_large_source_has_no_two_sequences_of_one_block():
     assert len({order.locate(offset, 7) // 16 for offset in range(10**6, 10**6 + 576)}) == 576
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("lengths", [(2, 12), (12, 3), (4, 6)])
 @pytest.mark.parametrize("num_tokens", [23, 131, 12 * 3074 + 11])
 def test_another_length_goes_on_with_nearly_all_of_the_unread_text(lengths, num_tokens):

@@ -61,6 +61,7 @@ def test_a_tokenizer_like_llama_2s_gets_no_stray_spaces():
     assert grown.warnings == ()
 
 
+@pytest.mark.not_quick
 def test_thousands_of_tokens_are_left_to_the_exact_encoder():
     grown = add_tokens(OLD, NewTokens(tokens=tuple(f" w{number}" for number in range(2000)))).tokenizer
     assert (grown.encoder, grown.encode(" w1999")) == ("tokenizers", [FIRST + 1999])

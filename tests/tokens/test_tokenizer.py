@@ -51,6 +51,7 @@ def test_added_tokens_that_are_not_special_are_found_in_texts(tokenizer: Tokeniz
     assert ids == [[*found.encode("a "), found.vocab_size - 1, *found.encode(" b")], tokenizer.encode("a b")]
 
 
+@pytest.mark.not_quick
 def test_training_does_not_depend_on_the_order_of_texts(tokenizer: Tokenizer) -> None:
     assert train(reversed(texts()), vocab_size=600).data == tokenizer.data
     assert tokenizer.vocab_size == 600
@@ -88,6 +89,7 @@ def test_a_word_without_end_is_trained_on_in_pieces(letters: str, byte_fallback:
     assert whole.decode(whole.encode(word)) == word
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("byte_fallback", [False, True])
 def test_words_up_to_the_limit_are_trained_on_whole(
     byte_fallback: bool, monkeypatch: pytest.MonkeyPatch
@@ -238,6 +240,7 @@ def test_those_samples_would_show_a_difference() -> None:
         assert tokenizer._fast.encode([text]).ids.tolist() != tokenizer._encode_exact([text])[0]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("digits", ["triples", "whole"])
 def test_digits_together(digits: str) -> None:
     options = TrainOptions(vocab_size=600, digits=digits)  # type: ignore[arg-type]  # one of the literals
@@ -246,6 +249,7 @@ def test_digits_together(digits: str) -> None:
     assert tokens == (["202", "420", "24"] if digits == "triples" else ["20242024"])
 
 
+@pytest.mark.not_quick
 def test_byte_fallback(tmp_path: Path) -> None:
     options = TrainOptions(vocab_size=700, byte_fallback=True, special_tokens=("</s>", "<pad>"))
     trained = train([*texts(), "größer"], options=options)

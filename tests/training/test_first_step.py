@@ -108,6 +108,7 @@ def test_a_faulty_kernel_is_named(fault):
     assert (verdict.outcome, verdict.off) == ("faulty", ("swiglu",))
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("fault", ["forward", "backward"])
 def test_an_error_stays_in_its_block_and_the_tape_within_its_prediction(fault):
     learner = small_learner(replace(SMALL, num_layers=3))
@@ -143,6 +144,7 @@ def test_passes_of_other_shapes_are_not_checked():
     assert "another shape" in comparison.check_workload(work).detail
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(("rooms", "outcome"), [([0, 10**9], "passed"), ([0] * 2, "unchecked")])
 def test_a_full_host_shortens_the_check_or_prevents_it(rooms, outcome, tmp_path, inputs, monkeypatch):
     monkeypatch.setattr(job, "_DIVISORS", (1, 2))
@@ -159,6 +161,7 @@ def test_the_tape_stays_within_slurms_limit_without_a_cgroup(tmp_path, inputs, m
     assert re.search("not checked.*raise --mem. To check again", caplog.text)
 
 
+@pytest.mark.not_quick
 def test_a_matmul_that_overwrites_its_bucket_is_named():
     real = OwnMatmuls.weight_gradient
 
@@ -169,6 +172,7 @@ def test_a_matmul_that_overwrites_its_bucket_is_named():
         assert check(small_learner()).off == ("fused_accumulation",)
 
 
+@pytest.mark.not_quick
 def test_a_matrix_of_zeros_hides_no_fault_and_stays_zero():
     learner = small_learner()
     down = learner.model.chunks[0].layers["0"].mlp.down.weight.detach().zero_()
@@ -301,6 +305,7 @@ def test_the_check_waits_for_its_collectives_under_nccl(layout):
     assert {verdict.outcome for verdict in succeeded(results)} == {"passed"}
 
 
+@pytest.mark.not_quick
 def test_a_job_warns_falls_back_and_remembers(tmp_path, inputs, caplog):
     folder = tmp_path / "jobs/train"
     spy = mock.patch.object(job, "check_workload", wraps=job.check_workload)
@@ -321,6 +326,7 @@ def test_a_job_warns_falls_back_and_remembers(tmp_path, inputs, caplog):
     assert caplog.text.count("without swiglu (the SwiGLU kernel)") == 2
 
 
+@pytest.mark.not_quick
 def test_little_memory_shortens_the_check_and_recomputes_after_a_fallback(tmp_path, inputs, caplog):
     config = replace(CONFIG, mask_documents=True)
     caplog.set_level(logging.INFO)

@@ -24,6 +24,7 @@ def build_workload(num_layers):
     return passes.batch_workload(learner.model, learner.read_first_microbatch(1))
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("num_layers", "error", "outcome"), [(1, 0.3, "unchecked"), (3, 0.125, "unchecked"), (3, 0.01, "passed")]
 )

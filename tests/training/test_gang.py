@@ -35,12 +35,14 @@ def test_rank_0_never_comes(tmp_path: Path, inputs: Inputs) -> None:
         run(changed(gang_timeout_seconds=0.2), task)
 
 
+@pytest.mark.not_quick
 def test_rank_1_never_comes(tmp_path: Path, inputs: Inputs) -> None:
     task = task_for(str(tmp_path), inputs, rank=0, world_size=2)
     with pytest.raises(GangError, match=r"did not come(.|\n)*missing: rank 1"):
         run(changed(gang_timeout_seconds=0.3), task)
 
 
+@pytest.mark.not_quick
 def test_two_gangs_beside_each_other_do_not_meet(tmp_path: Path) -> None:
     """Rank 0 of two attempts wait at once; each publishes its own file."""
     tasks = [task_for(str(tmp_path), {}, world_size=2, attempt=name) for name in ("a0", "a1")]

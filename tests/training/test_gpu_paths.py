@@ -59,6 +59,7 @@ def test_custom_code_may_ask_for_gradients_and_save_weights_within_a_step(world,
     torch.save(layer.weight, tmp_path / "weight.pt")
 
 
+@pytest.mark.not_quick
 def test_a_plan_refuses_fp8_for_an_older_gpu(tmp_path):
     words = [
         "plan",

@@ -45,6 +45,7 @@ def test_planted_laws_are_found(tmp_path):
     assert found["exponents"]["learning_rate"][0] == pytest.approx(-0.15)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("loss_of", "words"),
     [

@@ -87,6 +87,7 @@ def test_two_ranks_equal_one(tokens: list[str], config: TrainerConfig) -> None:
         assert torch.equal(value, ranks[1].parameters[name]), f"{name} differs between ranks"
 
 
+@pytest.mark.not_quick
 def test_equals_a_training_loop_of_torch(tokens: list[str]) -> None:
     """The whole batch at once, torch's clipping, torch's AdamW, a mean over valid labels."""
     subject = learner(one_world(), tokens)
@@ -118,6 +119,7 @@ def test_equals_a_training_loop_of_torch(tokens: list[str]) -> None:
         assert (mine - theirs).abs().max() <= 1e-10 * theirs.abs().max()
 
 
+@pytest.mark.not_quick
 def test_microbatches_do_not_change_a_step(tokens: list[str]) -> None:
     whole, cut = one_rank(tokens, changed(microbatch_size=8)), one_rank(tokens, changed(microbatch_size=1))
     assert worst(cut, whole, "parameters") <= 1e-11  # Adam amplifies the rounding of small gradients

@@ -112,6 +112,7 @@ def test_the_same_weights(tmp_path: Path, prepared: tuple[Files, Files], packing
     assert weights(tmp_path / "documents") == weights(tmp_path / "shards")
 
 
+@pytest.mark.not_quick
 def test_a_stopped_run_continues_at_its_sample(tmp_path: Path, prepared: tuple[Files, Files]) -> None:
     _, documents = prepared
     run(CONFIG_OF_DOCUMENTS, task_for(tmp_path / "whole", documents))
@@ -142,6 +143,7 @@ def sources(prepared: tuple[Files, Files]) -> list[dict[str, list[TokenSource]]]
     return [files, texts]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("packing", ["cut", "best_fit"])
 def test_any_sample_is_the_same_from_either(prepared: tuple[Files, Files], packing: str) -> None:
     loaders = []

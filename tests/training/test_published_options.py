@@ -140,6 +140,7 @@ def list_rows(job):
     ]
 
 
+@pytest.mark.not_quick
 @pytest.mark.usefixtures("chain")
 def test_a_plan_counts_each_training_of_a_chain_once():
     epochs._count_planned.cache_clear()

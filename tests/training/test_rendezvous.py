@@ -97,6 +97,7 @@ def test_across_nodes_only_the_chosen_address_stays_open(tmp_path, monkeypatch):
     assert "path" not in task_for(str(tmp_path), {}).published(gang.RENDEZVOUS)
 
 
+@pytest.mark.not_quick
 def test_rank_0_names_a_missing_rank_of_another_node(tmp_path):
     call_roll(tmp_path, "a", "b")
     with pytest.raises(GangError, match="missing: rank 1"):

@@ -24,6 +24,7 @@ from tokenmill.training.trainer import run
 from tokenmill.training.trainer_config import TrainerConfig
 
 
+@pytest.mark.not_quick
 def test_outputs_of_a_gang_of_two(tmp_path: Path, inputs: Inputs) -> None:
     first, second = two(tmp_path, inputs)
     assert second.outputs == []
@@ -46,6 +47,7 @@ def test_outputs_of_a_gang_of_two(tmp_path: Path, inputs: Inputs) -> None:
     assert list(plots(tmp_path)["Loss"]) == ["training", "held out"]
 
 
+@pytest.mark.not_quick
 def test_two_ranks_equal_one(tmp_path: Path, inputs: Inputs) -> None:
     outcome, single = two(tmp_path / "two", inputs)[0], one(tmp_path / "one", inputs)
     pairs = zip(metrics(outcome, tmp_path / "two"), metrics(single, tmp_path / "one"), strict=True)
@@ -61,6 +63,7 @@ def test_two_ranks_equal_one(tmp_path: Path, inputs: Inputs) -> None:
         assert difference <= 1e-11, name
 
 
+@pytest.mark.not_quick
 def test_a_run_that_is_complete_only_hands_over(tmp_path: Path, inputs: Inputs) -> None:
     first = one(tmp_path, inputs)
     before = files(tmp_path, 6)
@@ -101,6 +104,7 @@ def test_a_decay_that_does_not_fit(decay_steps: int) -> None:
         wsd(6, decay_steps)
 
 
+@pytest.mark.not_quick
 def test_it_says_how_far_it_is_and_how_long_it_takes(
     tmp_path: Path, inputs: Inputs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -112,6 +116,7 @@ def test_it_says_how_far_it_is_and_how_long_it_takes(
     assert reported["left_seconds"] == 0.0
 
 
+@pytest.mark.not_quick
 def test_it_says_what_it_does_before_the_first_step(tmp_path, inputs, monkeypatch):
     lines = []
     monkeypatch.setattr("tokenmill.run_folder.jobs.job.Task.tell", lambda _, text, **__: lines.append(text))
@@ -121,6 +126,7 @@ def test_it_says_what_it_does_before_the_first_step(tmp_path, inputs, monkeypatc
     assert before[-2:] == ["initializing the weights", "starting the first step"]
 
 
+@pytest.mark.not_quick
 def test_the_seed_decides(tmp_path: Path, inputs: Inputs) -> None:
     losses = []
     for name, seed in (("a", 0), ("b", 0), ("c", 1)):
@@ -136,6 +142,7 @@ def test_a_preset_takes_its_vocabulary_from_the_shards(tmp_path: Path, inputs: I
     assert [record["heldout_loss"] is None for record in metrics(outcome, tmp_path)] == [True, False]
 
 
+@pytest.mark.not_quick
 def test_a_model_of_mup_learns_by_its_rules(tmp_path: Path, inputs: Inputs) -> None:
     wide = replace(MODEL, mup_base_hidden_size=16)
     given = replace(CONFIG.optimizer, rules=mup_rules(wide))
@@ -161,6 +168,7 @@ def last_heldout_loss(folder: Path, inputs: Inputs, texts: list[str], **values: 
     return metrics(outcome, folder)[-1]["heldout_loss"], notes
 
 
+@pytest.mark.not_quick
 def test_a_held_out_text_shorter_than_a_sequence(tmp_path: Path, inputs: Inputs) -> None:
     """Its loss is that of the same tokens as a sequence of their own length."""
     short = write_tokens(tmp_path / "short.tokens", seed=5, num_documents=17)

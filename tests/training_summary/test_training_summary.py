@@ -218,6 +218,7 @@ def test_a_stage_with_its_own_shares(corpus):
     assert facts["distinct_tokens"] == facts["tokens"]
 
 
+@pytest.mark.not_quick
 def test_rolled_back_steps_do_not_count(corpus, monkeypatch):
     backward = ParallelModel.backward
     factors = iter([1, 1, 1, 10, 1, 1, 1, 10])
@@ -231,6 +232,7 @@ def test_rolled_back_steps_do_not_count(corpus, monkeypatch):
     corpus.check()
 
 
+@pytest.mark.not_quick
 def test_another_run_continues_from_an_earlier_checkpoint(corpus):
     corpus.clean_first({"kind": "consent"}, {"kind": "url", "domains": [DOMAINS[1]]})
     corpus.run("first", train=training())
@@ -258,6 +260,7 @@ def test_another_run_continues_from_an_earlier_checkpoint(corpus):
     assert corpus.summarize()["external_models"] == ["step-000004"]
 
 
+@pytest.mark.not_quick
 def test_a_longer_training_in_a_run_that_was_moved(corpus):
     corpus.clean_first({"kind": "sample", "share": 0.9})
     corpus.run(train=training(num_steps=4))
@@ -269,6 +272,7 @@ def test_a_longer_training_in_a_run_that_was_moved(corpus):
     assert (facts["stages"][-1]["last_step"], facts["external_models"]) == (7, [])
 
 
+@pytest.mark.not_quick
 def test_files_that_are_gone_make_tokens_unknown(corpus):
     corpus.clean_first({"kind": "sample", "share": 0.9})
     corpus.run(train=training())
@@ -286,6 +290,7 @@ def test_files_that_are_gone_make_tokens_unknown(corpus):
     assert "No domain is known" in call("training-summary", corpus.run_dir)
 
 
+@pytest.mark.not_quick
 def test_foreign_tokens_are_unknown(corpus):
     corpus.run()
     foreign = corpus.folder / "olmo"
@@ -407,6 +412,7 @@ def test_the_counts_survive_removals(corpus, packing):
     assert not any(each["read_tokens"] for each in corpus.check("--job", "again")["removals"])
 
 
+@pytest.mark.not_quick
 def test_a_removal_does_not_know_the_copies_of_another_run(corpus):
     corpus.run()
     first = corpus.run_dir

@@ -71,6 +71,7 @@ def test_only_requests_with_the_token_for_the_loopback_are_answered(address):
         assert status(f"{path}?token={token}") == 404
 
 
+@pytest.mark.not_quick
 def test_links_and_records_that_lead_outside_are_refused(runs, copy, tmp_path):
     private = tmp_path / "served-private"
     private.write_text("my key\n")
@@ -94,6 +95,7 @@ def test_links_and_records_that_lead_outside_are_refused(runs, copy, tmp_path):
         assert "outside the folders that are served" in get("samples", run="first", step=1).text
 
 
+@pytest.mark.not_quick
 def test_no_view_changes_a_folder(copy):
     def stamps():
         return {path: path.lstat().st_mtime_ns for path in (copy, *copy.rglob("*"))}
@@ -112,6 +114,7 @@ def test_no_view_changes_a_folder(copy):
     assert stamps() == before
 
 
+@pytest.mark.not_quick
 def test_a_sweep_shows_its_members_side_by_side(runs):
     with serving(runs) as get:
         assert len(get("charts", run="team/sweep").json()["trainings"]) == 2
@@ -120,6 +123,7 @@ def test_a_sweep_shows_its_members_side_by_side(runs):
         assert re.search(r"<img.* first ", words(get("view", sort="-loss")))
 
 
+@pytest.mark.not_quick
 def test_the_list_has_results_and_the_options_that_differ(runs):
     run = tokenmill.open_run(runs / "first")
     [path] = run.outputs("evaluate", "results")
@@ -136,6 +140,7 @@ def test_the_list_has_results_and_the_options_that_differ(runs):
     assert "inputs.documents" in options
 
 
+@pytest.mark.not_quick
 def test_the_list_has_sizes_and_measures_few_files_at_once(copy, monkeypatch):
     files = [path for path in copy.rglob("*") if path.is_file() and not path.is_symlink()]
     with serving(copy.parent) as get:
@@ -160,6 +165,7 @@ def test_curves_start_smoothed():
     assert read_options(Query([("smooth", "0")]), 1).smoothing == 0
 
 
+@pytest.mark.not_quick
 def test_the_right_items_are_as_many_as_the_score_says(runs):
     [path] = tokenmill.open_run(runs / "first").outputs("evaluate", "results")
     score = json.loads(Path(path).read_text())["tasks"]["quiz"]["metrics"]["accuracy_per_character"]["value"]
@@ -168,6 +174,7 @@ def test_the_right_items_are_as_many_as_the_score_says(runs):
     assert re.search(rf"26 to \d+ of {round(60 * (1 - score))}\b", wrong)
 
 
+@pytest.mark.not_quick
 def test_a_run_without_curve_files_has_the_same_curves(runs, copy):
     shutil.rmtree(next(copy.glob("jobs/*/curves")))
     shutil.rmtree(next(copy.glob("jobs/*/status")))
@@ -192,6 +199,7 @@ def test_runs_on_s3(copy, s3_base):
         assert get("log", run="first", job="train", offset=log["offset"]).json()["text"] == ""
 
 
+@pytest.mark.not_quick
 def test_failed_shards_and_bad_nodes_come_first(tmp_path, script):
     folder = ledgers.make_run(tmp_path, {"extract": 20}, {})["extract"]
     folder.ensure_plan()
@@ -216,6 +224,7 @@ def test_failed_shards_and_bad_nodes_come_first(tmp_path, script):
     assert log.endswith("a long log\n\ufffd the end")
 
 
+@pytest.mark.not_quick
 def test_a_bad_address_and_a_damaged_run_are_named(copy):
     (copy.parent / "damaged").mkdir()
     (copy.parent / "damaged/run.json").write_text("{")
@@ -232,6 +241,7 @@ def test_a_bad_address_and_a_damaged_run_are_named(copy):
             assert (answer.status_code, value in answer.text) == (400, True)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("folder", "message"), [("missing", "no such folder"), (".", "--port 0 takes a free")]
 )
@@ -241,6 +251,7 @@ def test_the_command_names_a_missing_folder_and_a_used_port(tmp_path, folder, me
     assert (result.exit_code, message in result.output) == (1, True)
 
 
+@pytest.mark.not_quick
 def test_reinforcement_learning_is_listed_by_its_reward(copy):
     job = next(str(each) for each in copy.rglob("train-*") if (each / "status").is_dir())
     writer = StatusWriter(

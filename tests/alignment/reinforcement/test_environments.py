@@ -210,6 +210,7 @@ def test_a_slow_tool_holds_up_only_its_own_episode(tokenizer, monkeypatch):
     assert sorted(each.messages[1]["content"] for each in episodes_of(example)) == ["False", "True"]
 
 
+@pytest.mark.not_quick
 def test_failed_episodes_are_left_out_within_a_tolerance(small, tmp_path, monkeypatch):
     numbers = itertools.count()
 
@@ -231,6 +232,7 @@ def test_failed_episodes_are_left_out_within_a_tolerance(small, tmp_path, monkey
         run_job("on_policy", config, tmp_path / "b", **small["caller"])
 
 
+@pytest.mark.not_quick
 def test_a_training_whose_calls_all_fail_ends_with_the_cause(small, tmp_path, monkeypatch):
     def up(self):
         """Climb."""

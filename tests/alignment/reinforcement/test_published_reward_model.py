@@ -35,6 +35,7 @@ def write_folder(folder, ending="\n", *, is_tied=False):
     return model, transformers.PreTrainedTokenizerFast.from_pretrained(folder)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(("ending", "method"), [("\n", "rloo"), ("", "ppo")])
 def test_scores_are_those_of_transformers(small, tmp_path, ending, method):
     model, tokenizer = write_folder(tmp_path / "hf", ending, is_tied=not ending)

@@ -100,6 +100,7 @@ def test_an_answer_that_keeps_the_checker_busy_has_no_reward(monkeypatch):
     assert counts == {"checker_timeout": 1}
 
 
+@pytest.mark.not_quick
 def test_programs():
     with pytest.raises(ConfigError, match="allow"):
         CheckerReward(checker="python")

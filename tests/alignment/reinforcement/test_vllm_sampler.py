@@ -163,6 +163,7 @@ def test_a_server_that_computes_another_model_ends_the_training(train, small):
         train(config, small["prompts"], "--round-to=float8_e5m2")
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(("command", "is_retried"), [("vllm", False), ("/opt/vllm/bin/vllm", True)])
 def test_a_failed_trainer_is_tried_again_with_other_servers(command, is_retried, tmp_path, monkeypatch):
     released = []
@@ -201,6 +202,7 @@ def test_a_mismatch_far_above_the_first_one_is_reported(mismatches, warned, tmp_
     assert [text.partition(":")[0] for text in caplog.messages] == [f"step {step}" for step in warned]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("num_ranks", [6, 8])
 def test_the_plan_adds_up_the_gpus_of_trainer_and_server(num_ranks, tmp_path, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1,2,3,4,5,6,7")

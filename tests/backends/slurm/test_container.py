@@ -155,6 +155,7 @@ def test_arguments_of_the_site_replace_ours(here: Path) -> None:
     ]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("runtime", "values", "mark"),
     [
@@ -322,6 +323,7 @@ def test_signals_reach_the_worker(runtime: str, job: Job, number: int, here: Pat
     assert [record["outcome"] for record in launch.folder.attempts()] == ["stopped"]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("python", "num_launches", "message"),
     [
@@ -352,6 +354,7 @@ def test_a_container_that_starts_no_worker_is_not_launched_again(
     assert len(launch.folder.launch_order()) == num_launches
 
 
+@pytest.mark.not_quick
 def test_the_process_that_serves_an_image_outlives_signals(here: Path) -> None:
     site = site_with(here, "apptainer")
     assert f"#SBATCH --signal={signal.SIGWINCH.value}@90\n" in script_of(GANG, site, here)

@@ -233,6 +233,7 @@ def test_an_accepted_submission_that_looked_refused_is_adopted(programs: Path) -
     assert slurm_client.submit("tokenmill-x-1-c0", "/x/job.sbatch", "x") == "77"
 
 
+@pytest.mark.not_quick
 def test_an_sbatch_that_hangs_is_killed_and_tried_again(
     programs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

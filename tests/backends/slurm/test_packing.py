@@ -135,6 +135,7 @@ def test_whole_nodes_are_recognized(answers, key, text, site, is_whole):
     assert size == NodeSize(16, 64_000 * 2**20, 4, is_whole)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("site", "resources", "patterns"),
     [
@@ -171,6 +172,7 @@ def test_the_script_asks_for_what_a_pool_can_have(answers, tmp_path, site, resou
     assert [pattern for pattern in patterns if not re.search(pattern, script, re.DOTALL)] == []
 
 
+@pytest.mark.not_quick
 def test_a_dump_is_planned_away_from_the_cluster(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
     site = Site(name="s", whole_nodes=True, cores_per_node=128, max_jobs=200)
@@ -266,6 +268,7 @@ def test_workers_beyond_the_queue_are_packed_if_the_site_allows_them(limit, is_p
     assert bool(rules.pack(Resources(), limit)) == is_packed
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("is_written", [False, True])
 @pytest.mark.parametrize(("layout", "workload"), [("array", None), ("array", Workload()), ("gang", None)])
 @pytest.mark.parametrize(("shown", "stated"), [("MaxTime=00:20:00", 0), ("", 1200)])

@@ -352,6 +352,7 @@ def test_another_partition_has_its_own_nodes(centre):
     assert not site_from("{whole_nodes: true, controllers: {partition: shared}}").for_controller().whole_nodes
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(("minutes", "num_warnings"), [(60, 1), (10**6, 0)])
 def test_the_whole_run_is_compared_with_the_hours_left(centre, tmp_path, minutes, num_warnings):
     limit_qos(centre, grptresmins=f"cpu={minutes}")
@@ -363,6 +364,7 @@ def test_the_whole_run_is_compared_with_the_hours_left(centre, tmp_path, minutes
     assert list(summarize_plan(wide, previews, {}, executor, str(tmp_path)).warnings) == warnings
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("query", ["partition", NODE_TYPES])
 def test_a_query_that_times_out_does_not_turn_packing_off(centre, detach, monkeypatch, query):
     centre.config["SelectType"] = "select/linear"
@@ -391,6 +393,7 @@ def test_the_probe_says_what_is_hidden(centre):
     assert gaps == ["scontrol", "sinfo", "sacctmgr"]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("more", ["", "whole_nodes: true\nshare_allocations: always"])
 def test_every_call_names_the_cluster(centre, detach, monkeypatch, more):
     monkeypatch.setenv("SLURM_CLUSTERS", "third")
@@ -443,6 +446,7 @@ def test_a_shared_allocation_has_one_alert_without_a_driver(centre, detach):
     assert len(centre.queue) == count_events(run.url)["obstacle"] == 1
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(("limit", "num_segments"), [(2, 1), (3, 1), (4, 2), (5, 3)])
 def test_samplers_come_before_segments_and_children(centre, tmp_path, monkeypatch, limit, num_segments):
     centre.config["AccountingStorageEnforce"] = "associations,limits,qos"
@@ -592,6 +596,7 @@ def limit_user(centre, tres):
     centre.answers["qos"] = "|".join({"name": "fast", "maxtrespu": tres}.get(key, "") for key in QOS_COLUMNS)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("cores", "tres", "resources", "expected"),
     [

@@ -280,6 +280,7 @@ def sorting(*settings):
     )
 
 
+@pytest.mark.not_quick
 @pytest.mark.usefixtures("whole_nodes")
 def test_the_scratch_space_of_all_tasks_of_a_node_is_checked():
     small = SlurmExecutor(replace(SITE, cpu_jobs=SiteSection(scratch_bytes_per_node=200 * GB)))
@@ -295,6 +296,7 @@ def test_the_scratch_space_of_all_tasks_of_a_node_is_checked():
         admit_run(alone(gang(tasks=4, scratch_bytes=60 * GB)), "run", small, "process", detach=False)
 
 
+@pytest.mark.not_quick
 @pytest.mark.usefixtures("whole_nodes")
 def test_scratch_space_in_memory_is_asked_for_as_memory():
     executor = SlurmExecutor(replace(SITE, scratch_in_memory=True))

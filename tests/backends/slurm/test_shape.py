@@ -68,6 +68,7 @@ def test_spares_are_refused_where_the_site_fixes_the_nodes():
         with_shape(Resources(tasks=2, spare_nodes=1), "train", site, cluster_of())
 
 
+@pytest.mark.not_quick
 def test_llama_70b_asks_for_whole_nodes(tmp_path, fake_slurm):
     (tmp_path / "x.tokens").touch()
     settings = [f"inputs.{name}={tmp_path}/x.tokens" for name in ("tokens", "heldout")]

@@ -172,6 +172,7 @@ def drive_idle_steps(tmp_path, monkeypatch):
     drivers[0].cancel()
 
 
+@pytest.mark.not_quick
 def test_the_notice_does_not_wait_for_the_driver(drive_idle_steps, tmp_path, monkeypatch):
     driver = drive_idle_steps(make_job(tmp_path, "a"))
     driver.tick()

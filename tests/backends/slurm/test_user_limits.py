@@ -125,6 +125,7 @@ def test_a_time_limit_names_its_source_and_a_qos_may_lift_the_partitions(slurm):
     assert "QOS normal allows 1500 min" in check(jobs)[0]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("limit", "asked", "key", "value"),
     [

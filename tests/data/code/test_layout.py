@@ -101,6 +101,7 @@ def test_a_document_that_is_no_unchanged_part_is_refused(document):
         split_files(document)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("num_shards", [1, 7])
 def test_scattered_files_come_together(tmp_path, make_task, whole, port_files, monkeypatch, num_shards):
     monkeypatch.setattr(documents_format, "FRAME_BYTES", 600)

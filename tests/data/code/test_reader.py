@@ -115,6 +115,7 @@ def pack(folder: Path, ending: str) -> Path:
     return target
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("form", ["folder", "checkout", "bare", "tar.gz", "tar.xz", "tar.zst", "zip"])
 def test_every_form_of_a_repository_gives_the_same_files(project, form):
     path = project
@@ -416,6 +417,7 @@ MIT = "Name: a\nLicense-Expression: MIT\n"
 OWN = "a-1.dist-info"
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("ending", "files", "licence"),
     [
@@ -434,6 +436,7 @@ def test_a_wheel_has_the_licence_of_its_own_dist_info(tmp_path, ending, files, l
     assert {each.metadata["path"]: each.metadata["licence"] for each in read(archive)}["a/main.py"] == licence
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("compression", [zipfile.ZIP_BZIP2, zipfile.ZIP_LZMA])
 def test_a_zip_member_that_lies_about_its_size_is_not_unpacked(tmp_path, compression):
     assert [each.text for each in read(write_zip(tmp_path / "true.zip", {"a.py": CODE}, compression))] == [

@@ -16,6 +16,7 @@ def signals(page, head=""):
     return read_signals(page.encode(), "utf-8", head.encode(), "https://mill.test/a/b")
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("head", "page", "expected"),
     [

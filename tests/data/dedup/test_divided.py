@@ -80,6 +80,7 @@ def cluster(tasks: list[Task], num_threads: int = 1) -> tuple[Any, ...]:
     return rows, counters.values, [sorted(figure["rows"]) for figure in report.figures]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", SHAPES)
 def test_any_shards_give_the_same_rows(
     tmp_path: Path, shards: Any, monkeypatch: pytest.MonkeyPatch, name: str
@@ -89,6 +90,7 @@ def test_any_shards_give_the_same_rows(
     assert cluster(shards(2)) == cluster(shards(7)) == cluster(shards(1))
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("size", [3, SIZE])
 def test_short_signatures_and_empty_parts(tmp_path: Path, shards: Any, size: int) -> None:
     write_inputs(tmp_path, SHAPES["few, and an index"] % size, size, num_bands=1)

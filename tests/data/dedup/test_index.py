@@ -81,6 +81,7 @@ def groups(documents: Any) -> dict[str, set[str]]:
     return found
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(("parts", "ranks"), [(1, 1), (5, 2)])
 def test_of_two_dumps_the_union_is_kept(
     chain: Any, dumps: tuple[Path, Path], whole: Whole, parts: int, ranks: int
@@ -159,6 +160,7 @@ def test_an_index_must_fit(chain: Any, dumps: tuple[Path, Path], whole: Whole) -
         run_index(DedupIndexConfig(signatures=""), chain.task("index"))
 
 
+@pytest.mark.not_quick
 def test_a_gang_compares_to_an_index_too(chain: Any, dumps: tuple[Path, Path], whole: Whole) -> None:
     signatures = chain.signatures([whole(dumps[0])])
     index = whole(*index_of(chain, signatures, chain.clusters(signatures)))

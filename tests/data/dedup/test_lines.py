@@ -136,6 +136,7 @@ def made(seed: int) -> Texts:
     ]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize(
     ("rules", "repeats"),

@@ -63,6 +63,7 @@ def test_duplicates_leave_and_survivors_know_their_cluster(
     assert sum(domains.values()) == 24
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(("parts", "ranks"), [(2, 1), (5, 3), (14, 2), (33, 1)])
 def test_sharding_changes_nothing(
     chain: Any, files: list[Path], whole: Whole, cut: Cut, parts: int, ranks: int
@@ -97,6 +98,7 @@ def test_order_and_names_of_files_change_nothing(
     assert outcome(rejected_again) == outcome(rejected)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("ranks", [1, 2, 5])
 def test_a_gang_in_memory_agrees_with_the_files(
     chain: Any, files: list[Path], whole: Whole, ranks: int
@@ -212,6 +214,7 @@ def test_agreement_is_the_jaccard_similarity(share: float) -> None:
     assert abs(np.mean(agreement) - share) < 4 * error + 0.002
 
 
+@pytest.mark.not_quick
 def test_signatures_are_as_good_as_datasketch() -> None:
     """Over sets of known similarity: no bias, and no more spread than datasketch's with as many functions."""
     functions = hash_functions(SignaturesConfig(ngram_words=1))
@@ -248,6 +251,7 @@ def test_bands_and_rows_are_the_best_for_their_threshold() -> None:
     assert match_probability(threshold, CONFIG) == pytest.approx(1 - (1 - 1 / 14) ** 14)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("threshold", [0.5, 0.7, 0.9])
 @pytest.mark.parametrize("weight", [0.1, 0.5, 0.9])
 def test_bands_and_rows_for_a_threshold(threshold: float, weight: float) -> None:

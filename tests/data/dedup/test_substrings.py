@@ -111,6 +111,7 @@ def random_texts(seed: int) -> list[str]:
     return [*filter(None, texts), "a", "a" * 40, "ab" * 20]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("seed", "length", "parts"), [(0, 9, 1), (1, 12, 3), (2, 8, 7), (3, 17, 2), (4, 1, 4)]
 )

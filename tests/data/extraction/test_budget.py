@@ -34,6 +34,7 @@ def test_depth() -> None:
     assert depth_of("<div><table><tr><td>x</td></tr></table><ul></ul></div>") == 2
 
 
+@pytest.mark.not_quick
 def test_a_million_tags_are_refused_at_once() -> None:
     assert Budget().breach("<div>" * 1_000_000) == "too_many_tags"
     assert Budget().breach("<div>" * 50_000) == "too_deep"

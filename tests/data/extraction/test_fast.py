@@ -100,6 +100,7 @@ def test_a_link_that_is_closed_around_a_block_ends_there():
     assert scan("<a href=x><div>one</a> two</div>").blocks["link_bytes"].tolist() == [3]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
@@ -132,6 +133,7 @@ def test_text_inside_thousands_of_elements_is_found():
     assert FIRST in main_text("<div>" * 20_000 + f"<p>{FIRST}</p>")
 
 
+@pytest.mark.not_quick
 def test_cut_and_shuffled_markup_gives_only_words_of_the_page():
     """With NUMBA_BOUNDSCHECK=1 this also checks every index."""
     whole = around(

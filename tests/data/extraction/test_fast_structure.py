@@ -208,6 +208,7 @@ def test_a_letter_in_pre_is_no_code():
     assert written(f"<pre>{letter}</pre>") == letter
 
 
+@pytest.mark.not_quick
 def test_version_1_writes_what_its_release_wrote():
     middle = f"<p>{EXTRA} 10<sup>6</sup><span hidden>x</span></p><pre>a\n b</pre><ol><li>{EXTRA}</ol>"
     assert (

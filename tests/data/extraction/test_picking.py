@@ -16,6 +16,7 @@ PARTS = [
 ]
 
 
+@pytest.mark.not_quick
 def test_copied_texts_are_those_of_the_rules():
     generator = random.Random(0)
     for _ in range(3000):

@@ -222,6 +222,7 @@ def test_a_fix_names_the_place_of_the_block() -> None:
         list(block.run(failing()))
 
 
+@pytest.mark.not_quick
 def test_a_fix_names_the_job(tmp_path: Path) -> None:
     (tmp_path / "a.jsonl").write_text('{"content": "a"}\n')
     (tmp_path / "r.yaml").write_text(

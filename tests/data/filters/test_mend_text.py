@@ -38,6 +38,7 @@ def test_settings_reach_ftfy() -> None:
     assert mended("a &amp; b", unescape_html=False) == "a &amp; b"
 
 
+@pytest.mark.not_quick
 def test_the_short_way_agrees_with_ftfy() -> None:
     chance = random.Random(0)
     alphabet = "ab &;<>#x3\n\t\r\x00\x0b\x0c\x1b\x7f[mé€â"

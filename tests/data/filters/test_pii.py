@@ -73,6 +73,7 @@ def test_what_is_switched_off_stays() -> None:
     assert document.text == f"a@example.net {A} {A} 212-555-1234"
 
 
+@pytest.mark.not_quick
 def test_public_addresses_are_those_of_the_registry() -> None:
     chance = random.Random(0)
     for _ in range(5000):

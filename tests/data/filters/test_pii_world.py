@@ -199,6 +199,7 @@ def test_a_long_table_of_codes_is_kept_and_its_labelled_numbers_are_replaced(loo
     assert len(lookups) < 100
 
 
+@pytest.mark.not_quick
 def test_nine_in_ten_national_examples_of_the_library_are_replaced():
     found = []
     for region in phonenumbers.SUPPORTED_REGIONS:

@@ -48,6 +48,7 @@ LAYOUTS = {
 }
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", LAYOUTS)
 def test_any_cut_gives_the_same_documents(tmp_path: Path, whole: Whole, cut: Cut, name: str) -> None:
     path = tmp_path / name

@@ -144,6 +144,7 @@ def test_an_empty_file_has_no_documents(tmp_path: Path, whole: Whole, name: str)
     assert account.broken == {}
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", FILES)
 def test_damage_is_counted_and_survived(tmp_path: Path, whole: Whole, name: str) -> None:
     """A byte in the middle is changed, or the end is missing: no crash, and never silence."""

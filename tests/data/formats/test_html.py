@@ -59,6 +59,7 @@ def test_what_looks_like_html(text: str, expected: bool) -> None:
     assert is_html(text) is expected
 
 
+@pytest.mark.not_quick
 def test_plain_texts_stay_as_they_are_among_pages() -> None:
     letter = "Dear Anna,\n\n  5 < 6, and thank you.\n"
     documents = [Document("page", PAGE), Document("letter", letter), Document("blank", " \n")]

@@ -2,6 +2,8 @@ import gzip
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+import pytest
+
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
 from tokenmill.run_folder.jobs.job import Piece
 
@@ -10,6 +12,7 @@ Cut = Callable[[Piece, Sequence[int]], list[Piece]]
 TEXT = "\ufeffFirst line.\r\nSecond.\r\n\r\n \n\nThird — é.\nFourth."
 
 
+@pytest.mark.not_quick
 def test_units(tmp_path: Path, whole: Whole, cut: Cut) -> None:
     path = tmp_path / "a.txt"
     path.write_bytes(TEXT.encode())

@@ -129,6 +129,7 @@ def test_a_body_that_cannot_be_decoded_is_broken(whole: Whole, record: Record, w
     assert account.broken == {"http": 1}
 
 
+@pytest.mark.not_quick
 def test_a_body_that_grows_beyond_the_limit_is_not_kept(
     whole: Whole, record: Record, write_warc: Write
 ) -> None:

@@ -40,6 +40,7 @@ def test_cells_of_all_kinds(tmp_path):
     assert account.broken == {"cell": 2}
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("value", "number_format", "text"),
     [

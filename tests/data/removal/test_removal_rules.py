@@ -96,6 +96,7 @@ def test_a_fingerprint_finds_what_a_search_finds():
     assert {name for _, name in rules.match_text(text)} == {fingerprint_text(n) for n in needles if n in text}
 
 
+@pytest.mark.not_quick
 def test_anchors_find_what_a_search_finds():
     generator = random.Random(0)
     text = "".join(generator.choices("abé", k=30_000)) + "a" * 6000 + "b"
@@ -113,6 +114,7 @@ def test_anchors_find_what_a_search_finds():
         assert {name for _, name in rules.match_text(part)} == expected
 
 
+@pytest.mark.not_quick
 def test_an_anchor_confirms_no_part_of_a_text():
     assert anchor_text("a" * 31) is None
     anchors = [anchor_text(f"Patient {number:05} has been treated for") for number in range(20_000)]
@@ -120,6 +122,7 @@ def test_an_anchor_confirms_no_part_of_a_text():
     assert anchors[0] == 93  # stored lists depend on it
 
 
+@pytest.mark.not_quick
 def test_a_later_run_searches_all_lengths_in_a_few_passes(tmp_path, monkeypatch, caplog):
     request = Request()
     request.add_patterns(["A" * length + "b" for length in range(31, 331)], [])

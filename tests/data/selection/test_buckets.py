@@ -51,6 +51,7 @@ def select(tmp_path: Path, make_task: Any, whole: Any, port_files: Any) -> Selec
     return run
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("offset", [0, 1e9])
 def test_borders_are_the_quantiles_however_scores_are_divided(offset: float) -> None:
     scores = offset + np.random.default_rng(0).lognormal(size=40_000)
@@ -64,6 +65,7 @@ def test_borders_are_the_quantiles_however_scores_are_divided(offset: float) -> 
     assert [(scores < border).mean() for border in borders] == pytest.approx(np.arange(20) / 20, abs=0.001)
 
 
+@pytest.mark.not_quick
 def test_a_budget_is_met_with_any_sharding(select: Select, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(histogram, "MAX_BINS", 128)
     monkeypatch.setattr(buckets, "_BATCH", 300)
@@ -97,6 +99,7 @@ def tokens_of(documents: list[Document]) -> int:
     return sum(len(each.text) // 4 + 1 for each in documents)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("budget", [0, 30_000, 120_000])
 def test_cluster_sizes_fill_a_budget(select: Select, budget: int) -> None:
     rows = [{"cluster_size": size} for size in (0, 2, 4, 100, 1000)] * 200 + [{"quality_bucket": 9}] * 200
@@ -110,6 +113,7 @@ def test_cluster_sizes_fill_a_budget(select: Select, budget: int) -> None:
     assert {each.metadata.get("quality_bucket") for each in kept} == {None, 9}
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("budget", [0, 40_000])
 def test_groups_get_their_shares_from_their_best_documents(select: Select, budget: int) -> None:
     rows = [{"score": n, "topic": min(n % 7, 3)} for n in range(2100)]

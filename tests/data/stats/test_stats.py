@@ -25,6 +25,7 @@ def document(text: str, url: str = "https://a.example.co.uk/x", **metadata: obje
     return Document(id=f"{hash(text)}", text=text, url=url, metadata=dict(metadata))
 
 
+@pytest.mark.not_quick
 def test_measures_of_a_small_text() -> None:
     text = "Big cats eat.\n- One 7!\n\nBig cats eat.\nthe end to be"
     found = measure(document(text, language_score=0.5, perplexity=321), lambda t: len(t.split()))
@@ -186,6 +187,7 @@ def test_clear_errors(tmp_path: Path, whole: Whole, make_task: Callable[..., Tas
         Tallies.of({"format": 99}, "here")
 
 
+@pytest.mark.not_quick
 def test_a_sample_keeps_counts_exact_whatever_the_sharding(
     tmp_path: Path, whole: Whole, make_task: Callable[..., Task], port_files: PortFiles
 ) -> None:

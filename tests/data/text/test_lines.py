@@ -86,6 +86,7 @@ def test_lines_of_fineweb(stops: tuple[str, ...]) -> None:
         assert count_lines(bytes_of(text), BLANKS, block._stops, block._ends, 3) == expected, repr(text)
 
 
+@pytest.mark.not_quick
 def test_a_set_of_hashes() -> None:
     keys = new_set(40)
     values = np.random.default_rng(1).integers(1, 60, 200, np.uint64)

@@ -67,6 +67,7 @@ def test_fences_are_those_of_commonmark() -> None:
             ] == fences
 
 
+@pytest.mark.not_quick
 def test_the_lines_of_any_text_add_up_to_it() -> None:
     rng = random.Random(0)
     marks = [*"`$|{}^_\\()[] a1\n\r\ud800", "\n```\n", "|\n|", "$$", "\\begin{a}", "\\end{a}"]

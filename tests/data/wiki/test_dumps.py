@@ -179,6 +179,7 @@ def test_a_mark_inside_compressed_data() -> None:
     assert [block.text for block in blocks] == [text, b"next"]
 
 
+@pytest.mark.not_quick
 def test_articles_and_the_counts_of_other_pages(tmp_path: Path, whole: Whole) -> None:
     history = (
         revision("Old", 1, 2001) + revision("New <b>text</b><br>An {{odd}}", 3) + revision("Older", 2, 2000)
@@ -224,6 +225,7 @@ def test_other_wikis_get_no_licence() -> None:
     assert (site.page_url("A b"), site.find_licence("2024")) == ("https://wiki.test/index.php?title=A_b", {})
 
 
+@pytest.mark.not_quick
 def test_a_slow_page_costs_only_itself(tmp_path: Path, whole: Whole) -> None:
     content = page(1, revision("{{a|[[b|<i>{|\n" * 200_000)) + page(2, revision("Quick."))
     logged = []
@@ -235,6 +237,7 @@ def test_a_slow_page_costs_only_itself(tmp_path: Path, whole: Whole) -> None:
     assert logged[0].endswith("page 'P1'")
 
 
+@pytest.mark.not_quick
 def test_a_long_history_takes_little_memory(tmp_path: Path, whole: Whole) -> None:
     history = "".join(revision("x" * 50_000, number) for number in range(400))
     pieces = whole(save(tmp_path, HEAD + page(1, history) + END))
@@ -272,6 +275,7 @@ def test_the_first_shard_reports_a_cut(
     assert account.broken == {"cut_off": 1}
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("damage", ["block", "mark", "<page>", "</page>", "</title>", "é"])
 def test_damage_is_counted_once(tmp_path: Path, whole: Whole, cut: Cut, damage: str) -> None:
     if damage in ("block", "mark"):

@@ -62,6 +62,7 @@ def test_ordinary_chunks_do_not_fall_back_to_the_reference(monkeypatch: pytest.M
     assert Lexicon().words(text).lengths.tolist() == expected
 
 
+@pytest.mark.not_quick
 def test_exceptions_and_addresses() -> None:
     chunks = [*EXCEPTIONS, *URLS.split()]
     for before, after in (("", ""), ("(", ")"), ("x-", "."), ('"', "'s,"), ("a/", ":)")):

@@ -106,6 +106,7 @@ def test_sentences(lines: list[str], counts: list[int]) -> None:
     assert sentences_per_line(flags, sizes).tolist() == counts
 
 
+@pytest.mark.not_quick
 def test_normalised_words_are_the_same_with_and_without_a_table() -> None:
     chance, native = random.Random(5), 0
     parts = [

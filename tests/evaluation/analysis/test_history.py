@@ -111,6 +111,7 @@ def test_the_job(tmp_path: Path) -> None:
     assert [found["model"]["step"] for found in history(tmp_path, LM_EVAL, LIGHTEVAL)] == [2000, None]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("content", [{}, [], 3, {"model_name": "a", "results": {}}])
 def test_other_files_are_refused(tmp_path: Path, content: Any) -> None:
     with pytest.raises(JobError, match="no results of another evaluator"):

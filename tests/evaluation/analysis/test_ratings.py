@@ -29,6 +29,7 @@ def votes_of(truth: dict[str, float], rounds: int, seed: int, ties: float = 0.1)
     return votes
 
 
+@pytest.mark.not_quick
 def test_the_most_probable_ratings() -> None:
     votes = votes_of(TRUTH, 20, seed=1)
     names = sorted(TRUTH)
@@ -51,6 +52,7 @@ def test_the_most_probable_ratings() -> None:
     assert shuffled["a"].value == pytest.approx(rated["a"].value, abs=1e-8)
 
 
+@pytest.mark.not_quick
 def test_errors_are_those_of_many_tournaments() -> None:
     many = [bradley_terry(votes_of(TRUTH, 20, seed, ties=0.0), prior_ties=1e-6) for seed in range(150)]
     for name, truth in TRUTH.items():
@@ -111,6 +113,7 @@ def test_the_job(tmp_path: Path) -> None:
     assert low < new["rating"] < high
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     "line", ["{", '{"first": "a", "second": "b"}', '{"first": "a", "second": "b", "winner": "a"}',
              '{"first": "a", "second": "a", "winner": "tie"}', "[]"],

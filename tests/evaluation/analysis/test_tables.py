@@ -80,6 +80,7 @@ def rows_of(folder: JobFolder) -> dict[str, list[dict[str, Any]]]:
     }
 
 
+@pytest.mark.not_quick
 def test_every_record_has_its_row(tmp_path: Path) -> None:
     tokenizer = train(["the page has words and a meaning"] * 20, vocab_size=300)
     (tmp_path / "tokenizer.json").write_bytes(tokenizer.data)

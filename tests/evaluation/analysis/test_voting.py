@@ -184,6 +184,7 @@ def test_silence_is_no_vote(tmp_path: Path, server: Server) -> None:
     assert len(server.faults) == 2, "one problem, both orders"
 
 
+@pytest.mark.not_quick
 def test_what_was_read_is_not_read_again(tmp_path: Path, server: Server) -> None:
     texts = [f"{place} " * 3 for place in range(20)]
     files = pieces_of(details(tmp_path, "m", *texts), details(tmp_path, "n", *(text + "!" for text in texts)))

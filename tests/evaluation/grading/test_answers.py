@@ -195,6 +195,7 @@ def test_boxed_answers_that_are_the_same(one: str, other: str) -> None:
         assert JUDGES["boxed"](rf"$\boxed{{{written}}}$", [rf"Thus $\boxed{{{accepted}}}$."]).right
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("one", "other"),
     [
@@ -263,6 +264,7 @@ ADD = problem(
 )
 
 
+@pytest.mark.not_quick
 def test_programs_are_judged_by_their_tests() -> None:
     written = [
         "    return a + b",

@@ -110,6 +110,7 @@ def evaluate(model: Any, problem: Problem, config: GenerativeConfig = CHAT) -> d
 # --- reasoning
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("sign", REASONING_MARKS)
 def test_a_thinking_model_that_is_always_right(sign: str) -> None:
     marks = REASONING_MARKS[sign]
@@ -164,6 +165,7 @@ def test_several_samples_are_counted_one_by_one() -> None:
 # --- programs
 
 
+@pytest.mark.not_quick
 @on_linux
 @pytest.mark.parametrize("thought", ["", "<think>```python\ndef twice(n): return n\n```\nNo.</think>"])
 def test_a_chat_model_that_solves_humaneval(thought: str) -> None:

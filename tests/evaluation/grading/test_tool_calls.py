@@ -85,6 +85,7 @@ def score_locally(tokenizer, text, expected):
     return record["remarks"]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", sorted(TEMPLATES.keys() - {"plain", "unknown"}))
 def test_evaluate_and_the_checker_read_the_calls_of_every_family(name):
     tokenizer = family(name)
@@ -123,6 +124,7 @@ def test_a_tool_gets_a_description_only_if_the_template_fails_without():
     assert '"description": ""' in chat_encoder(chat_tokenizer(strict + TEMPLATES["qwen"])).render(chat)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("revision", [6, 7])
 def test_a_job_that_a_release_began_still_adds_the_description(revision, tmp_path, monkeypatch):
     monkeypatch.setattr("tokenmill.run_folder.ledger._REVISION", revision)

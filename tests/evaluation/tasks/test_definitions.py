@@ -126,6 +126,7 @@ def test_a_wrong_definition_is_reported_with_its_line(
         TaskManager("", {}, {}, [defined(tmp_path, CHOICES.replace(old, new, 1))], ())
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("template", "message"),
     [

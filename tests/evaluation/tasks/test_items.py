@@ -48,6 +48,7 @@ def test_rows_of_a_benchmark_are_asked(tmp_path: Path) -> None:
     assert len({item.id for item in items}) == 3
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", ["i.jsonl", "i.jsonl.gz"])
 def test_any_cut_gives_each_item_once(tmp_path: Path, name: str) -> None:
     path = write(tmp_path / name, *({**GOOD, "id": str(n), "query": "é" * n} for n in range(6)))

@@ -3,6 +3,8 @@
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+import pytest
+
 from tokenmill.api.estimates import _find_vocab_size
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.data.removal.derived import _descend
@@ -14,6 +16,7 @@ NAMES = [f"j{number}" for number in range(20)]
 PARENTS = {name: tuple(NAMES[:number][-2:]) for number, name in enumerate(NAMES)}
 
 
+@pytest.mark.not_quick
 def test_the_driver_asks_about_each_ancestor_once(tmp_path, monkeypatch):
     calls = []
     monkeypatch.setattr(JobFolder, "is_cancelled", lambda folder: bool(calls.append(folder)))

@@ -107,6 +107,7 @@ def test_a_lost_driver_is_replaced_by_one_controller(run, tmp_path):
     assert name.startswith(driver_lock._CONTROLLER_NAMES[0])
 
 
+@pytest.mark.not_quick
 def test_the_alert_has_the_command_if_no_controller_can_be_submitted(run):
     leave_heartbeat(run)  # the run has no site
     assert f"Type `tokenmill resume {run} --controller job`" in watch_until_event(run).text
@@ -256,6 +257,7 @@ def test_each_long_silence_of_the_scheduler_is_one_alert(tmp_path):
     assert counts == [0, 1, 2]
 
 
+@pytest.mark.not_quick
 def test_a_silence_during_a_submission_is_an_alert(fake_slurm, tmp_path, monkeypatch):
     answers = iter([None, None, "7"])
 
@@ -275,6 +277,7 @@ def test_a_silence_during_a_submission_is_an_alert(fake_slurm, tmp_path, monkeyp
     assert [event.kind for event in read_events(str(tmp_path)).values()] == ["scheduler_outage"]
 
 
+@pytest.mark.not_quick
 def test_a_controller_that_starts_while_slurm_is_down_gets_its_standby_later(
     fake_slurm, tmp_path, monkeypatch
 ):

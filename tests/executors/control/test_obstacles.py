@@ -120,6 +120,7 @@ def lab(tmp_path, monkeypatch):
     return lab
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("refusal", "cause"),
     [
@@ -150,6 +151,7 @@ def test_a_wrong_first_request_fails_at_once(lab):
     assert "Invalid partition name" in recipe_status(lab.url)[0].message
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(("refusal", "waits_on"), [(UNKNOWN, False), (DRAINED, True)])
 def test_a_request_that_was_taken_is_tried_for_hours_with_pauses(lab, refusal, waits_on):
     lab.poll(1)
@@ -195,6 +197,7 @@ def test_a_submission_during_a_long_outage_is_not_doubled(lab):
     assert lab.num_tries == 1
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("reason", "cause"),
     [
@@ -290,6 +293,7 @@ def test_a_gate_whose_jobs_are_refused_leaves_at_its_time_limit(lab, monkeypatch
     assert not lab.names
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("refusal", [DRAINED, "QOSMaxSubmitJobPerUserLimit"])
 @pytest.mark.parametrize(("age", "delay"), [(600, 600), (9 * HOUR, HOUR)])
 def test_a_refused_gate_leaves_and_the_next_starts_later(lab, monkeypatch, refusal, age, delay):

@@ -56,6 +56,7 @@ def digest(source, file="cell"):
     return pickle_value(define(source, file), "test").digest
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("number", range(11, 28))
 def test_whatever_the_function_uses_changes_the_digest(number):
     assert digest(CELL.replace(str(number), "99")) != digest(CELL)

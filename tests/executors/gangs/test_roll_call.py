@@ -91,6 +91,7 @@ def test_a_rank_that_is_there_twice_is_named(tmp_path: Path) -> None:
         call_roll(task_of(tmp_path, 1, 2), "i", timeout_seconds=0.05)
 
 
+@pytest.mark.not_quick
 def test_ranks_of_another_job_are_named(tmp_path: Path) -> None:
     found = call(tmp_path, [time.time] * 3, ["i", "i", "j"])
     assert "ranks do not agree on identity" in str(found[0])

@@ -55,6 +55,7 @@ def config_of(**values: Any) -> BatchConfig:
     return BatchConfig(**{"prompt": "{text} and {who}", "max_new_tokens": 6, "sampling": DRAWN, **values})
 
 
+@pytest.mark.not_quick
 def test_every_row_has_its_answer_whatever_runs_beside_it(task_of: MakeTask) -> None:
     many, alone = task_of(ROWS, name="many"), task_of(ROWS[7:8], name="alone")
     batch.run(config_of(max_rows=16), many)
@@ -69,6 +70,7 @@ def test_every_row_has_its_answer_whatever_runs_beside_it(task_of: MakeTask) -> 
     assert many.counters.values["batch/documents_out"] == 30
 
 
+@pytest.mark.not_quick
 def test_a_killed_attempt_leaves_only_what_was_in_flight(
     task_of: MakeTask, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -197,6 +199,7 @@ def test_the_report_names_a_field_that_the_server_rejects(task_of: MakeTask) -> 
     assert "seed is left out" in str(task.report.figures)
 
 
+@pytest.mark.not_quick
 def test_a_job_starts_its_server(task_of: MakeTask) -> None:
     endpoint = EndpointConfig(
         base_url="http://127.0.0.1:{port}/v1", model="m", api="chat", num_connections=2, num_retries=0

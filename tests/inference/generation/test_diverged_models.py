@@ -54,6 +54,7 @@ DRAFTS = {
 }
 
 
+@pytest.mark.not_quick
 @greedy_and_sampled
 @pytest.mark.parametrize("path", [*ENGINES, *DRAFTS])
 def test_generation_fails(path, sampling):
@@ -123,6 +124,7 @@ def test_a_diverged_draft_changes_no_token(sampling, is_on_host, monkeypatch, ca
     assert caplog.text.count("leave out --draft") == is_on_host
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("options", [{}, {"echo": True, "logprobs": 0, "max_tokens": 0}], ids=["new", "echo"])
 def test_a_server_fails_the_request_and_continues(options):
     service = make_service()

@@ -22,6 +22,7 @@ def outputs(task: Task) -> tuple[Piece, ...]:
     return pieces_of(*(Path(task.job_url) / found["path"] for found in task.outputs))
 
 
+@pytest.mark.not_quick
 def test_a_model_is_rounded_and_packed(trained_model: TrainedModel, tmp_path: Path) -> None:
     task = trained_model.task(tmp_path / "whole", tokens=trained_model.heldout)
     run(CONFIG, task)

@@ -53,6 +53,7 @@ def test_what_cannot_be_packed() -> None:
         Engine(random_model(), EngineConfig(weights="int3"))
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("options", [{"tied_embeddings": False, "qkv_bias": True}, LATENT])
 @torch.inference_mode()
 def test_packing_while_loading_gives_the_same_model(options):

@@ -77,6 +77,7 @@ def test_attention_equals_the_plain_loops(num_heads, width):
     torch.testing.assert_close(found, wanted.flatten(1))
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(("num_heads", "width"), [(6, 72), (4, 64), (14, 128), (2, 6)])
 def test_a_cache_of_bfloat16_rounds_keys_and_values_and_nothing_else(num_heads, width):
     torch.manual_seed(0)
@@ -94,6 +95,7 @@ def test_a_cache_of_bfloat16_rounds_keys_and_values_and_nothing_else(num_heads, 
     assert torch.equal(*found)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(("processor", "window"), [("x86-64", 0), ("znver4", 300)])
 @pytest.mark.parametrize("shift", [-900.0, 0.0, 900.0])
 def test_segments_merge_for_scores_of_any_sign_and_ignore_other_slots(shift, processor, window, monkeypatch):

@@ -160,6 +160,7 @@ def test_relatives_come_back(tmp_path: Path, name: str) -> None:
         torch.testing.assert_close(value, wanted[key], rtol=0, atol=atol)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("options", "message"),
     [
@@ -197,6 +198,7 @@ def test_matrices_may_be_short(tmp_path: Path) -> None:
             assert torch.equal(value, wanted.to(dtype).float() if wanted.ndim > 1 else wanted), name
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("dtype", PACKED)
 @pytest.mark.parametrize("tied_embeddings", [True, False])
 def test_matrices_of_few_bits(tmp_path: Path, dtype: str, tied_embeddings: bool) -> None:
@@ -248,6 +250,7 @@ def test_a_tokenizer_that_llama_cpp_lacks() -> None:
         vocabulary(made, 300, where="tokenizer")
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(("layers", "interval"), [((1, 3), 2), ((3,), 4), ((1, 2), None)])
 def test_qwen35_states_the_interval_of_its_attention(tmp_path, layers, interval):
     """llama.cpp b9222 reads no list of layers."""

@@ -499,6 +499,7 @@ def test_what_does_not_fit_is_refused(tmp_path: Path, values: dict[str, Any], me
         read(tmp_path)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("case", "values", "message"),
     [
@@ -540,6 +541,7 @@ def test_gpt2_as_published_has_no_prefix_and_stores_its_masks(tmp_path: Path) ->
     torch.testing.assert_close(dict(HfModel(str(tmp_path)).tensors()), want, rtol=0, atol=0)
 
 
+@pytest.mark.not_quick
 def test_gemma4_as_published_has_encoders_and_unused_keys(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -751,6 +753,7 @@ def test_mamba_2_as_its_authors_publish_it(tmp_path: Path) -> None:
         HfModel(str(tmp_path))
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(("case", "is_tied"), [("ministral 3", True), ("mistral", False)])
 @torch.no_grad()
 def test_the_decoder_of_mistral_3(case, is_tied, tmp_path):
@@ -765,6 +768,7 @@ def test_the_decoder_of_mistral_3(case, is_tied, tmp_path):
     torch.testing.assert_close(ours.logits(ours(ids)), theirs(ids).logits, rtol=0, atol=1e-6)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("case", ["qwen3_5 tied, with yarn", "qwen3_5_moe"])
 def test_qwen3_5_as_published(case, tmp_path, caplog):
     """With a vision encoder, a block for multi-token prediction, and stacked experts."""

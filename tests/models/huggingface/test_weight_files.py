@@ -37,6 +37,7 @@ def same(one: Path | str, other: Path | str) -> bool:
     return found.keys() == wanted.keys() and all(torch.equal(found[name], wanted[name]) for name in wanted)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("is_old", [False, True])
 @pytest.mark.parametrize("num_files", [1, 2])
 def test_files_of_pytorch(folder: Path, tmp_path: Path, num_files: int, is_old: bool) -> None:

@@ -204,6 +204,7 @@ def test_good_layers_pass_the_trial(name: str) -> None:
     assert try_layers(CUSTOM[name]) == ()
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("config", "message"),
     [
@@ -244,6 +245,7 @@ def test_the_trial_warns_of_a_parameter_without_a_gradient() -> None:
     assert warning.endswith("get no gradient: extra")
 
 
+@pytest.mark.not_quick
 def test_the_trial_warns_if_mup_takes_a_convolution_for_a_hidden_matrix() -> None:
     [warning] = try_layers(replace(CUSTOM["convolution"], mup_base_hidden_size=BASE.hidden_size // 2))
     assert "rate of conv.weight in own_ideas.layers.ShortConvolution by 2," in warning

@@ -127,6 +127,7 @@ def test_a_refused_event_holds_up_no_other_and_stays_unsent(target):
     assert target.messages == [["b"], ["a"]]
 
 
+@pytest.mark.not_quick
 def test_a_flood_is_batched_and_limited_and_nothing_is_lost(target):
     outbox = target.outbox()
     target.record(*map(str, range(150)))

@@ -125,6 +125,7 @@ def by_hand(run: Path) -> JobFolder:
     return folder
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("removals", range(7))
 def test_death_while_folding_loses_and_doubles_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, removals: int
@@ -199,6 +200,7 @@ def test_ranks_of_a_large_gang_have_a_folder_for_each_attempt(tmp_path: Path) ->
     assert len(folder.attempts("00000.")) == len(folder.attempts("aaaa")) == 70
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(("num_shards", "each"), [(1, 30_000), (4, 5000), (600, 40), (1000, 20), (12_000, 3)])
 def test_no_folder_of_outputs_is_too_large(num_shards: int, each: int) -> None:
     entries: dict[str, set[Any]] = {}

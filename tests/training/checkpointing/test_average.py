@@ -114,6 +114,7 @@ def test_what_cannot_be_averaged_is_refused(tmp_path, other, options, error, wor
         averaged(tmp_path / "a", [*saved(tmp_path, 1, 1.0), *saved(tmp_path, 2, 1.0, **other)], **options)
 
 
+@pytest.mark.not_quick
 def test_the_stages_of_smollm3_run_to_their_end_at_a_small_size(tmp_path, inputs):
     values = [f"inputs.{name}={inputs['tokens'][0]}" for name in ("web", "code", "maths", "heldout")]
     sizes = plain(MODEL) | {"no_rope_layers": [1]}

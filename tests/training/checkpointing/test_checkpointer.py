@@ -40,6 +40,7 @@ def test_stop_and_resume_equal_a_straight_run(tmp_path: Path, inputs: Inputs, dt
     assert opened.state.extra["tokenmill"] == tokenmill.__version__
 
 
+@pytest.mark.not_quick
 def test_a_rank_with_little_memory_saves_the_same_files_without_a_copy(
     tmp_path: Path, inputs: Inputs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -51,6 +52,7 @@ def test_a_rank_with_little_memory_saves_the_same_files_without_a_copy(
     assert files(tmp_path / "copied", 6) == files(tmp_path / "direct", 6)
 
 
+@pytest.mark.not_quick
 def test_only_a_training_from_scratch_draws_weights(tmp_path: Path, inputs: Inputs) -> None:
     with mock.patch.object(parallel_model, "initialise", wraps=parallel_model.initialise) as initialise:
         one(tmp_path / "first", inputs, stop_after=2)
@@ -102,6 +104,7 @@ def test_a_run_may_be_divided_otherwise_by_its_next_attempt(tmp_path: Path, inpu
         assert (opened.read(name) - want).abs().max() <= 1e-10 * want.abs().max(), name
 
 
+@pytest.mark.not_quick
 def test_a_training_saves_and_resumes_behind_a_link(tmp_path: Path, inputs: Inputs) -> None:
     job = tmp_path / "run/jobs/train-0123456789"
     job.mkdir(parents=True)
@@ -115,6 +118,7 @@ def test_a_training_saves_and_resumes_behind_a_link(tmp_path: Path, inputs: Inpu
     assert len(list(tmp_path.glob("run/events/low_disk-*"))) == 1
 
 
+@pytest.mark.not_quick
 def test_a_checkpoint_of_another_run_is_refused(tmp_path: Path, inputs: Inputs) -> None:
     one(tmp_path, inputs, stop_after=2)
     with pytest.raises(IdentityError, match="another config"):

@@ -44,6 +44,7 @@ def plan(folder, model, **configs):
     fit_recipe(load_recipe(str(path), need_inputs=False), str(path), str(folder / "run"))
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("model", "configs", "message"),
     [

@@ -76,6 +76,7 @@ def outputs(task: Task) -> dict[str, Path]:
     return {found["name"]: Path(task.job_url) / found["path"] for found in task.outputs}
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("shard_bytes", [2_000_000_000, 10_000])
 def test_there_and_back(tmp_path: Path, shard_bytes: int) -> None:
     model = write_model(tmp_path / "theirs")

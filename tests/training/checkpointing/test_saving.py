@@ -192,6 +192,7 @@ def small(folder: Path, identity: RunIdentity) -> Small:
     return Small(Layout.alone(), shard=False, dtype=torch.float64, url=str(folder), identity=identity)
 
 
+@pytest.mark.not_quick
 def test_writing_beside_the_training_gives_the_same_bytes(tmp_path: Path) -> None:
     for in_background in (False, True):
         folder = tmp_path / str(in_background)

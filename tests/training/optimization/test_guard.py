@@ -99,6 +99,7 @@ def spoil(monkeypatch: pytest.MonkeyPatch, spoilt: dict[int, float]) -> None:
     monkeypatch.setattr("tokenmill.training.optimization.update.gradient_norm", norm)
 
 
+@pytest.mark.not_quick
 def test_a_run_passes_over_a_bad_step(
     tmp_path: Path, inputs: Inputs, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -119,6 +120,7 @@ def test_a_run_passes_over_a_bad_step(
     assert counters["guard"]["num_skipped"] == 1
 
 
+@pytest.mark.not_quick
 def test_a_run_ends_when_all_its_steps_are_bad(
     tmp_path: Path, inputs: Inputs, monkeypatch: pytest.MonkeyPatch
 ) -> None:

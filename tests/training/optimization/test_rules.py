@@ -32,6 +32,7 @@ def stepped(subject):
     return weights(subject)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("kind", ["adamw", "muon"])
 def test_frozen_parameters_neither_move_nor_count_in_the_norm(inputs, kind):
     subject = built(
@@ -43,6 +44,7 @@ def test_frozen_parameters_neither_move_nor_count_in_the_norm(inputs, kind):
     assert norm < built(inputs, kind=kind).learn(1).gradient_norm
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("kind", ["adamw", "muon"])
 def test_rules_about_weight_decay_leave_the_rates_of_mup(inputs, kind):
     options = {"model": replace(MODEL, mup_base_hidden_size=8), "weight_decay": 0.0, "kind": kind}
@@ -61,6 +63,7 @@ def test_a_training_of_an_earlier_release_keeps_its_rates_and_only_warns(inputs,
     assert begun.counters().keys() == earlier.keys()
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("model", "names", "words"),
     [

@@ -110,6 +110,7 @@ def test_what_a_user_wrote_stays_even_if_it_does_not_fit(start, written):
     assert chosen == replace(chosen, **written)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("family", ["llama tied", "llama untied", "moe", "hybrid", "delta net"])
 def test_muon_holds_the_states_that_are_planned(plan, inputs, family):
     model = replace(MODELS[family], vocab_size=61)

@@ -12,6 +12,7 @@ JOBS = {
     "lint": "format, lint, layers, style, rule tests and released names",
     "quick": "quick tests of every package, and one run from WARC files to generated text",
     "types": "mypy",
+    "readme": "the README's quickstart, and the three commands with which it ends",
     "data": "the tests of data preparation, tokens and recipes",
     "models": "the tests of training, evaluation, alignment and inference",
     "runs": "the tests of executors, commands, the manual and the tools",
@@ -25,7 +26,7 @@ JOBS = {
     "generators": "the programs that write tables, weights or pictures of the checkout",
 }
 QUICK_JOBS = ("lint", "quick")
-CI_JOBS = ("types", "data", "models", "runs", "slow", "slurm", "gpu", "releases", "faults")
+CI_JOBS = ("types", "readme", "data", "models", "runs", "slow", "slurm", "gpu", "releases", "faults")
 ALL_JOBS = (*QUICK_JOBS, *CI_JOBS, "long")
 STAGES = (("lint",), ("quick",), CI_JOBS, ("long",), ("benchmarks", "generators"))
 """A stage begins when the one before has ended, so that it can leave out the tests that have passed there."""
@@ -106,8 +107,7 @@ def list_steps() -> list[Step]:
         _build_module_step("ruff:format", "lint", 1, f"format --check {ruff_paths}"),
         _build_module_step("ruff:check", "lint", 1, f"check {ruff_paths}"),
         build_pytest_step("rules", "lint", 25, "--tier=lint"),
-        build_pytest_step("quick-data-slurm", "quick", 200, "--tier=quick --area=data --area=slurm"),
-        build_pytest_step("quick-models-runs", "quick", 200, "--tier=quick --area=models --area=runs"),
+        build_pytest_step("quick", "quick", 300, "--tier=quick"),
         _build_module_step("mypy", "types", 120, "--strict src @{mypy_paths}"),
         build_pytest_step("data", "data", 500, "--tier=ordinary --area=data"),
         build_pytest_step("models", "models", 1000, "--tier=ordinary --area=models"),

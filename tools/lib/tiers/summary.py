@@ -48,8 +48,7 @@ def print_result(result: Result, runner: Runner) -> None:
     line = f"{_LABELS[result.verdict.outcome]:<8}{result.seconds:5.0f} s  {result.step.name}"
     if result.step.is_pytest:
         line += "".join(f", {count} {outcome}" for outcome, count in count_tests(log).items())
-    warnings = re.findall(r"^warning: .*$", log, re.MULTILINE) if result.step.job == "lint" else []
-    print(line, *result.verdict.notes, *warnings, sep="\n    ", flush=True)
+    print(line, *result.verdict.notes, sep="\n    ", flush=True)
 
 
 def print_summary(results: Sequence[Result], runner: Runner, remarks: Sequence[str]) -> None:
