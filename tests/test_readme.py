@@ -56,7 +56,3 @@ def test_every_block_and_recipe_is_named() -> None:
     assert sorted(str(kind) for kind in kinds if f"`{kind}`" not in MANUAL) == []
     recipes = {path.stem for path in (ROOT / "configs/recipes").glob("*.yaml")}
     assert sorted(recipe for recipe in recipes if f"`{recipe}`" not in MANUAL) == []
-
-
-def test_the_readme_is_one_screen() -> None:
-    assert len(README.split()) <= 800

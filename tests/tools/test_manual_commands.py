@@ -18,7 +18,8 @@ def test_lines_are_joined_and_comments_left_out():
 
 def test_the_readme_installs_the_package_under_test_and_every_change_has_a_reason():
     commands = read_commands((ROOT / "README.md").read_text())
-    assert shrink(commands[0], "git+file:///a")[0].endswith('] @ git+file:///a"')
+    first = next(command for command in commands if not command.startswith("tools/"))
+    assert shrink(first, "git+file:///a")[0].endswith('] @ git+file:///a"')
     commands += [command for page in list_guide(ROOT) for command in read_commands(page.read_text())]
     for written in commands:
         command, reasons = shrink(written, "")
