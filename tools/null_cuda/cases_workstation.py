@@ -51,14 +51,17 @@ def _judge(job: Job) -> str:
     return "on GPUs of their own" if is_apart else "wrong"
 
 
+def _list_gangs(recipe: str) -> list[Job]:
+    return [job for job in recipes.load_recipe(recipe, need_inputs=False).jobs if job.layout == "gang"]
+
+
 def _check_recipes() -> Rows:
     logging.disable(logging.WARNING)
     gangs: dict[str, list[str]] = {"wrong": []}
     with mock.patch("tokenmill.executors.gangs.roll_call.read_code_digest", return_value="digest"):
         for name in recipes.list_recipes():
-            for job in recipes.load_recipe(name, need_inputs=False).jobs:
-                if job.layout == "gang":
-                    gangs.setdefault(_judge(job), []).append(f"{name}.{job.name}")
+            for job in _list_gangs(name):
+                gangs.setdefault(_judge(job), []).append(f"{name}.{job.name}")
     wrong = gangs.pop("wrong")
     yield new_row(f"ranks that share a GPU or leave it unused {wrong}", len(wrong), "gangs", at_most=0)
     for outcome, names in sorted(gangs.items()):
