@@ -52,6 +52,24 @@ def test_every_differing_page_counts(tool: ModuleType) -> None:
     assert tool.equality(ours, ours)["ok"]
 
 
+def test_fast_is_compared_with_the_best_mode_of_each_set(tool: ModuleType) -> None:
+    pages = [page(tool, name, "one two", language=name[:2]) for name in ("en1", "en2", "el1", "el2")]
+    english = {"en1": "one two", "en2": "one two"}
+    greek = {"el1": "one two", "el2": "one two"}
+    modes = {"a": tool.Answers(texts=english, seconds=30), "b": tool.Answers(texts=greek, seconds=20)}
+    speed, first, second = tool.fast_rows(tool.Answers(texts=english, seconds=2), modes, pages)
+    assert speed["value"] == 10
+    assert (first["mode"], first["trafilatura"], first["ok"]) == ("a", 1, True)
+    assert (second["mode"], second["trafilatura"], second["ok"]) == ("b", 1, False)
+    snippets = [page(tool, "el1", None, wanted=("one two",))]
+    assert tool.find_best_mode(modes, snippets) == ("b", 1)
+
+
+def test_trafilatura_runs_with_its_own_defaults(tool: ModuleType) -> None:
+    assert tool.TRAFILATURA_MODES["trafilatura defaults"] == {}
+    assert set(tool.TRAFILATURA_MODES) < set(tool.PEERS)
+
+
 def test_a_package_that_is_missing_is_skipped(tool: ModuleType, capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("resiliparse")
     assert tool.theirs("resiliparse", [page(tool, "a", "x")], tool.sys.executable).texts == {"a": ""}

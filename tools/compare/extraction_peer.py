@@ -10,16 +10,23 @@ import time
 from collections.abc import Callable
 from importlib import import_module
 
+TRAFILATURA_MODES: dict[str, dict[str, bool]] = {
+    "trafilatura defaults": {},
+    "trafilatura no comments": {"include_comments": False},
+    "trafilatura recall": {"favor_recall": True},
+    "trafilatura precision": {"favor_precision": True, "include_comments": False},
+}
+"""Name -> arguments of ``extract``. The last are FineWeb's, which lose the posts of many threads."""
+
 
 def extractor_of(name: str) -> Callable[[str], str | None]:
     """An extractor by name."""
     if name == "fast":  # of whichever tokenmill this Python has
         main_text: Callable[[str], str] = import_module("tokenmill.data.extraction.fast.text").main_text
         return main_text
-    if name.startswith("trafilatura"):
+    if name in TRAFILATURA_MODES:
         extract = import_module("trafilatura").extract
-        precision = name.endswith("precision")
-        return lambda html: extract(html, favor_precision=precision, include_comments=False)
+        return lambda html: extract(html, **TRAFILATURA_MODES[name])
     plain_text = import_module("resiliparse.extract.html2text").extract_plain_text
     if name == "resiliparse":
         return lambda html: plain_text(html, main_content=True, alt_texts=False, comments=False)
