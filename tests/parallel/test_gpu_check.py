@@ -85,6 +85,7 @@ def choose_in_gang(
     num_gpus: int = 1,
     resources: Resources | None = None,
     under_srun: bool = False,
+    in_srun_shell: bool = False,
 ) -> list[str]:
     """The devices of all ranks on the host ``a``, given each one's host, local rank and visible GPUs."""
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
@@ -92,7 +93,6 @@ def choose_in_gang(
     monkeypatch.setattr(torch.cuda, "set_device", lambda _: None)
     monkeypatch.setattr(gpu_check, "check_matmul", lambda *_: None)
     monkeypatch.setattr(socket, "gethostname", lambda: "a")
-    monkeypatch.delenv("SLURM_LOCALID", raising=False)
     monkeypatch.delenv("SLURM_GPUS_PER_TASK", raising=False)
     first = replace(new_task(folder), world_size=len(places))
     first.job = replace(first.job, layout="gang", resources=resources or Resources(tasks=len(places)))
@@ -100,11 +100,14 @@ def choose_in_gang(
         str(rank): {"rank": rank, "host": host, "local_rank": local_rank, "visible_gpus": visible}
         for rank, (host, local_rank, visible) in enumerate(places)
     }
+    for here in ranks.values():
+        here["slurm_local_id"] = str(here["local_rank"]) if under_srun else ""
+        if in_srun_shell:
+            here["slurm_local_id"] = "0"
+            monkeypatch.setenv("SLURM_GPUS_PER_TASK", "1")
     first.publish("roster", {"ranks": ranks})
     devices = []
     for rank, (host, local_rank, _) in enumerate(places):
-        if under_srun:
-            monkeypatch.setenv("SLURM_LOCALID", str(local_rank))
         if host == "a":
             devices.append(str(choose_task_device(name, replace(first, rank=rank, local_rank=local_rank))))
     return devices
@@ -122,6 +125,7 @@ WITH_A_CPU_RANK = Resources(tasks=2, parts=(GangPart(ranks=1, gpus=0), GangPart(
         ("auto", [("a", 0, "3"), ("a", 1, "3")], {}, ["cpu", "cpu"]),
         ("auto", [*TWO_RANKS, ("a", 2, "")], {"num_gpus": 2}, ["cpu"] * 3),
         ("auto", TWO_RANKS, {"under_srun": True}, ["cpu", "cpu"]),
+        ("auto", TWO_RANKS, {"in_srun_shell": True}, ["cpu", "cpu"]),
         ("auto", TWO_RANKS, {"num_gpus": 2}, ["cuda:0", "cuda:1"]),
         ("cuda:1", TWO_RANKS, {"num_gpus": 2}, ["cuda:0", "cuda:1"]),
         ("auto", TWO_RANKS, {"resources": WITH_A_CPU_RANK}, ["cpu", "cuda:0"]),

@@ -46,7 +46,8 @@ def _choose_gang_device(name: str, task: Task) -> str:
     if name == "auto" and asks_for_gpus and not count_own_gpus(task):  # a part of the gang without GPUs
         return "cpu"
     # srun gives each rank its own GPUs. Where it binds them with cgroups, every rank calls its GPU 0.
-    is_from_srun = variable("SLURM_LOCALID") == str(task.local_rank)
+    # Ranks that were started in a shell of srun all inherit one id, so every rank checks those of its node.
+    is_from_srun = all(here["slurm_local_id"] == str(here["local_rank"]) for here in list_node_ranks(task))
     if is_from_srun and (asks_for_gpus or variable("SLURM_GPUS_PER_TASK")):
         return name
     sharing = _describe_sharing(task)

@@ -84,6 +84,7 @@ def call_roll(
     own["code_digest"] = read_code_digest() if task.rank == 0 or task.local_rank == 0 else ""
     own["installation"] = installation_id()
     own |= {"local_rank": task.local_rank, "visible_gpus": variable("CUDA_VISIBLE_DEVICES")}
+    own["slurm_local_id"] = variable("SLURM_LOCALID")
     own["time"] = clock()
     if not task.publish(f"here-{task.rank}", own):
         raise _duplicate_rank_error(task, own)
