@@ -79,7 +79,6 @@ jobs:
   train:
     entry: tokenmill.training.trainer.run
     inputs: {tokens: tokens.train, heldout: tokens.heldout, size: size.size}
-    config: {keep_initial: true}
     layout: gang
     resources: {tasks: 2}
 
@@ -107,12 +106,12 @@ jobs:
     entry: tokenmill.evaluation.runner.run
     inputs:
       items: items
-      checkpoint: train.initial
+      checkpoint: train.initial  # the weights after the bigram initialization
       tokenizer: tokenizer.tokenizer
       heldout: tokens.heldout
     config: ${jobs.evaluate.config}
     sharding: {mode: whole}
-  leaderboard:
+  scores:
     entry: tokenmill.evaluation.analysis.leaderboard.run
     inputs: {before: evaluate-step-0.results, after: results.results}
     config:

@@ -5,9 +5,12 @@ import random
 import re
 import subprocess
 
+import pytest
 from lib.program import TOKENMILL
 
+from tokenmill.api.evaluation_results import results_of
 from tokenmill.operations.report import collect
+from tokenmill.recipes import load_recipe
 from tokenmill.sample_data.warc import Page, pack
 
 NOUNS = "river town harbour garden letter winter piano boat candle hedge lake train window bridge market"
@@ -43,6 +46,12 @@ def call(folder, *words):
     done = subprocess.run([TOKENMILL, *words], cwd=folder, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
+
+
+@pytest.mark.parametrize("override", ["jobs.train.config={num_steps: 20}", "jobs.train.config.seed=1"])
+def test_the_training_keeps_step_0_whatever_its_config(override):
+    jobs = {job.name: job for job in load_recipe("quickstart", [override], need_inputs=False).jobs}
+    assert jobs["train"].config["keep_initial"] is True
 
 
 def test_a_model_completes_the_sentence_that_its_pages_share(tmp_path):
@@ -85,4 +94,6 @@ def test_a_model_completes_the_sentence_that_its_pages_share(tmp_path):
     assert re.search(r"^benchmark .* random +step 0 +trained", summary, re.MULTILINE)
     assert re.search(r"^continuation +accuracy per character +\d+ +25.0 ", summary, re.MULTILINE)
     assert "Chance is expected" in summary
+    run = str(tmp_path / "run")
+    assert [each.result["model"]["step"] for each in results_of([run, f"{run}/evaluate-step-0"])] == [100, 0]
     assert ENDING in call(tmp_path, "generate", "run", BEGINNING, "--temperature=0", "--max-new-tokens=12")

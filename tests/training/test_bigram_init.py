@@ -112,6 +112,23 @@ def test_measuring_and_keeping_the_start_changes_no_weight(tmp_path, inputs, par
     assert checkpoint.open_folder(str(tmp_path / "measured/progress/initial")).state.step == 0
 
 
+@pytest.mark.not_quick
+@pytest.mark.parametrize("start", ["weights", "state"])
+def test_the_initial_weights_of_a_training_from_a_checkpoint_are_that_checkpoint_s(tmp_path, inputs, start):
+    one(tmp_path / "first", inputs, changed(num_steps=2))
+    first = tmp_path / "first/progress/step-000002"
+    given = {**inputs, "checkpoint": [str(path) for path in first.iterdir()]}
+    config = changed(num_steps=4, start=start)
+    one(tmp_path / "plain", given, config)
+    one(tmp_path / "kept", given, replace(config, keep_initial=True))
+    assert files(tmp_path / "plain", 4) == files(tmp_path / "kept", 4)
+    original, kept = (
+        checkpoint.open_folder(str(path)) for path in (first, tmp_path / "kept/progress/initial")
+    )
+    assert set(kept.names) == {name for name in original.names if name.startswith("model.")}
+    assert all(torch.equal(kept.read(name), original.read(name)) for name in kept.names)
+
+
 def test_models_that_do_not_suit_are_refused(tmp_path, inputs):
     assert family_of(ZERO) == "qwen3"
     with pytest.raises(ConfigError, match="tied_embeddings=false"):

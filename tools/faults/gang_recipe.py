@@ -51,7 +51,7 @@ def make_recipe(path: Path, inputs: dict[str, Any], holds: Sequence[tuple[int, s
     }
     trainer["schedule"] = {"peak_learning_rate": 2e-3, "warmup_steps": 5}
     del train["inputs"]["size"], value["jobs"]["size"]
-    del value["jobs"]["evaluate-step-0"], value["jobs"]["leaderboard"]  # this training keeps no step 0
+    del value["jobs"]["evaluate-step-0"], value["jobs"]["scores"]  # this training keeps no step 0
     train["entry"] = "faults.gang_entry.run"
     train["config"] = {"trainer": trainer, "holds": [{"step": step, "where": where} for step, where in holds]}
     value["jobs"]["generate"]["config"]["max_new_tokens"] = 20  # as the short sequences allow

@@ -174,12 +174,27 @@ def _files(path: str, port: str) -> tuple[Sequence[tuple[str, str]], str]:
     job, _, model = rest.partition("/")
     if job in folders:
         folders, rest = {job: folders[job]}, model
+    else:
+        folders = _without_initial_weights(folders, port)
     by_digest: dict[str, tuple[str, str]] = {}
     for name, folder in folders.items():
         for digest, url in port_files(folder, port).items():
             by_digest.setdefault(digest, (name, url))  # merging a single part duplicates its file
     several = len({name for name, _ in by_digest.values()}) > 1
     return [(name if several else "", url) for name, url in by_digest.values()], rest
+
+
+def _without_initial_weights(folders: Mapping[str, JobFolder], port: str) -> dict[str, JobFolder]:
+    """Leave out the evaluations of a training's output ``initial``, unless the run has no others.
+
+    They are a baseline for the run's model, and a user who names only the run means that model.
+    """
+    others = {
+        name: folder
+        for name, folder in folders.items()
+        if not is_job(folder.url) or folder.job.inputs.get("checkpoint", "").partition(".")[2] != "initial"
+    }
+    return others if any(port_files(folder, port) for folder in others.values()) else dict(folders)
 
 
 def port_files(folder: JobFolder, port: str) -> dict[str, str]:

@@ -73,6 +73,8 @@ def find_origin(place: str, url: str, port: str = "checkpoint") -> WeightsOrigin
     if run != place:
         if place.endswith(".ema"):
             description = f"the moving average of {description}"
+        elif place.endswith(".initial"):
+            description = f"the initial weights of {description}"
         return WeightsOrigin(description=description)
     return _find_origin_in_run(run, job, port, description)
 

@@ -1,4 +1,4 @@
-"""Rewrites for trainings that continue a model: an incomplete ``model``, and text that is optional."""
+"""Rewrites for the start of a training: an incomplete ``model``, optional text, and the weights of step 0."""
 
 import typing
 from collections.abc import Mapping
@@ -47,6 +47,21 @@ def move_partial_models(draft: RecipeDraft) -> RecipeDraft:
             moved = {option: value for option, value in options.items() if option != "model"}
             moved["model_changes"] = {**options["model"], **(options.get("model_changes") or {})}
             draft = draft.with_job(name, {**job, "config": {**config, key: moved} if key else moved})
+    return draft
+
+
+def keep_initial_weights(draft: RecipeDraft) -> RecipeDraft:
+    """Set ``keep_initial`` in each pretraining whose output ``initial`` a job reads, unless it is written."""
+    sources = {str(source) for name in draft.jobs for source in draft.inputs_of(name).values()}
+    for name, job in draft.jobs.items():
+        if f"{name}.initial" not in sources or not draft.is_built_in_for(name, "pretraining"):
+            continue
+        key = role_of_entry(str(job["entry"])).config_at
+        config = job.get("config") or {}
+        options = config.get(key) or {} if key and isinstance(config, Mapping) else config
+        if isinstance(config, Mapping) and isinstance(options, Mapping):
+            kept = {"keep_initial": True, **options}
+            draft = draft.with_job(name, {**job, "config": {**config, key: kept} if key else kept})
     return draft
 
 

@@ -172,8 +172,8 @@ class TrainerConfig:
     keep_checkpoints_every_steps: int = 0
     """Checkpoints at multiples of this step are kept and form the output ``checkpoints``; 0: none."""
     keep_initial: bool = added(False)
-    """Keep the weights of step 0 as the output ``initial``, so that a job can evaluate them. Only for a
-    training from scratch."""
+    """Keep the weights of step 0 as the output ``initial``, so that they can be evaluated; with an input
+    ``checkpoint``, its weights. A recipe in which a job reads that output need not set this."""
     save_in_background: bool = True
     """Write checkpoints in a background thread, from a copy in host memory."""
     guard: GuardConfig = field(default_factory=GuardConfig)

@@ -403,16 +403,18 @@ class _TrainingLoop:
     def _initialise(self) -> int:
         """Start from a previous run, the input ``checkpoint`` or scratch; return the steps already done."""
         previous = self._find(find_previous_run)
-        if previous is not None and not previous.obstacle:
-            if (
-                self._config.keep_initial
-            ):  # the seed gives the same weights, and the other folder may be removed
-                self._initialise_weights()
+        is_continued = previous is not None and not previous.obstacle
+        pieces = self._task.inputs("checkpoint")
+        # A continued training makes its step 0 again, since gc may remove the folder of the earlier job.
+        if not pieces and (self._config.keep_initial or not is_continued):
+            self._initialise_weights()
+        if self._config.keep_initial:
+            self._keep_initial(pieces)
+        if previous is not None and is_continued:
             return self._continue(previous)
-        if not (pieces := self._task.inputs("checkpoint")):
+        if not pieces:
             if previous is not None:
                 self._task.log.warning("starting from scratch: %s", previous.advice(self._task.job))
-            self._initialise_weights()
             return self._record_start(0, "")
         opened = checkpoint.open_pieces(pieces)
         if previous is not None:
@@ -433,8 +435,12 @@ class _TrainingLoop:
         source = " from the bigram counts of the text" if self._config.bigram_init_steps else ""
         self._task.report_phase(f"initializing the weights{source}")
         self._data.initialise(self._learner, self._bigram_start.measure_untrained)
-        if self._config.keep_initial:
-            write_initial(self._task, self._learner, self._identity.build_state(0, 0, {}))
+
+    def _keep_initial(self, pieces: Sequence[Piece]) -> None:
+        """Write the weights of the input ``checkpoint``, or else those that the model has been given."""
+        if pieces:
+            load_weights(checkpoint.open_pieces(pieces), self._learner.held())
+        write_initial(self._task, self._learner, self._identity.build_state(0, 0, {}))
 
     def _record_start(self, step: int, url: str) -> int:
         """Record what determines the samples after a step and its checkpoint's URL; return the step."""

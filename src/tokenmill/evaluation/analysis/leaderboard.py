@@ -83,9 +83,17 @@ class LeaderboardConfig:
     fixes: Literal["job", "section", "command"] = added("job")
     """Options that warnings name: of a ``job``, of the ``section`` benchmarks, or of the ``command``."""
     brief: bool = added(False)
-    """Leave perplexities, the mean and the notes out of the report's scorecard; the page keeps them."""
+    """Leave the ranks, perplexities, mean and notes out of the report; the leaderboard's page keeps them."""
     note: str = added("")
     """A sentence that is printed below the scorecard, to say what to expect of the scores."""
+
+    def __post_init__(self) -> None:
+        if (self.brief or self.note) and not self.columns:
+            raise ConfigError(
+                "brief and note are options of the scorecard, which this leaderboard does not have",
+                where="columns",
+                fix="list the names of the models in columns",
+            )
 
     @property
     def sources(self) -> dict[str, tuple[str, ...]]:
@@ -133,7 +141,7 @@ def run(config: LeaderboardConfig, task: Task) -> None:
         file.write(storage.dump_json(plain(board), indent=1))
     with task.output("leaderboard/index.html") as file:
         file.write(page(board, config, results).encode())
-    if board:
+    if board and not config.brief:
         columns, cells = table_of(board)
         task.report.table(config.title, columns=columns, rows=cells)
     if config.columns:

@@ -116,8 +116,8 @@ def check_training(
     found += _find_own_tokenizer(request, tokenizer_input or "tokenizer", list(names), end_token)
     check_same(found, job=request.job)
     start = model_at(origins.get("checkpoint"))
-    if "checkpoint" in origins:
-        _check_start(config, origins["checkpoint"], prefix)
+    if config.start == "state" and "checkpoint" in origins:
+        _check_state(origins["checkpoint"], prefix)
     warnings = _check_tokenizer(config, found, start, request.job) if start else ()
     warnings += describe_stated_names(found) + _describe_chunks(config, found, prefix)
     warnings += _check_classes(config, found[0][1].size if found else 0, request.job)
@@ -277,18 +277,6 @@ def _find_own_tokenizer(
     """Return the tokenizer of the input with this name, unless that input holds data."""
     own = None if name in data_inputs else tokenizer_at(request.origins.get(name), end_token)
     return [(name, own)] if own else []
-
-
-def _check_start(config: TrainerConfig, origin: InputOrigin, prefix: str) -> None:
-    """Refuse the options that do not fit a start from the input ``checkpoint``."""
-    if config.keep_initial:
-        raise ConfigError(
-            "this training starts from a checkpoint, so it has no initial weights of its own",
-            where=f"{prefix}.keep_initial",
-            fix=f"--set {prefix}.keep_initial=false, and evaluate the input checkpoint itself",
-        )
-    if config.start == "state":
-        _check_state(origin, prefix)
 
 
 def _check_state(origin: InputOrigin, prefix: str) -> None:
