@@ -16,7 +16,7 @@ TOOLS = {path.removeprefix("tools/") for path in list_programs() if path.startsw
 
 
 def test_the_lists_name_files_and_tests_that_exist():
-    for entry in [*LISTS["lint"], *LISTS["not_quick"], *LISTS["slow_cases"]]:
+    for entry in [*LISTS["lint"], *LISTS["not_quick"], *LISTS["longest_quick"], *LISTS["slow_cases"]]:
         path, *names = entry.partition("[")[0].split("::")
         assert (ROOT / path).exists(), f"tests/tiers.toml names {entry}"
         for name in names:

@@ -97,6 +97,8 @@ def pytest_collection_modifyitems(config, items):
         chosen -= find_fake_twins(chosen)
     config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
     items[:] = [item for item in items if item in chosen]
+    if tier == "quick":
+        items.sort(key=lambda item: not item.nodeid.startswith(tuple(LISTS["longest_quick"])))
     if shutil.which("nvidia-smi") is None:
         for item in items:
             if item.get_closest_marker("gpu") or item.get_closest_marker("multigpu"):

@@ -144,6 +144,12 @@ def check(model: str, case: Case, num_steps: int, variant: Variant = PLAIN) -> N
         assert len(counts) == case.mesh.dp * case.mesh.cp, "valid labels must differ between ranks"
 
 
+def mark_recurrent(cell):
+    """Leave the cells of recurrent models to CI, since each takes seconds."""
+    is_recurrent = cell[0].startswith(("mamba", "hybrid", "delta net"))
+    return pytest.param(*cell, marks=[pytest.mark.not_quick] if is_recurrent else [])
+
+
 @pytest.mark.slow_except(
     "llama tied-dp",
     "llama tied-tp",
@@ -161,7 +167,7 @@ def check(model: str, case: Case, num_steps: int, variant: Variant = PLAIN) -> N
     "hybrid-pp-interleaved",
     "delta net-cp-zigzag",
 )
-@pytest.mark.parametrize(("model", "layout"), CELLS)
+@pytest.mark.parametrize(("model", "layout"), [mark_recurrent(cell) for cell in CELLS])
 def test_two_ranks(model: str, layout: str) -> None:
     check(model, TWO_RANKS[layout], num_steps=3)
 

@@ -140,6 +140,7 @@ def test_divided_optimizer_states_give_the_same_bits(tmp_path: Path, dtype: str)
     assert has_masters == (dtype == "bfloat16")
 
 
+@pytest.mark.not_quick
 @pytest.mark.slow_except("one-dp2 zero1", "dp2 zero1-one", "dp2-dp2 zero1")
 @pytest.mark.parametrize("first", WAYS)
 @pytest.mark.parametrize("second", WAYS)
