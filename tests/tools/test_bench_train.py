@@ -2,6 +2,7 @@
 
 import importlib
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -66,36 +67,58 @@ def test_without_a_gpu_it_says_so() -> None:
 
 
 SCRIPT = """
-import sys
-assert {"config/train_shakespeare_char.py", "--device=cpu", "--n_layer=4"} < set(sys.argv)
-for step in range(13):
-    print(f"iter {step}: loss 4.1234, time {900 if step < 10 else step}.50ms, mfu 0.10%")
+import pickle, sys
+flags = dict(argument[2:].split("=") for argument in sys.argv[2:])
+assert (flags["device"], flags["compile"], flags["n_layer"]) == ("cpu", "False", "4")
+assert pickle.load(open(flags["dataset"] + "/meta.pkl", "rb")) == {"vocab_size": 257}
+print("num decayed parameter tensors: 18, with 827,520 parameters")
+print("num non-decayed parameter tensors: 9, with 1,152 parameters")
+for step in range(0, int(flags["max_iters"]) + 1, int(flags["log_interval"])):
+    print(f"iter {step}: loss 4.1234, time 1.50ms, mfu 0.10%")
 """
 
 
-def test_the_script_of_nanogpt(model: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    script = importlib.import_module("bench.train_nanogpt")
-    (tmp_path / "train.py").write_text(SCRIPT)
-    assert script.run_script(tmp_path, 12) == pytest.approx([0.0105, 0.0115, 0.0125])
-    tiny = model.Setting(
-        model=preset("test", 65), seq_len=16, microbatch_size=2, num_microbatches=1,
-        device=torch.device("cpu"), dtype=torch.float32,
-    )  # fmt: skip
-    monkeypatch.setattr(script, "VARIANTS", {"slow": (tiny, None), "fast": (tiny, 1.3)})
-    monkeypatch.setattr(script, "own_seconds", lambda _, __: [0.01, 0.02, 0.03])
-    slow, fast = script.rows(tmp_path, quick=True)
-    assert slow["ratio"] == fast["ratio"] == pytest.approx(11.5 / 20, abs=1e-3)
-    assert (slow["ok"], fast["ok"]) == (True, False)
-    (tmp_path / "train.py").write_text("raise SystemExit(3)")
-    with pytest.raises(SystemExit, match="prepare"):
-        script.run_script(tmp_path, 12)
+@pytest.fixture
+def nanogpt() -> ModuleType:
+    """The module of the comparison with nanoGPT."""
+    return importlib.import_module("bench.train_nanogpt")
+
+
+@pytest.fixture
+def text(tmp_path: Path) -> Path:
+    """A text that lasts for some dozen steps."""
+    path = tmp_path / "input.txt"
+    path.write_text("To be, or not to be, that is the question.\n" * 1000)
+    return path
+
+
+def test_neither_warm_up_nor_the_last_evaluation_is_timed(nanogpt: ModuleType) -> None:
+    times = {0: 0.0, 10: 50.0, 20: 60.0, 30: 61.0, 40: 64.0, 50: 99.0}
+    assert nanogpt.tokens_per_second(times, 50) == pytest.approx(20 * 12 * 64 / 4)
+
+
+def test_models_of_different_sizes_fail_the_comparison(nanogpt: ModuleType) -> None:
+    theirs = [nanogpt.Run(tokens_per_second=100, command_seconds=9, num_parameters=828_672)]
+    for num_parameters, is_equal in ((824_576, True), (468_224, False)):
+        ours = [nanogpt.Run(tokens_per_second=90, command_seconds=12, num_parameters=num_parameters)]
+        row = nanogpt.compare("eager", ours, theirs)
+        assert (row["ratio"], row["ok"]) == (0.9, is_equal)
+
+
+def test_a_failure_of_nanogpt_is_reported(nanogpt: ModuleType, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text("raise SystemExit('no such flag')")
+    with pytest.raises(SystemExit, match="no such flag"):
+        nanogpt.run_peer(tmp_path, tmp_path, 40, is_compiled=False)
 
 
 @pytest.mark.slow
-def test_ours_and_the_baseline_by_turns(model: ModuleType) -> None:
-    threads = torch.get_num_threads()
-    row = model.against_gpt2("any way", model.CHARACTERS, 1e-6, num_rounds=2)
+def test_the_real_trainer_runs_at_the_size_of_nanogpt(
+    nanogpt: ModuleType, text: Path, tmp_path: Path
+) -> None:
+    (tmp_path / "train.py").write_text(SCRIPT)
+    cores = os.sched_getaffinity(0)
+    [row] = nanogpt.rows(tmp_path, text, work="eager", quick=True)
+    assert row["parameters"] == [824_576, 828_672]
     assert row["ok"]
-    assert row["ratio"] == pytest.approx(row["value"] / row["peer"], rel=1e-2)
-    assert torch.get_num_threads() == threads
-    assert not model.against_gpt2("any way", model.CHARACTERS, 1e6, num_rounds=2)["ok"]
+    assert row["value"] > 0
+    assert os.sched_getaffinity(0) == cores

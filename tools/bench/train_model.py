@@ -1,43 +1,29 @@
-"""The whole step of tools/bench/train: forward, backward, sums, clipping, AdamW, on random tokens."""
+"""The whole step of tools/bench/train --gpu: forward, backward, sums, clipping, AdamW, on random tokens."""
 
 import functools
 import statistics
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import torch
-from bench.train_peer import (
-    BATCH_SIZE,
-    HIDDEN_SIZE,
-    NUM_HEADS,
-    NUM_LAYERS,
-    SEQ_LEN,
-    VOCAB_SIZE,
-    PeerStep,
-    seconds_of,
-)
 from lib.program import Row, new_row
 from torch import Tensor
 
-from tokenmill.kernels.cpu.memory import keep_freed_memory
 from tokenmill.models.presets import preset
 from tokenmill.models.rope import all_tables
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.data_parallel import GradientBuckets
 from tokenmill.parallel.layout import Layout, Placement
-from tokenmill.training.compute_settings import compute_settings
 from tokenmill.training.monitoring.metrics import peak_flops, peak_memory_bytes
 from tokenmill.training.optimization.clipping import clip_scale, gradient_norm
 from tokenmill.training.optimization.optimizer import AdamW
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
-from tokenmill.training.trainer_config import MatmulPrecision
 
 MIN_TOKENS_PER_SECOND = 50_000.0
 STRETCH_TOKENS_PER_SECOND = 55_000.0
-MIN_RATIO_ON_CPU = 1.3
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,9 +38,7 @@ class Setting:
     dtype: torch.dtype = torch.bfloat16
     """Of parameters and activations; gradients and the optimizer's state are float32."""
     compiled: bool = False
-    """By torch.compile, on a GPU every block by itself; otherwise by this project's kernels."""
-    products: MatmulPrecision = "exact"
-    """Precision of float32 matrix multiplications."""
+    """By torch.compile, every block by itself; otherwise by this project's kernels."""
 
     @property
     def tokens_per_step(self) -> int:
@@ -73,9 +57,7 @@ class Step:
         for parameter in self.model.parameters():
             with torch.no_grad():
                 parameter.normal_(0.0, 0.02) if parameter.dim() > 1 else parameter.fill_(1.0)
-        if setting.compiled and setting.device.type == "cpu":
-            self.model.compile()
-        elif setting.compiled:
+        if setting.compiled:
             for block in self.model.layers.children():
                 block.compile()
         parameters = dict(self.model.named_parameters())
@@ -158,92 +140,6 @@ def llama(compiled: bool, quick: bool) -> list[Row]:
     return rows_of(name, setting, measure(setting, 3 if quick else 6))
 
 
-CHARACTERS = Setting(
-    model=TransformerConfig(
-        vocab_size=VOCAB_SIZE,
-        hidden_size=HIDDEN_SIZE,
-        num_layers=NUM_LAYERS,
-        num_heads=NUM_HEADS,
-        num_kv_heads=NUM_HEADS,
-        head_dim=HIDDEN_SIZE // NUM_HEADS,
-        intermediate_size=344,
-    ),
-    seq_len=SEQ_LEN,
-    microbatch_size=BATCH_SIZE,
-    num_microbatches=1,
-    device=torch.device("cpu"),
-    dtype=torch.float32,
-)
-"""The sizes of nanoGPT's recipe for a CPU: 4 layers, width 128, 64 tokens, batches of 12, characters; with as
-many weights as the GPT-2."""
-
-RECIPE = replace(CHARACTERS, model=replace(CHARACTERS.model, intermediate_size=128), compiled=True)
-"""The model of configs/recipes/shakespeare.yaml: its gated layers need fewer weights than the GPT-2's layers
-for a lower loss, see tools/compare/shakespeare."""
-
-VARIANTS: dict[str, tuple[Setting, float | None]] = {
-    "float32": (CHARACTERS, None),
-    "float32, compiled": (replace(CHARACTERS, compiled=True), None),
-    "products in bfloat16": (replace(CHARACTERS, products="bfloat16"), None),
-    "products in bfloat16, compiled": (replace(CHARACTERS, compiled=True, products="bfloat16"), None),
-    "the recipe's model, float32, compiled": (RECIPE, MIN_RATIO_ON_CPU),
-}
-"""Variant -> settings, and required speedup over the baseline.
-
-Matrix multiplications at the CPU's peak rate take over half of the baseline's time: with as many weights
-there is little to gain, so those variants have no limit.
-"""
-
-
-def cpu(quick: bool) -> list[Row]:
-    """Steps of the sizes of nanoGPT's recipe, ours in all ways beside a GPT-2 in plain PyTorch."""
-    keep_freed_memory()  # of both
-    return [
-        against_gpt2(variant_name, *variant, num_rounds=4 if quick else 20)
-        for variant_name, variant in VARIANTS.items()
-    ]
-
-
-def against_gpt2(variant_name: str, setting: Setting, at_least: float | None, *, num_rounds: int) -> Row:
-    """Steps of ours and of the baseline by turns, in seconds of the processor.
-
-    The fastest tenth counts, of both: other work on the machine empties caches and slows the rest.
-    """
-    step, peer = Step(setting), PeerStep()
-    shape = (1, setting.microbatch_size, setting.seq_len + 1)
-    tokens = torch.randint(0, setting.model.vocab_size, shape, generator=torch.Generator().manual_seed(0))
-    spans: list[list[float]] = [[], []]
-    losses = []
-    for _ in range(num_rounds):
-        with compute_settings(setting.device, num_threads=1, products=setting.products):
-            spans[0] += seconds_of(lambda: losses.append(step.run(tokens)), 10)
-        with compute_settings(setting.device, num_threads=1, products="exact"):
-            spans[1] += seconds_of(lambda: peer.run(tokens[0]), 10)
-    ours, theirs = (
-        [setting.tokens_per_step / span for span in sorted(side[10:])]  # after a warm-up
-        for side in spans
-    )
-    speed, base = (side[len(side) // 10] for side in (ours, theirs))
-    row: Row = {
-        "work": f"characters, one CPU thread, {variant_name}",
-        "value": round(speed, 1),
-        "unit": "tokens/s",
-        "peer": round(base, 1),
-        "ratio": round(speed / base, 3),
-        "median_ratio": round(statistics.median(ours) / statistics.median(theirs), 3),
-        "spread": [round(ours[-1], 1), round(ours[0], 1)],
-        "losses": [round(losses[0], 4), round(losses[-1], 4)],
-        "parameters": [_size(step.model), _size(peer.model)],
-        "ok": losses[-1] < losses[0] and speed / base >= (at_least or 0.0),
-    }
-    return row if at_least is None else row | {"at_least": at_least}
-
-
-def _size(model: torch.nn.Module) -> int:
-    """Number of parameters."""
-    return sum(parameter.numel() for parameter in model.parameters())
-
-
 def best(rows: list[Row]) -> Row | None:
     """The faster of the two ways to run the Llama, against what is wanted."""
     speeds = [row["value"] for row in rows if row["unit"] == "tokens/s"]
@@ -256,6 +152,5 @@ def best(rows: list[Row]) -> Row | None:
 WORKS: dict[str, Callable[[bool], list[Row]]] = {
     "llama_kernels": functools.partial(llama, False),
     "llama_compiled": functools.partial(llama, True),
-    "cpu": cpu,
 }
 """Name -> measures it, quickly or not."""
