@@ -6,7 +6,8 @@ models; only the first compilation of kernels is left out, by a run over one fil
 - The two checkouts run ``web`` as it is shipped, which trains a tokenizer, over all files.
 - datatrove's FineWeb pipeline would take ten minutes or more, so it gets the first 20 MB (with ``--quick``
   one file), and so do our recipes beside it. All three tokenize with GPT-2's tokenizer, and write the
-  documents that they drop. Only ours collect statistics and write a report.
+  documents that they drop. Only ours collect statistics and write a report. Only datatrove uses trafilatura's
+  duplicate check, shuffles the tokenized documents, and writes gzip.
 """
 
 import itertools
