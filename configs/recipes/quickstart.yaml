@@ -94,7 +94,7 @@ jobs:
       checkpoint: train.checkpoint
       tokenizer: tokenizer.tokenizer
       heldout: tokens.heldout
-    # The benchmarks need facts. Choosing the continuation of a held-out passage does not.
+      passages: tokens.heldout  # for the task continuation, which needs no facts
     config: {num_continuations: 600}
     sharding: {mode: count, count: 2}
     resources: {tasks: 2}
@@ -108,7 +108,7 @@ jobs:
       items: items
       checkpoint: train.initial  # the weights after the bigram initialization
       tokenizer: tokenizer.tokenizer
-      heldout: tokens.heldout
+      passages: tokens.heldout
     config: ${jobs.evaluate.config}
     sharding: {mode: whole}
   scores:

@@ -108,9 +108,9 @@ class EvaluateConfig:
     """Evaluate only the first N items of each file; 0: all."""
     max_heldout_documents: int = 0
     """Evaluate only the first N held-out documents; 0: all."""
-    num_continuations: int = added(0)
-    """Items of the task ``continuation``, in which the model chooses the next words of a passage of the input
-    ``heldout``. Even a tiny model passes it; 0: none."""
+    num_continuations: int = added(600)
+    """Most items that are made of the input ``passages``, which holds held-out token shards. In this task,
+    ``continuation``, the model chooses the next words of a passage."""
     engine: EngineConfig = field(default_factory=EngineConfig)
     """Options of the engine."""
     writing: GenerativeConfig = field(default_factory=GenerativeConfig)
@@ -123,7 +123,7 @@ class EvaluateConfig:
     """Options for files of conversations among the items: judge, columns, encoding, sheet and tool calls."""
 
     def __post_init__(self) -> None:
-        check_range(self, "num_continuations", at_least=0)
+        check_range(self, "num_continuations", at_least=4)
         if self.writing.trained_prompt and self.endpoint is not None:
             raise ConfigError(
                 "the training of a served model is not known",

@@ -64,10 +64,11 @@ def evaluate_shard(config: EvaluateConfig, task: Task) -> tuple[Record, list[Rec
     if config.endpoint is None:
         config = dataclasses.replace(config, engine=task_engine(config.engine, task))
     manager = make_task_manager(config, task)
+    heldout = _read_heldout(config, task, "heldout")
     questions = [
         *read_items(config, task, manager),
-        *_select_shard(task, "heldout", _read_heldout(config, task)),
-        *_select_shard(task, "heldout", _build_continuations(config, task, manager.warnings)),
+        *_select_shard(task, "heldout", itertools.islice(heldout, config.max_heldout_documents or None)),
+        *_select_shard(task, "passages", _build_continuations(config, task, manager.warnings)),
         *_read_texts(config, task, manager.warnings),
     ]
     for warning in manager.warnings:
@@ -160,13 +161,15 @@ def _read_texts(config: EvaluateConfig, task: Task, warnings: list[str]) -> Iter
             yield HeldoutText(task=name, id=text_id, ids=tuple(ids))
 
 
-def _read_heldout(config: EvaluateConfig, task: Task) -> Iterator[HeldoutText]:
-    pieces = [piece for piece in task.inputs("heldout") if piece.start == 0]
+def _read_heldout(config: EvaluateConfig, task: Task, input_name: str) -> Iterator[HeldoutText]:
+    pieces = [piece for piece in task.inputs(input_name) if piece.start == 0]
     if not pieces:
         return
     if config.endpoint is not None:
         raise ConfigError(
-            "held-out tokens need a checkpoint", where="inputs.heldout", fix="leave it out with an endpoint"
+            "held-out tokens need a checkpoint",
+            where=f"inputs.{input_name}",
+            fix="leave it out with an endpoint",
         )
     tokenizer = load_tokenizer(task.inputs("tokenizer"))
     shards = open_shards([piece.url for piece in pieces], tokenizer_sha256=tokenizer.sha256)
@@ -177,18 +180,17 @@ def _read_heldout(config: EvaluateConfig, task: Task) -> Iterator[HeldoutText]:
         for index in range(len(shard))
     )
     begin = tokenizer.special.begin  # scoring prepends these ids itself
-    texts = (
+    yield from (
         HeldoutText(task="heldout", id=name, ids=stripped)
         for name, ids in documents
         if (stripped := ids[len(begin) :] if ids[: len(begin)] == begin else ids)
     )
-    yield from itertools.islice(texts, config.max_heldout_documents or None)
 
 
 def _build_continuations(config: EvaluateConfig, task: Task, warnings: list[str]) -> list[Item]:
-    if not config.num_continuations:
+    if "passages" not in task.job.inputs:
         return []
-    documents = {text.id: text.ids for text in _read_heldout(config, task)}
+    documents = {text.id: text.ids for text in _read_heldout(config, task, "passages")}
     decode = load_tokenizer(task.inputs("tokenizer")).decode
     items = build_continuations(documents, decode, config.num_continuations)
     if not items:
@@ -369,7 +371,7 @@ def make_header(config: EvaluateConfig, panel: ModelBackend, asker: TaskManager)
             del values["writing"][key]
     if config.writing.max_refused_share == MAX_REFUSED_SHARE:
         del values["writing"]["max_refused_share"]
-    if not config.num_continuations:
+    if config.num_continuations == EvaluateConfig.num_continuations:
         del values["num_continuations"]
     if config.conversations is None:
         del values["conversations"]

@@ -80,7 +80,6 @@ class InTrainingConfig:
                 "evaluation.max_heldout_documents",
                 "0: the trainer measures it",
             ),
-            (evaluation.num_continuations > 0, "evaluation.num_continuations", "0"),
         ):
             if is_wrong:
                 raise ConfigError(

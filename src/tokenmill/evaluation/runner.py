@@ -38,7 +38,7 @@ __all__ = ["run", "run_merge"]
 def ports_of_evaluation(config: EvaluateConfig) -> Ports:
     """Inputs and outputs of ``run``; a suite or benchmark that is not built in requires ``tasks``."""
     model = ("checkpoint", "tokenizer") if config.endpoint is None else ()
-    takes = ("items", "heldout", "shots", "tasks", *(["texts"] if model else []))
+    takes = ("items", "heldout", "shots", "tasks", *(["texts", "passages"] if model else []))
     reasons = [
         f"no {what} {name!r} is built in: {nearest(name, known) or 'this input defines it'}"
         for what, names, known in (
@@ -48,9 +48,8 @@ def ports_of_evaluation(config: EvaluateConfig) -> Ports:
         for name in names
         if name not in known
     ]
-    heldout = ("heldout",) if config.num_continuations else ()
     return Ports(
-        needs=(*model, *heldout, *(["tasks"] if reasons else [])),
+        needs=(*model, *(["tasks"] if reasons else [])),
         takes=takes if model else (*takes, "tokenizer"),
         gives=("details", "results"),
         reasons={"tasks": reasons[0]} if reasons else {},
@@ -73,8 +72,9 @@ def run(config: EvaluateConfig, task: Task) -> None:
     """Evaluate a model on items, problems and held-out text.
 
     Inputs: ``checkpoint`` and ``tokenizer``, unless the config names an endpoint; ``items``, ``heldout`` or
-    both; ``texts``, documents whose perplexity is measured; ``shots``, few-shot rows; ``tasks``, definitions
-    of benchmarks and suites. An input that is not split between shards is strided over them.
+    both; ``passages``, token shards for the task continuation; ``texts``, documents whose perplexity is
+    measured; ``shots``, few-shot rows; ``tasks``, definitions of benchmarks and suites. An input that is not
+    split between shards is strided over them.
 
     Raises:
         ConfigError: a config value is invalid.
