@@ -118,7 +118,9 @@ jobs:
       models: {step 0: before, trained: after}
       columns: [step 0, trained]
       brief: true
-      note: Chance is expected on the usual benchmarks, since they need facts.
+      note: >-
+        In continuation, the model chooses the next words of a held-out passage.
+        Chance is expected on the usual benchmarks, since they need facts.
     sharding: {mode: whole}
   generate:
     entry: tokenmill.inference.writing.run

@@ -67,3 +67,13 @@ def test_the_losses_before_the_first_step_are_rows_of_the_same_table(tmp_path):
         "after bigram initialization, step 0",
         "the trained model",
     ]
+    assert len(task.report.figures) == 1
+
+
+def test_a_training_that_ends_above_its_step_0_gets_a_warning(tmp_path):
+    tokens = write_tokens(tmp_path / "0.tokens", seed=0)
+    record = {"heldout_loss": 0.7, "heldout_sequences": 2, "heldout_loss_before": {"bigram_init": 0.6}}
+    (tmp_path / "metrics.jsonl").write_text(json.dumps(record | {"seq_len": 16}))
+    task = new_task(tmp_path, tokens=[tokens], heldout=[tokens], metrics=[tmp_path / "metrics.jsonl"])
+    run(NgramConfig(orders=(1,)), task)
+    assert "raised the held-out loss above that of step 0" in str(task.report.figures[-1])

@@ -93,7 +93,7 @@ def test_a_model_completes_the_sentence_that_its_pages_share(tmp_path):
     assert titles == ["Held-out loss beside n-gram models", "Scores by benchmark"]
     assert re.search(r"^benchmark .* random +step 0 +trained", summary, re.MULTILINE)
     assert re.search(r"^continuation +accuracy per character +\d+ +25.0 ", summary, re.MULTILINE)
-    assert "Chance is expected" in summary
+    assert "Chance is expected" in " ".join(summary.split())
     run = str(tmp_path / "run")
     assert [each.result["model"]["step"] for each in results_of([run, f"{run}/evaluate-step-0"])] == [100, 0]
     assert ENDING in call(tmp_path, "generate", "run", BEGINNING, "--temperature=0", "--max-new-tokens=12")

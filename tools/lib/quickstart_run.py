@@ -49,7 +49,7 @@ def main(options: argparse.Namespace, root: Path, started: float) -> int:
         print("interrupted; run tools/quickstart again to resume", file=sys.stderr)
         return 130
     page = storage.join(options.run_dir, "report.html")
-    print(f"\nreport: {page}  ({time.time() - started:.0f} s after the installation)")
+    print(f"\nreport: {page}  ({time.time() - started:.0f} s, not counting any installation)")
     print("\nNext, see the curves, prompt the model, or plan a larger training on a cluster:")
     for words in list_next_commands(options.run_dir):
         print(f"  {shlex.join(words)}")

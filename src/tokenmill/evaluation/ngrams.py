@@ -10,7 +10,7 @@ identified by hashes of 64 bits.
 """
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -97,15 +97,27 @@ def run(config: NgramConfig, task: Task) -> None:
         losses["the trained model"] = last["heldout_loss"]
     rows = [[name, f"{loss:.2f}"] for name, loss in sorted(losses.items(), key=lambda item: -item[1])]
     task.report.table("Held-out loss beside n-gram models", columns=["model", "nats per token"], rows=rows)
-    if losses.get("the trained model", 0.0) > losses.get("bigram", np.inf):
-        verdict = (
-            "The model predicts held-out text worse than a table of token pairs does. Train it longer, "
-            "or on more text if its held-out loss has begun to rise."
-        )
+    if verdict := _judge(losses):
         task.report.note(f"Warnings of {task.job.name}", verdict, kind="warning")
     with task.output("baseline/baseline.json") as file:
         values = {"nats_per_token": losses, "counted_tokens": len(counted), "heldout_tokens": len(labels)}
         file.write(storage.dump_json(values, indent=1))
+
+
+def _judge(losses: Mapping[str, float]) -> str:
+    """Return a warning if the trained model is worse than at step 0 or than a bigram model; else empty."""
+    trained = losses.get("the trained model", 0.0)
+    if trained > losses.get(_STAGES["bigram_init"], np.inf):
+        return (
+            "The training has raised the held-out loss above that of step 0. The first few dozen steps often "
+            "do, so train for more steps. If the loss was rising at the end, the model needs more text."
+        )
+    if trained > losses.get("bigram", np.inf):
+        return (
+            "The model predicts held-out text worse than a table of token pairs does. Train it longer, "
+            "or on more text if its held-out loss has begun to rise."
+        )
+    return ""
 
 
 def ngram_losses(
