@@ -194,6 +194,7 @@ def test_what_may_live_is_left_alone(tmp_path: Path) -> None:
     assert Path(folder.at("exchange/dead/a.json")).exists()
 
 
+@pytest.mark.not_quick
 def test_a_real_run_keeps_its_outputs_and_can_be_repaired(text_folder: Path, tmp_path: Path) -> None:
     chain = make_chain(text_folder, tmp_path / "secret")
     run_recipe(chain, str(tmp_path / "run"), LocalExecutor())
@@ -251,6 +252,7 @@ def random_ledger(folder: JobFolder, random_: random.Random) -> None:
         folder.publish_manifest()
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("seed", range(40))
 def test_nothing_that_is_named_or_alive_is_ever_removed(tmp_path: Path, seed: int) -> None:
     random_ = random.Random(seed)

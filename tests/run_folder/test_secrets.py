@@ -149,6 +149,7 @@ def assert_silent(run: Path, *outputs: str) -> None:
             assert part not in text, (name, text)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("executor", "fail"),
     [
@@ -178,6 +179,7 @@ def test_canaries_with_processes(tmp_path, recipe, executor, fail):
         assert "***" in (run / "report.html").read_text()
 
 
+@pytest.mark.not_quick
 def test_canaries_in_a_gang(tmp_path, recipe):
     path = secret_file(tmp_path / "canary")
     values = yaml.safe_load(recipe.read_text()) | {"secrets": {"CANARY_FILE": str(path)}}
@@ -191,6 +193,7 @@ def test_canaries_in_a_gang(tmp_path, recipe):
     assert list(run.glob("jobs/*/exchange/*/outputs-1.json"))  # messages of ranks are files too
 
 
+@pytest.mark.not_quick
 def test_a_secret_of_the_environment_is_hidden_too(tmp_path, recipe):
     run = tmp_path / "run"
     set_variable = ("--set", "jobs.blab.config.variable=CANARY_API_KEY")
@@ -200,6 +203,7 @@ def test_a_secret_of_the_environment_is_hidden_too(tmp_path, recipe):
     assert_silent(run, done.stdout, done.stderr)
 
 
+@pytest.mark.not_quick
 def test_canaries_on_a_fake_cluster(tmp_path, recipe, fake_slurm, monkeypatch):
     path = secret_file(tmp_path / "canary")
     site = tmp_path / "site.yaml"
@@ -223,6 +227,7 @@ def test_canaries_on_a_fake_cluster(tmp_path, recipe, fake_slurm, monkeypatch):
     assert "others may read the file of a secret" in again.stderr
 
 
+@pytest.mark.not_quick
 def test_a_secret_in_the_variables_of_a_site_is_refused(tmp_path, recipe, fake_slurm):
     site = tmp_path / "site.yaml"
     site.write_text(f"variables: {{PYTHONPATH: '{SUPPORT}', HF_TOKEN: {CANARY_VARIABLE}}}\n")
@@ -261,6 +266,7 @@ def test_mistakes_stop_the_run_before_it_starts(tmp_path, recipe, monkeypatch):
         assert not run.exists()
 
 
+@pytest.mark.not_quick
 def test_only_names_and_paths_are_recorded(tmp_path, recipe):
     path = secret_file(tmp_path / "canary")
     run = tmp_path / "run"

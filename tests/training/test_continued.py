@@ -76,6 +76,7 @@ def plan(path: str, *options: str, code: int = 0) -> str:
     return " ".join(f"{result.output} {result.exception or ''}".split())
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("model", [None, MODEL], ids=["no model", "only sizes"])
 def test_architecture_and_context_reach_the_export(model, given, tmp_path):
     one(tmp_path / "job", given, changed(model=model, num_steps=2))
@@ -85,6 +86,7 @@ def test_architecture_and_context_reach_the_export(model, given, tmp_path):
     assert (config["tie_word_embeddings"], config["max_position_embeddings"]) == (False, 4096)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("sizes", [SIZES, {}], ids=["whole", "partial"])
 def test_a_written_default_holds_and_plan_and_job_print_it(sizes, given, tmp_path):
     path = write_recipe(tmp_path, given, model=sizes | {"rope_theta": 10_000.0})
@@ -96,6 +98,7 @@ def test_a_written_default_holds_and_plan_and_job_print_it(sizes, given, tmp_pat
     assert change in str(outcome.figures)
 
 
+@pytest.mark.not_quick
 def test_plan_and_job_name_a_published_balance_loss(inputs, tmp_path, caplog):
     losses = {"router_aux_loss_coef": 0.02}
     experts = ExpertsConfig(num_experts=4, num_active=1, intermediate_size=16, published_losses=losses)
@@ -109,6 +112,7 @@ def test_plan_and_job_name_a_published_balance_loss(inputs, tmp_path, caplog):
     assert saved(tmp_path / "job").state.model == plain(model)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("options", "words"),
     [
@@ -142,6 +146,7 @@ def test_a_tensor_outside_the_model_is_refused(inputs, tmp_path):
         one(tmp_path / "job", inputs | {"checkpoint": start})
 
 
+@pytest.mark.not_quick
 def test_a_training_that_began_with_another_model_ends_with_it(inputs, given, tmp_path):
     one(tmp_path / "job", inputs, stop_after=2)
     assert not one(tmp_path / "job", given).stopped
@@ -165,6 +170,7 @@ def test_the_rope_base_grows_like_the_context(seq_len, factor):
     assert continued_model(QWEN, 4096, options) == replace(QWEN, rope_theta=factor * 1e6)
 
 
+@pytest.mark.not_quick
 def test_losses_before_and_after_survive_a_stop(given, tmp_path):
     config = changed(model=None, compared_heldout=("heldout", "tokens"), num_steps=4)
     whole = one(tmp_path / "whole", given, config)
@@ -255,6 +261,7 @@ def test_plan_refuses_an_unclear_frozen_rule(given, tmp_path):
     assert "--set jobs.train.config.optimizer.rules.0.names_of=huggingface" in plan(path, code=1)
 
 
+@pytest.mark.not_quick
 def test_plan_and_report_warn_of_rules_alike(inputs, tmp_path):
     given = inputs | {"checkpoint": write_import(tmp_path / "start", has_new_tokens=True)}
     rules = [{"names": "lm_head", "frozen": True}, {"names": "embed|q_proj", "learning_rate_factor": 2.0}]
@@ -313,6 +320,7 @@ def test_the_way_to_a_model_is_no_part_of_what_is_learned():
     assert other.learned() == CONFIG.learned()
 
 
+@pytest.mark.not_quick
 def test_a_training_in_bfloat16_starts_from_unrounded_weights(given, tmp_path):
     optimizer = replace(CONFIG.optimizer, rules=(ParameterRule(names="embed", frozen=True), ParameterRule()))
     one(tmp_path / "job", given, changed(model=None, num_steps=2, dtype="bfloat16", optimizer=optimizer))
@@ -332,6 +340,7 @@ def write_begun(recipe, run_url, step, config):
     )
 
 
+@pytest.mark.not_quick
 def test_a_job_with_checkpoints_is_not_refused_by_a_newer_check(given, tmp_path):
     path = write_recipe(tmp_path, given, model_changes={"num_layers": 1})
     assert "drop_layers=true" in plan(path, code=1)

@@ -82,6 +82,7 @@ def test_alike_ranks_share_a_line() -> None:
     )
 
 
+@pytest.mark.not_quick
 def test_a_rank_without_the_interpreter_leaves_its_stacks_and_is_named(tmp_path: Path) -> None:
     """A rank that is stuck in C with the interpreter's lock cannot say anything itself."""
     stacks, ended = tmp_path / "log", threading.Event()
@@ -94,6 +95,7 @@ def test_a_rank_without_the_interpreter_leaves_its_stacks_and_is_named(tmp_path:
     assert not ended.is_set()
 
 
+@pytest.mark.not_quick
 def test_the_watch_names_the_rank_that_does_not_answer(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -120,6 +122,7 @@ def test_the_watch_names_the_rank_that_does_not_answer(
     assert task.signs == MIN_SAMPLES + 1
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("groups", "peer", "named"),
     [

@@ -49,6 +49,7 @@ def finish(batcher: Batcher) -> None:
         batcher.step()
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("sampling", [SamplingConfig(), DRAWN], ids=["greedy", "drawn"])
 @pytest.mark.parametrize("cache_tokens", [0, 150])
 def test_a_text_is_the_same_alone_and_among_others(cache_tokens: int, sampling: SamplingConfig) -> None:
@@ -80,6 +81,7 @@ def test_a_draft_may_have_less_padding_than_the_model() -> None:
     assert tuple(text.ids) == plain.ids
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("temperature", [0.0, 0.3])
 @pytest.mark.parametrize("kind", ["ngram", "model"])
 def test_a_draft_changes_no_text(kind: str, temperature: float) -> None:
@@ -133,6 +135,7 @@ def test_a_draft_leaves_no_gap_in_a_page_that_others_share(num_prompt: int) -> N
     torch.testing.assert_close(own, target)
 
 
+@pytest.mark.not_quick
 def test_a_sampled_text_does_not_depend_on_where_the_draft_stops() -> None:
     texts, steps = set(), set()
     for min_confidence in (0.0, 0.05, 1.0):
@@ -170,6 +173,7 @@ class Oracle:
         return found
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("window", [0, 7])
 def test_one_path_of_a_tree_stays(window: int) -> None:
     engine = engine_of(window=window)
@@ -268,6 +272,7 @@ MAMBA = {"mamba": {"num_heads": 4, "head_dim": 4, "state_size": 4}}
 DELTA_NET = {"delta_net": {"num_heads": 4, "num_key_heads": 2, "key_dim": 6, "value_dim": 4}}
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("recurrent", "attention_layers"), [(MAMBA, ()), (MAMBA, (0,)), (MAMBA, (1,)), (DELTA_NET, (0,))]
 )

@@ -44,6 +44,7 @@ FAULTS = [
 ]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("mode", ["training", "evaluation"])
 @pytest.mark.parametrize(("name", "fault", "message"), FAULTS)
 def test_a_mistake_in_the_last_block_and_one_mode_behind_a_tiny_scale(name, fault, message, mode):
@@ -65,6 +66,7 @@ def test_a_block_with_attention_is_not_tried():
     assert try_layers(replace(mixer(fault="future", block=0), attention_layers=(0,))) == ()
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     "config",
     [
@@ -78,6 +80,7 @@ def test_rounding_and_weights_outside_a_layers_domain_raise_no_alarm(config):
     assert try_layers(config, seq_len=512) == ()
 
 
+@pytest.mark.not_quick
 def test_the_blocks_of_a_large_model_are_tried_at_a_small_width():
     config = replace(mixer(fault="future", block=9), num_layers=10, hidden_size=512)
     assert "block 9" in refusal(config)

@@ -90,6 +90,7 @@ def attempt(request, allocator, monkeypatch, tmp_path, caplog):
     return run
 
 
+@pytest.mark.not_quick
 def test_every_restart_takes_less_until_a_fix_is_named(attempt):
     tried = [attempt(FULL)]
     while isinstance(tried[-1].error, GpuMemoryError):
@@ -120,6 +121,7 @@ def test_a_rank_whose_cleanup_never_ends_has_lowered_the_budget(attempt):
     assert attempt().gib < first.gib
 
 
+@pytest.mark.not_quick
 def test_what_a_user_wrote_stays(attempt):
     assert {attempt(FULL, recompute="none").options.parallel.recompute for _ in range(4)} == {"none"}
 
