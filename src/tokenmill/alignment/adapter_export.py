@@ -12,7 +12,7 @@ from tokenmill.alignment.stages import add_history
 from tokenmill.checkpoint import Checkpoint
 from tokenmill.checkpoint_index import TUNING_KEY, has_index
 from tokenmill.errors import InputError
-from tokenmill.inference.newest_checkpoint import has_adapter, open_base
+from tokenmill.inference.merged_checkpoints import has_adapter, open_base
 from tokenmill.models.huggingface.convert import MULTIMODAL_KEY
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.tuning import Tuning

@@ -2,16 +2,16 @@
 
 import math
 from collections.abc import Collection
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import ClassVar, Literal
 
 from tokenmill.alignment.planning.work import PART_EXAMPLES, HeldModel, Work
+from tokenmill.checkpoint_index import NUM_KEPT_CHECKPOINTS
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.ports import Ports
-from tokenmill.run_folder.jobs.tracking import TrackerKind
-from tokenmill.training.optimization.optimizer_config import OptimizerConfig
-from tokenmill.training.parallel_config import ParallelConfig
+from tokenmill.training.option_effects import execution, fixed, learning, measurement
 from tokenmill.training.schedules.lr import CustomShape, LearningRateSchedule, Shape
+from tokenmill.training.shared_options import ComputeOptions, LoopOptions
 from tokenmill.values import added, changed, check_range
 
 __all__ = ["INPUTS", "LoraConfig", "ModelOptions", "OfflineConfig", "SamplingOptions", "TuningConfig"]
@@ -36,12 +36,12 @@ class LoraConfig:
     layers: tuple[str, ...] = ()
     """Layers of a block that get adapters, of query, key, value, output, gate, up, down. Empty: all, but
     of Mamba-2 not output, on which PEFT refuses an adapter."""
-    merge: bool = True
+    merge: bool = measurement(True)
     """Also write a checkpoint in which the adapters are added to the weights."""
     modules_to_save: tuple[Literal["embed", "head"], ...] = added(())
     """Also train the embedding or the output layer, in full, as tokens that the model has never seen need.
     If the two are tied, either name means both."""
-    dropout: float = added(0.0)
+    dropout: float = learning(added(0.0))
     """Share of an adapter's inputs that are zeroed while it learns, as PEFT's ``lora_dropout``. The masks
     follow from the seed, the step and the text, whatever the ranks. Not in on-policy learning."""
 
@@ -56,34 +56,15 @@ class LoraConfig:
 
 
 @dataclass(frozen=True, kw_only=True)
-class ModelOptions:
+class ModelOptions(ComputeOptions):
     """Options of a job that runs a model."""
 
-    dtype: Literal["auto", "float32", "bfloat16", "float64"] = changed("auto", was="float32")
-    """Of weights and activations; auto: bfloat16 on a GPU that supports it, else float32. Gradients and the
-    optimizer's state are float32 or more."""
-    nf4: bool = False
+    nf4: bool = fixed(False)
     """Keep the matrices of the blocks in four bits; with ``lora`` this is QLoRA."""
-    microbatch_tokens: int = 0
+    microbatch_tokens: int = execution(0)
     """Tokens of a forward pass, on a GPU at most and on a CPU on average, but never less than one example; it
     changes memory, not results. 0: 256 on a CPU; on a GPU 1024 to 8192, as its memory allows."""
-    parallel: ParallelConfig = field(default_factory=ParallelConfig)
-    """Division of the model among the ranks."""
-    device: Literal["auto", "cpu", "cuda"] = "auto"
-    """Device type; auto: a GPU if there is one."""
-    plain: bool = added(False)
-    """Plain mode: only stock operators of torch and no overlap, to rule out a fault of a fast path."""
-    check_first_step: bool = added(True)
-    """On a GPU, first compare a microbatch with plain mode, and turn off a fast path that disagrees."""
-    triton: bool = added(True)
-    """Use Triton's kernels on a GPU; false: torch's operations, which need more time and memory."""
-    num_threads: int = 1
-    """CPU threads per rank; sums depend on it in their last bits. Unless it is written, a training on this
-    machine takes its share of the cores: see ``resources.threads``."""
-    seed: int = 0
-    """Seed of the order of examples, of new weights and of sampled answers."""
     gang_timeout_seconds: float = 1800.0
-    """Longest wait of ranks for each other, in seconds."""
 
     def __post_init__(self) -> None:
         check_range(self, "num_threads", "gang_timeout_seconds", above=0, finite=True)
@@ -127,7 +108,7 @@ class SamplingOptions(ModelOptions):
 
 
 @dataclass(frozen=True, kw_only=True)
-class TuningConfig(ModelOptions):
+class TuningConfig(ModelOptions, LoopOptions):
     """Options of a job that trains a model."""
 
     batch_size: int = 32
@@ -153,57 +134,48 @@ class TuningConfig(ModelOptions):
     """Share of the steps in which the rate rises."""
     num_warmup_steps: int | None = added(None)
     """Steps in which the rate rises, in place of that share; at most all, unless ``schedule_from_zero``."""
-    optimizer: OptimizerConfig = field(default_factory=OptimizerConfig)
-    """AdamW, Muon or a ``torch.optim`` class."""
-    lora: LoraConfig | None = None
+    lora: LoraConfig | None = fixed(None)
     """Train adapters; null: all weights."""
-    heldout_examples: int = 256
+    heldout_examples: int = measurement(256)
     """Maximum held-out examples that are measured."""
     heldout_every_steps: int = 100
     """Most steps between two measurements; step 0 and the last step are always measured."""
-    heldout_points: int = added(10)
+    heldout_points: int = measurement(added(10))
     """Measure a short training about so many times. Setting ``heldout_every_steps`` makes the default 0."""
     keep_best: bool = added(False)
     """The result has the weights of the best held-out measurement, which may be that of step 0."""
     early_stopping_patience: int = added(0)
     """Stop after so many measurements in a row that are no better than the best one; 0: never."""
-    num_shown_answers: int = added(3)
+    num_shown_answers: int = measurement(added(3))
     """Held-out questions that the verdict shows with the expected, the old and the new answer. These are
     greedy, and are cut at twice the longest expected one, within 24 to 64 tokens;
     reinforcement learning shows its sampled answers."""
-    num_scored_answers: int = added(128)
+    num_scored_answers: int = measurement(added(128))
     """Most held-out rows whose greedy answers the verdict of SFT or DPO scores, if they are labels, numbers,
     JSON or tool calls of at most 256 tokens. It scores the first turns, or else the last ones. An answer is
     cut, and is then wrong, at twice the longest expected one, but not before 24 tokens. In reinforcement
     learning, each checker and reward function scores up to four times as many shuffled answers. 0: none."""
-    check_general_ability: bool = added(True)
+    check_general_ability: bool = measurement(added(True))
     """Measure the loss on a few built-in texts before and after the training."""
     checkpoint_every_steps: int = 50
-    """Steps between two checkpoints from which the job resumes."""
-    checkpoint_every_seconds: float = added(900.0)
-    """Most training time that a failure may cost: further checkpoints are saved by the clock; 0: none."""
+    keep_checkpoints: int = added(NUM_KEPT_CHECKPOINTS)
     keep_checkpoints_every_steps: int = added(0)
     """The models at multiples of this step and at the last one form the output ``checkpoints``; 0: none. Like
     the result they are whole, with adapters merged, and have no optimizer state."""
-    straggler_seconds: float = added(300.0)
-    """A rank that costs a fifth of the speed for so long is reported as a node to replace; the first alert
-    comes sooner. 0: ranks are not timed."""
     slow_step_factor: float = added(20.0)
     """A phase of a step, an evaluation or a save that takes this multiple of its median time counts as hung;
     one with longer sequences than usual gets more time. 0: never."""
     slow_step_seconds: float = added(120.0)
     """A phase shorter than this, or than ``resources.hang_seconds``, never counts as hung."""
-    trackers: tuple[TrackerKind, ...] = ()
-    """Trackers of this job alone, beside those of the recipe's section ``tracking``."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
         check_range(self, "batch_size", "num_epochs", "learning_rate", above=0, finite=True)
-        check_range(self, "heldout_every_steps", "checkpoint_every_steps", above=0, finite=True)
+        self.check_loop_options()
         check_range(self, "num_steps", "heldout_examples", "num_scored_answers", at_least=0, finite=True)
         check_range(self, "heldout_points", "early_stopping_patience", "num_shown_answers", at_least=0)
         check_range(self, "checkpoint_every_seconds", "straggler_seconds", at_least=0, finite=True)
-        check_range(self, "slow_step_factor", "slow_step_seconds", "keep_checkpoints_every_steps", at_least=0)
+        check_range(self, "keep_checkpoints_every_steps", at_least=0)
         check_range(self, "warmup_share", at_least=0, at_most=1)
         check_range({"num_warmup_steps": self.num_warmup_steps or 0}, at_least=0)
         if self.nf4 and self.lora is None:
@@ -247,6 +219,15 @@ class TuningConfig(ModelOptions):
             decay_shape=self.decay_shape,
             from_zero=self.schedule_from_zero,
         )
+
+    def find_last_stable_step(self, num_steps: int) -> int:
+        """Return the last step before the decay of a wsd schedule; 0 for any other schedule."""
+        return self.build_schedule(num_steps, peak=1.0).decay_start if self.schedule == "wsd" else 0
+
+    @property
+    def order_options(self) -> tuple[str, ...]:
+        """Further options that cannot change here, since the batches of an epoch depend on them."""
+        return ()
 
     def list_kept_steps(self, last_step: int) -> list[int]:
         """Return the steps of the output ``checkpoints``."""
@@ -325,17 +306,17 @@ class OfflineConfig(TuningConfig):
     batch_tokens: int = added(0)
     """Tokens of a step over all ranks, in place of ``batch_size``: a step takes the next examples that fit,
     and at least one. A prompt counts once for each of its answers. 0: ``batch_size`` counts."""
-    batch_sequences: int = added(0)
+    batch_sequences: int = fixed(added(0))
     """Packed sequences of an SFT step over all ranks, in place of ``batch_size``, as with ``packing`` in TRL.
     Every 1,000 examples are packed once, by best fit, into sequences of their ``max_tokens``. Each epoch
     shuffles the sequences, and its last step takes those that are left. 0: ``batch_size`` counts.
     ``batch_tokens`` prevails over both."""
-    packing_shuffle: bool = added(True)
+    packing_shuffle: bool = fixed(added(True))
     """With ``batch_sequences``: shuffle the examples before they are packed, as TRL's ``shuffle_dataset``."""
-    packing_parts: int = added(1)
+    packing_parts: int = fixed(added(1))
     """With ``batch_sequences``: divide the examples into so many parts that are packed apart, as TRL does
     for the processes of ``dataset_num_proc``."""
-    last_batch_multiple: int = added(0)
+    last_batch_multiple: int = fixed(added(0))
     """Each epoch ends with a smaller step, which repeats the epoch's first examples or packed sequences up to
     a multiple of this number. In TRL it is GPUs × ``per_device_train_batch_size``, or 1 on one GPU.
     0: a step of ``batch_size`` continues into the next epoch."""
@@ -352,6 +333,11 @@ class OfflineConfig(TuningConfig):
         if self.batch_tokens:
             return "batch_tokens"
         return "batch_sequences" if self.batch_sequences else "batch_size"
+
+    @property
+    def order_options(self) -> tuple[str, ...]:
+        """Further options that cannot change here, since the batches of an epoch depend on them."""
+        return ("batch_size", "batch_tokens") if self.batch_sequences or self.last_batch_multiple else ()
 
     def work(self, inputs: Collection[str]) -> Work:
         """Models and batches of SFT with these inputs."""

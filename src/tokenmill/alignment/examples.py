@@ -383,8 +383,10 @@ def _read_line_ends(piece: Piece, start: int) -> bytes:
         return array("q", offsets).tobytes()
 
 
-def cut_batches(lengths: npt.ArrayLike, batch_tokens: int, seed: int) -> Iterator[int]:
+def cut_batches(lengths: npt.ArrayLike, batch_tokens: int, seed: int, *, first: int = 0) -> Iterator[int]:
     """Yield the number of examples that are drawn after 0, 1, 2, … steps of at most so many tokens.
+
+    The steps begin after ``first`` examples.
 
     >>> list(itertools.islice(cut_batches([4, 4, 4], 9, seed=0), 4))
     [0, 2, 4, 6]
@@ -392,7 +394,7 @@ def cut_batches(lengths: npt.ArrayLike, batch_tokens: int, seed: int) -> Iterato
     sizes = np.asarray(lengths)
     epochs = (sizes[shuffle_epoch(len(sizes), seed, epoch)].tolist() for epoch in itertools.count())
     free = 0
-    for place, size in enumerate(itertools.chain.from_iterable(epochs)):
+    for place, size in enumerate(itertools.islice(itertools.chain.from_iterable(epochs), first, None), first):
         if size > free:
             yield place
             free = batch_tokens

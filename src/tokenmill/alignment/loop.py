@@ -10,21 +10,22 @@ import sys
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, Protocol
+from typing import Any
 
 from tokenmill import checkpoint, storage
 from tokenmill.alignment import adapters
 from tokenmill.alignment.adapter_base import take_fingerprint
 from tokenmill.alignment.configs import MIN_STEPS, TuningConfig
+from tokenmill.alignment.method import Method
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.monitor import Monitor
 from tokenmill.alignment.offline import Objective, Offline
 from tokenmill.alignment.result import TunedWeights, local_parameters
+from tokenmill.alignment.saver import Saver
 from tokenmill.alignment.session import Session
 from tokenmill.alignment.stages import add_history
-from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.verdict.answers import has_long_answers
-from tokenmill.alignment.verdict.assessor import Assessed, Assessor
+from tokenmill.alignment.verdict.assessor import Assessed
 from tokenmill.alignment.verdict.summary import describe_start, describe_tuning, report_verdict
 from tokenmill.alignment.weights import merged_weights, owned, write_weights
 from tokenmill.checkpoint_index import TUNING_KEY
@@ -36,39 +37,14 @@ from tokenmill.models.layers.named import layer_code
 from tokenmill.models.tuning import HISTORY_REVISION, Tuning
 from tokenmill.operations.curves.logged_steps import write_diverged_steps
 from tokenmill.parallel.collectives import gather_objects
-from tokenmill.run_folder.graph import DIAGNOSTIC_OPTIONS
+from tokenmill.run_folder.history import KEPT_FOLDER, RESULT_FOLDER
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.run_folder.reading import find_output_revision
-from tokenmill.training.checkpointing.checkpointer import Checkpointer, RunIdentity, SavePolicy
 from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
 from tokenmill.training.checkpointing.saving import adopt_checkpoint, adopt_kept
 from tokenmill.training.compute_settings import collecting_together
-from tokenmill.training.monitoring.watch import WATCH_FIELDS, Watch
-from tokenmill.values import plain
 
 __all__ = ["Method", "Objective", "Offline", "train", "write_model"]
-
-_KEPT_FOLDER = "kept"
-
-
-class Method(Protocol):
-    """A way to learn.
-
-    Attributes:
-        num_steps: length of the training.
-        updaters: of all models that learn; the first is the result.
-        state: plain values that resuming needs.
-    """
-
-    num_steps: int
-    updaters: list[Updater]
-    state: dict[str, Any]
-
-    def step(self, step: int) -> dict[str, Any]:
-        """Learn, and return metrics; may raise TaskStopped before anything has changed."""
-
-    def evaluate(self) -> dict[str, float]:
-        """Metrics on held-out examples."""
 
 
 def train(config: TuningConfig, session: Session, method: Method) -> None:
@@ -90,12 +66,13 @@ def train(config: TuningConfig, session: Session, method: Method) -> None:
     # Unlike an option of the config, hang_seconds can be raised without starting the job anew.
     least_seconds = max(config.slow_step_seconds, task.job.resources.hang_seconds)
     task.pace.expect(factor=config.slow_step_factor, least_seconds=least_seconds)
-    saver = _Saver(config, session, method)
+    saver = Saver(config, session, method, _with_history(task, model, _describe_start(method)))
     monitor = Monitor(config, session, method.num_steps, saver.progress.metrics, saver.watch.status)
     try:
         with collecting_together(model.device) as collect_garbage:
             last_step = _run_steps(config, session, method, saver, monitor, collect_garbage)
-        _save_before_long_verdict(session, method, saver, last_step)
+        if _has_long_verdict(session, method) and session.stop_requested():
+            raise TaskStopped
         with method.updaters[0].evaluating():
             step, tuning = _conclude(session, method, saver, last_step)
             task.report_phase("writing the trained model")
@@ -103,7 +80,11 @@ def train(config: TuningConfig, session: Session, method: Method) -> None:
             with task.doing("result", "the result"), saver.watch.status.timing("checkpoints"):
                 _hand_over(session, method, step, tuning)
         if task.rank == 0:
-            adopt_kept(task, storage.join(task.progress_url, _KEPT_FOLDER), config.list_kept_steps(last_step))
+            root = storage.join(task.progress_url, KEPT_FOLDER)
+            saved_steps = checkpoint.list_steps(root)  # a branch has only its own
+            adopt_kept(
+                task, root, [step for step in config.list_kept_steps(last_step) if step in saved_steps]
+            )
         if task.rank == 0 and isinstance(method, Offline):
             method.report_reads(last_step)
         saver.watch.status.write()
@@ -112,13 +93,15 @@ def train(config: TuningConfig, session: Session, method: Method) -> None:
     finally:  # last, since it may wait for a tracker
         record_error(sys.exception())
         monitor.close(sys.exception())
+        if isinstance(sys.exception(), TaskStopped) and saver.saved_step < method.num_steps:
+            saver.watch.end_if_at_stop(saver.saved_step)
 
 
 def _run_steps(
     config: TuningConfig,
     session: Session,
     method: Method,
-    saver: "_Saver",
+    saver: Saver,
     monitor: Monitor,
     collect_garbage: Callable[[int], None],
 ) -> int:
@@ -126,11 +109,14 @@ def _run_steps(
     if saver.assessor and saver.assessor.should_stop:  # an earlier attempt ended during the verdict
         return saver.saved_step
     try:
-        if saver.saved_step == 0:  # a later checkpoint holds this measurement
+        if saver.first_step == 0:  # a later checkpoint holds this measurement
             session.task.report_phase("measuring the model before the training")
             monitor.add_start(_evaluate(session, method, 0, saver))
         session.task.report_phase("starting the first step")
-        for step in range(saver.saved_step + 1, method.num_steps + 1):
+        if saver.saved_step < saver.first_step == method.num_steps:  # a branch that ends where it begins
+            _evaluate(session, method, saver.first_step, saver)
+            _save(config, session, method, saver.first_step, saver, is_last=True)
+        for step in range(saver.first_step + 1, method.num_steps + 1):
             try:
                 monitor.add(step, _step(config, session, method, step, saver))
             except TaskStopped:
@@ -138,13 +124,9 @@ def _run_steps(
                 raise
             collect_garbage(step)
             is_last = step == method.num_steps or bool(saver.assessor and saver.assessor.should_stop)
-            every = config.keep_checkpoints_every_steps
-            if every and (is_last or step % every == 0):  # before the save, after which no attempt is here
-                _keep_model(session, method, step, saver)
+            _save(config, session, method, step, saver, is_last=is_last)
             if is_last:
                 return step
-            if step % config.checkpoint_every_steps == 0:
-                saver.save(step)
     except DivergenceError:
         write_diverged_steps(session.task, saver.progress.metrics)
         raise
@@ -153,11 +135,22 @@ def _run_steps(
     return method.num_steps
 
 
-def _keep_model(session: Session, method: Method, step: int, saver: "_Saver") -> None:
+def _save(
+    config: TuningConfig, session: Session, method: Method, step: int, saver: Saver, *, is_last: bool
+) -> None:
+    """Write all that is due after a step. The last one is saved too, so that more steps can follow it."""
+    every = config.keep_checkpoints_every_steps
+    if every and (is_last or step % every == 0):  # before the save, after which no attempt is here
+        _keep_model(session, method, step, saver)
+    if is_last or step % config.checkpoint_every_steps == 0:
+        saver.save(step)
+
+
+def _keep_model(session: Session, method: Method, step: int, saver: Saver) -> None:
     """Write a model for the output ``checkpoints``; a checkpoint for resuming has only what learns."""
     task = session.task
     updater = method.updaters[0]
-    folder = checkpoint.step_folder(storage.join(task.progress_url, _KEPT_FOLDER), step)
+    folder = checkpoint.step_folder(storage.join(task.progress_url, KEPT_FOLDER), step)
     with (
         task.doing("keeping", f"the model of step {step}"),
         saver.watch.status.timing("checkpoints"),
@@ -168,7 +161,7 @@ def _keep_model(session: Session, method: Method, step: int, saver: "_Saver") ->
         write_model(session, updater.model, folder, step, tuned=tuned, tuning=tuning)
 
 
-def _evaluate(session: Session, method: Method, step: int, saver: "_Saver") -> dict[str, float]:
+def _evaluate(session: Session, method: Method, step: int, saver: Saver) -> dict[str, float]:
     with (
         session.task.doing("evaluation", f"the evaluation after step {step}"),
         saver.watch.status.timing("evaluation"),
@@ -180,19 +173,15 @@ def _evaluate(session: Session, method: Method, step: int, saver: "_Saver") -> d
     return metrics
 
 
-def _save_before_long_verdict(session: Session, method: Method, saver: "_Saver", last_step: int) -> None:
-    """Scoring cannot be interrupted, and may outlast the notice of a job's end; that must cost no steps."""
-    if not isinstance(method, Offline):
-        return
-    is_policy = method.updaters[0].model.role.head == "tokens"
-    if is_policy and has_long_answers(method.subject.heldout, session.tokenizer, method.subject.config):
-        saver.save(last_step)
-        if session.stop_requested():
-            raise TaskStopped
+def _has_long_verdict(session: Session, method: Method) -> bool:
+    """Return whether the scoring, which cannot be interrupted, may outlast the notice of a job's end."""
+    if not isinstance(method, Offline) or method.updaters[0].model.role.head != "tokens":
+        return False
+    return has_long_answers(method.subject.heldout, session.tokenizer, method.subject.config)
 
 
 def _conclude(
-    session: Session, method: Method, saver: "_Saver", last_step: int
+    session: Session, method: Method, saver: Saver, last_step: int
 ) -> tuple[int, dict[str, Any] | None]:
     """Report the verdict; return the step whose weights the model then has, and the tuning's description."""
     if saver.assessor is None or not isinstance(method, Assessed):
@@ -242,11 +231,9 @@ def _warn_of_few_steps(config: TuningConfig, task: Task, num_steps: int) -> None
     task.report.note(f"Warnings of {task.job.name}", text)
 
 
-def _step(
-    config: TuningConfig, session: Session, method: Method, step: int, saver: "_Saver"
-) -> dict[str, Any]:
+def _step(config: TuningConfig, session: Session, method: Method, step: int, saver: Saver) -> dict[str, Any]:
     watch = saver.watch
-    own = (session.task.stop_requested(), *watch.begin_step())
+    own = (session.task.stop_requested() or watch.reaches_stop(step - 1), *watch.begin_step())
     with session.task.doing("meeting", f"the start of step {step}"):
         stops, saves, own_seconds, own_tokens = zip(*gather_objects(own, session.world.everyone), strict=True)
     if any(stops):
@@ -265,72 +252,6 @@ def _step(
     if config.is_measured(step, method.num_steps):
         record |= _evaluate(session, method, step, saver)
     return record
-
-
-class _Saver:
-    """Checkpoints of all that a method changes; it begins by resuming from the newest.
-
-    Attributes:
-        saved_step: step of the newest checkpoint; 0 if there is none.
-        assessor: the held-out measurements, which checkpoints hold too; None if the method has no verdict.
-    """
-
-    def __init__(self, config: TuningConfig, session: Session, method: Method) -> None:
-        self._method = method
-        task = self._task = session.task
-        self._held = [item for updater in method.updaters for item in updater.held()]
-        model = method.updaters[0].model
-        ignored = (*WATCH_FIELDS, *DIAGNOSTIC_OPTIONS)
-        learned = {key: value for key, value in plain(config).items() if key not in ignored}
-        identity = RunIdentity(
-            model=model.state.model,
-            config=learned,
-            tokenizer_sha256=session.tokenizer.sha256,
-            context_len=model.state.context_len,
-            tuning=_with_history(task, model, _describe_start(method)),
-        )
-        # a save in the background would double the memory of a CPU
-        policy = SavePolicy(in_background=False, timeout_seconds=config.gang_timeout_seconds)
-        self.progress = Checkpointer(
-            task.progress_url, identity, session.world.everyone, task.log, policy, task
-        )
-        self.assessor = None
-        if isinstance(method, Assessed):
-            self.assessor = Assessor(session, method, method.updaters[0], method.num_steps)
-        self.saved_step = self._restore()
-        method.updaters[0].start(task)
-        self.watch = Watch(
-            config, task, model.layout, self.progress, first_step=self.saved_step, num_steps=method.num_steps
-        )
-
-    def _restore(self) -> int:
-        if (state := self.progress.restore(self._held)) is None:
-            return 0
-        counters = state.extra["counters"]
-        self._method.state = counters["method"]
-        for updater, own in zip(self._method.updaters, counters["updaters"], strict=True):
-            updater.restore(own)
-        if self.assessor and "verdict" in counters:
-            self.assessor.restore(counters["verdict"])
-        return state.step
-
-    def save(self, step: int) -> None:
-        """Save the state after a step, unless it is saved."""
-        if step > self.saved_step:
-            method = self._method
-            self.saved_step = step
-            counters = {"method": method.state, "updaters": [each.counters() for each in method.updaters]}
-            if self.assessor:
-                counters["verdict"] = self.assessor.begin_save()
-            with (
-                self._task.doing("saving", f"the save after step {step}"),
-                self.watch.saving(step),
-                contextlib.ExitStack() as stack,
-            ):
-                for updater in method.updaters:
-                    stack.enter_context(updater.evaluating())
-                    updater.model.finish_update()
-                self.progress.save(self._held, step=step, consumed_tokens=0, counters=counters)
 
 
 def write_model(
@@ -364,7 +285,9 @@ def write_model(
         weights = tuned.merged()
         if model.role.head == "tokens":
             extra[CHANGE_KEY] = math.sqrt(sum(gather_objects(tuned.squared_change(), model.layout.everyone)))
-    write_weights(weights, folder, replace(model.state, step=step, extra=extra), model.layout.everyone)
+    # The policies that samplers load are written at every step, and their job has the tokenizer.
+    files = session.tokenizer_files if tuned else {}
+    write_weights(weights, folder, replace(model.state, step=step, extra=extra), model.layout.everyone, files)
 
 
 def _hand_over(session: Session, method: Method, step: int, tuning: dict[str, Any] | None) -> None:
@@ -374,7 +297,7 @@ def _hand_over(session: Session, method: Method, step: int, tuning: dict[str, An
     tuned = TunedWeights(model, updater.held())
     tuning = _with_history(task, model, tuning)
     if lora is None or lora.merge or not is_policy:
-        folder = storage.join(task.progress_url, "result")
+        folder = storage.join(task.progress_url, RESULT_FOLDER)
         write_model(session, model, folder, step, is_result=True, tuned=tuned, tuning=tuning)
         if task.rank == 0:
             adopt_checkpoint(task, folder, "checkpoint" if is_policy else "reward_model")

@@ -9,6 +9,7 @@ from torch import Tensor
 from tokenmill.alignment.configs import OfflineConfig, TuningConfig
 from tokenmill.alignment.examples import Example, Kind, Order, cut_batches
 from tokenmill.alignment.model import ExampleModel, Loss, MeanLikelihood, Terms
+from tokenmill.alignment.positions import find_origin
 from tokenmill.alignment.session import Session
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.verdict import probes
@@ -72,7 +73,10 @@ class Offline:
             lengths = self._read_lengths(of_all=is_by_length)
             limited = config.within_tokens(len(self._train), sum(lengths) / len(lengths), max_tokens)
         self._config = limited.chosen(len(self._train), self._model.config.hidden_size)
-        self.num_steps = self._config.steps_for(len(self._train))
+        self.origin = find_origin(
+            config, session.read_start(), len(self._train), lambda: self._read_lengths(of_all=True)
+        )
+        self.num_steps = self._count_steps()
         if isinstance(config, OfflineConfig) and (is_by_length or config.last_batch_multiple):
             if config.batch_tokens:
                 self._num_drawn = self._count_drawn(lengths, config.batch_tokens)
@@ -92,6 +96,12 @@ class Offline:
                 "--validation-share"
             )
             self._task.alert("no_heldout", text, key=self._task.job_url.rpartition("/")[2])
+
+    def _count_steps(self) -> int:
+        config = self._config
+        if not self.origin.step:
+            return config.steps_for(len(self._train))
+        return self.origin.count_steps(config, len(self._train), size=config.batch_size)
 
     def _read_lengths(self, *, of_all: bool) -> list[int]:
         """Return the tokens of some examples, or of all; the ranks share that work."""
@@ -119,11 +129,13 @@ class Offline:
     def _count_drawn(self, lengths: Sequence[int], batch_tokens: int) -> Sequence[int]:
         """Return the number of examples that are drawn after each step in tokens, from step 0 to the last."""
         config = self._config
-        counts = []
-        for step, count in enumerate(cut_batches(lengths, batch_tokens, config.seed)):
+        origin = self.origin
+        counts = [0] * origin.step  # those steps had another size, and are not made again
+        later = cut_batches(lengths, batch_tokens, config.seed, first=origin.num_drawn)
+        for step, count in enumerate(later, origin.step):
             counts.append(count)
             is_last = (
-                step == config.num_steps if config.num_steps else count >= config.num_epochs * len(lengths)
+                step >= config.num_steps if config.num_steps else count >= config.num_epochs * len(lengths)
             )
             if is_last:
                 break
@@ -135,8 +147,7 @@ class Offline:
             # deferred: most rows have no weights
             from tokenmill.training.samples.source_use import WeightedUse, report_sources
 
-            num_drawn = self._num_drawn[step] if self._num_drawn else step * self._config.batch_size
-            passes = num_drawn / len(self._train)
+            passes = self._count_before(step + 1) / len(self._train)
             num_rows = self._heldout.origin.get("source_rows", {})
             uses = {name: WeightedUse(each, passes, num_rows.get(name)) for name, each in weights.items()}
             report_sources(self._task, uses)
@@ -158,11 +169,17 @@ class Offline:
 
     def _draw(self, step: int) -> list[Example]:
         """Return all examples of a step."""
-        if not self._num_drawn:
-            return self._train.batch(step, self._config.batch_size, self._config.seed)
-        start, end = self._num_drawn[step - 1 : step + 1]
-        batch = self._train.draw(start, end, self._config.seed, self._order)
-        return batch + self._train.read(self._list_repeated(step))
+        start = self._count_before(step)
+        batch = self._train.draw(start, self._count_before(step + 1), self._config.seed, self._order)
+        if repeated := self._list_repeated(step):
+            batch += self._train.read(repeated)
+        return batch
+
+    def _count_before(self, step: int) -> int:
+        """Return the number of examples that are drawn before a step."""
+        if self._num_drawn:
+            return self._num_drawn[step - 1]
+        return self.origin.find_start(step, size=self._config.batch_size)
 
     def step(self, step: int) -> dict[str, Any]:
         """As ``Method.step``."""

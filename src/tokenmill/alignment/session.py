@@ -2,6 +2,7 @@
 
 import contextlib
 import datetime
+import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
@@ -17,7 +18,7 @@ from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.new_tokens import check_new_rows
 from tokenmill.alignment.planning.fit import Fit, choose, refusal, setup_of
 from tokenmill.alignment.weights import SCORE, Role
-from tokenmill.checkpoint_index import NEW_TOKENS_KEY
+from tokenmill.checkpoint_index import NEW_TOKENS_KEY, State
 from tokenmill.errors import IdentityError, InputError
 from tokenmill.evaluation.grading.sandbox_warnings import report_isolations
 from tokenmill.kernels.checking.fast_paths import job_scope
@@ -30,6 +31,8 @@ from tokenmill.tokens.chat.begun import asks_for_date, with_run_date
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX
 from tokenmill.tokens.tokenizer import Tokenizer
+from tokenmill.training.checkpointing.resumed import open_resumed, read_own_state
+from tokenmill.training.checkpointing.tokenizer_files import find_tokenizer_files
 from tokenmill.training.compute_settings import allow_varying_sizes, compute_settings
 from tokenmill.training.first_step.job import JobCheck
 from tokenmill.training.gang import connect
@@ -57,6 +60,22 @@ class Session:
     """The plan of a GPU's memory."""
     checks: JobCheck | None = None
     """The first-step checks of its models, if they are due."""
+
+    @functools.cached_property
+    def tokenizer_files(self) -> dict[str, bytes]:
+        """The files of the tokenizer that checkpoints carry; only rank 0 has them."""
+        return find_tokenizer_files(self.task, self.tokenizer.sha256)
+
+    def read_start(self) -> State | None:
+        """Return the metadata of the checkpoint that the attempt will load; None: it trains from step 1."""
+
+        def read() -> State | None:
+            if own := read_own_state(self.task):
+                return own
+            resumed = open_resumed(self.task)
+            return resumed.state if resumed and "updaters" in resumed.state.extra["counters"] else None
+
+        return self.on_first(read)
 
     def examples(self, split: str, *kinds: Kind, is_collective: bool = False) -> Examples:
         """A split of the input ``examples``; raises ConfigError, and what ``Examples`` raises.
@@ -139,6 +158,9 @@ class Session:
     def _has_saved_mamba_output(self) -> bool:
         """Return whether the job has saved adapters on Mamba-2's output, as earlier releases did."""
         urls = [each.url for each in storage.list_files(self.task.progress_url)]
+        if not any(url.endswith(f"/{checkpoint.INDEX_NAME}") for url in urls):
+            resumed = open_resumed(self.task)
+            urls = [resumed.url] if resumed else []
         indices = (storage.read_bytes(url) for url in urls if url.endswith(f"/{checkpoint.INDEX_NAME}"))
         # The text is searched and not parsed, since the restore deals with a damaged index.
         return any(b".mamba.output.lora_" in index for index in indices)

@@ -1,7 +1,7 @@
 """A rank's layers with the weights of a checkpoint, and their weights as a checkpoint again."""
 
 import functools
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Literal
 
@@ -19,6 +19,7 @@ from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import Shape, divide
 from tokenmill.parallel.sharded_weights import ShardGroups, gathered_in_turn, shard_parameters
 from tokenmill.training.checkpointing.saving import local_buffers
+from tokenmill.training.checkpointing.tokenizer_files import write_tokenizer_files
 
 __all__ = ["Role", "merged_weights"]
 
@@ -173,7 +174,13 @@ def owned(weights: Iterable[tuple[str, Tensor, Placement]], layout: Layout) -> I
             yield name, Box(values=values, offset=place.offset, global_shape=place.shape)
 
 
-def write_weights(boxes: Iterable[tuple[str, Box]], folder: str, state: State, everyone: Group) -> None:
+def write_weights(
+    boxes: Iterable[tuple[str, Box]],
+    folder: str,
+    state: State,
+    everyone: Group,
+    tokenizer_files: Mapping[str, bytes] | None = None,
+) -> None:
     """Write a checkpoint without an optimizer's state; it is there when all ranks have returned."""
     if everyone.rank == 0:
         storage.remove(storage.join(folder, checkpoint.INDEX_NAME))
@@ -184,6 +191,7 @@ def write_weights(boxes: Iterable[tuple[str, Box]], folder: str, state: State, e
     ]
     shards = [shard for found in gather_objects(mine, everyone) for shard in found]
     if everyone.rank == 0:
+        shards += write_tokenizer_files(folder, tokenizer_files or {})
         checkpoint.write_index(folder, state, shards)
     barrier(everyone)
 

@@ -12,7 +12,9 @@ from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.planning.estimate import continuation_of
 from tokenmill.run_folder.files.paths import is_job, is_run
 from tokenmill.run_folder.graph import Node, lay_out
-from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.jobs.ports import RESUME_INPUT
+from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.reading import read_run
 
 __all__: list[str] = []
@@ -30,10 +32,11 @@ def changed_jobs(recipe: Recipe, run_dir: str) -> list[str]:
     run = read_run(run_dir)
     before = {job["name"]: job for job in run["recipe"]["jobs"]}
     identities = {row["identity"] for row in run["jobs"]}
+    branched = {job.name for job in recipe.jobs if job.branched_from}  # `resume` has described these
     sentences = []
     has_new_identity = False
     for name, node in lay_out(recipe, storage.absolute(run_dir)).items():
-        if name not in before:
+        if name not in before or name in branched:
             continue
         changes = find_differences(before[name]["config"], node.job.config, missing=_NOT_SET)
         changes |= find_differences(before[name]["inputs"], node.job.inputs, "inputs", missing=_NOT_SET)
@@ -76,16 +79,18 @@ def refuse_other_inputs(recipe: Recipe, folder: str) -> None:
 
 def _sentence(node: Node, changes: Mapping[str, tuple[Any, Any]], *, is_same_job: bool) -> str:
     shown = [
-        f"{key} was {_shorten(old)}, is {_shorten(new)}"
+        f"{key} was {shorten(old)}, is {shorten(new)}"
         for key, (old, new) in list(changes.items())[:_MAX_SHOWN]
     ]
     more = f" and {len(changes) - _MAX_SHOWN} more" if len(changes) > _MAX_SHOWN else ""
     if is_same_job:
         then = "it stays the same job, and keeps the work that it has done"
-    elif step := _continued_step(node):
+    elif step := find_continued_step(node.job, node.folder.url, node.sources):
         then = f"it continues from the checkpoint of step {step}, if its input files are as they were"
     elif is_job(node.folder.url):
         then = "it had these values earlier, and continues from there"
+    elif RESUME_INPUT in node.sources:
+        then = f"it starts from its input {RESUME_INPUT}, and its earlier results stay"
     elif _has_only_more_steps(changes) and not node.job.kind.is_built_in:  # it may call the trainer
         then = "it continues after the steps that are done, if it is a training with the same inputs"
     else:
@@ -103,14 +108,15 @@ def _has_only_more_steps(changes: Mapping[str, tuple[Any, Any]]) -> bool:
     return isinstance(old, int) and isinstance(new, int) and new > old
 
 
-def _shorten(value: object) -> str:
+def shorten(value: object) -> str:
+    """Return a value as text of at most a line or two."""
     text = str(value)
     return text if len(text) <= _MAX_VALUE_CHARACTERS else f"{text[:_MAX_VALUE_CHARACTERS]}…"
 
 
-def _continued_step(node: Node) -> int:
-    """Step of the checkpoint that a job would take over from another of its configs; 0: none."""
+def find_continued_step(job: Job, url: str, sources: Mapping[str, Source]) -> int:
+    """Return the step of the checkpoint that a job would find by itself in its other folders; 0: none."""
     with contextlib.suppress(ConfigError, FormatError):  # the job reports what it cannot read
-        find = continuation_of(config.load_entry(node.job.entry)[0])
-        return find(node.job, node.folder.url, node.sources) if find else 0
+        find = continuation_of(config.load_entry(job.entry)[0])
+        return find(job, url, sources) if find else 0
     return 0

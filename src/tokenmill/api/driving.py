@@ -7,7 +7,7 @@ import contextlib
 import os
 import shlex
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Annotated
 
@@ -44,6 +44,7 @@ from tokenmill.api.placement import PlacementOptions, make_executor, save_placem
 from tokenmill.api.plan_view import PlanView, show_plan
 from tokenmill.api.preparing import prepare_run
 from tokenmill.api.removal.starting import refuse_changed_runs
+from tokenmill.api.resuming.starts import describe_training_starts
 from tokenmill.api.saved_command import (
     SavedCommand,
     describe_command,
@@ -88,6 +89,7 @@ from tokenmill.run_folder import secrets
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.quota.full import full_disk_error
 from tokenmill.run_folder.quota.intermediates import releases, with_release
+from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.secrets.declared import describe_webhooks, find_signed_inputs, recipe_redactor
 from tokenmill.run_folder.secrets.streams import hide_in_streams
 
@@ -122,6 +124,16 @@ class RunMode:
 
 
 @dataclass(frozen=True, kw_only=True)
+class Resumption:
+    """The wish of ``resume`` that changed trainings continue."""
+
+    from_step: int | None = None
+    """The step that a training goes back to; None: each takes its newest checkpoint."""
+    jobs: tuple[str, ...] = ()
+    """The trainings that this step may mean; empty: any."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class RecipeRun:
     """A loaded recipe and the folder of its run."""
 
@@ -142,6 +154,7 @@ class RecipeRun:
     """Print jobs and results at the end; they are printed after an error in any case."""
     shows_changes: bool = True
     """Print how the configs differ from those of the last start."""
+    resumption: Resumption | None = None
 
 
 def load_run(
@@ -165,7 +178,7 @@ def start_run(
     run: RecipeRun, manner: RunMode, placement: PlacementOptions, telling: NotifyOptions, output: Output
 ) -> None:
     """Check a loaded recipe against its inputs and its executor, then drive it or show its plan."""
-    run = _follow_edits(run, manner)
+    run = _continue_trainings(_follow_edits(run, manner), manner)
     run_dir = run.run_dir
     changes = _print_changes(run)
     executor = _make_checked_executor(run, manner, placement)
@@ -204,14 +217,21 @@ def start_run(
     if not run.is_recorded:
         later = estimate_later_pretrainings(loaded, manner.hardware, run_dir)
         work = replace(work, planned_seconds=estimate_seconds(loaded, estimates | later, executor))
-    try:
+    with _repeating_last_change(changes):
         drive_run(work, run_dir, placement, telling, output)
-    except JobError:
-        if changes:  # repeat the hint, which has scrolled away
-            print(changes[-1], file=sys.stderr)
-        raise
+    _print_stops(loaded, run_dir)
     if detach:
         leave_run(run_dir, manner.controller, executor, exceeds_limits=exceeds_limits)
+
+
+@contextlib.contextmanager
+def _repeating_last_change(changes: Sequence[str]) -> Iterator[None]:
+    """Print the hint on changed jobs again if one fails, since it has scrolled away by then."""
+    try:
+        yield
+    except JobError:
+        sys.stderr.writelines(f"{line}\n" for line in changes[-1:])
+        raise
 
 
 def _follow_edits(run: RecipeRun, manner: RunMode) -> RecipeRun:
@@ -225,12 +245,36 @@ def _follow_edits(run: RecipeRun, manner: RunMode) -> RecipeRun:
     return replace(run, recipe=recipe)
 
 
+def _continue_trainings(run: RecipeRun, manner: RunMode) -> RecipeRun:
+    wish = run.resumption
+    if wish is None or (run.is_recorded and wish.from_step is None):
+        return run
+    if wish.from_step is None and not any(job.kind.is_training for job in run.recipe.jobs):
+        return run
+    from tokenmill.api.resuming.branches import branch_trainings  # deferred: it imports the trainers' options
+
+    run_url = storage.absolute(run.run_dir)
+    recipe = branch_trainings(
+        run.recipe, run_url, from_step=wish.from_step, jobs=wish.jobs, is_dry_run=manner.dry_run
+    )
+    return replace(run, recipe=recipe)
+
+
+def _print_stops(recipe: Recipe, run_dir: str) -> None:
+    for job in recipe.jobs:
+        step = folders_of(run_dir)[job.name].read_stopped_step() if job.stop_at_step else 0
+        if step:
+            command = f"tokenmill resume {shlex.quote(run_dir)}"
+            print(f"job {job.name} has stopped after step {step:,}; `{command}` continues", file=sys.stderr)
+
+
 def _print_changes(run: RecipeRun) -> list[str]:
     """Print and return the changes of configs since the run was last started, and warn of stale modules."""
     if not run.shows_changes:
         return []
     changes = [] if run.is_recorded else changed_jobs(run.recipe, run.run_dir)
-    sys.stderr.writelines(f"{line}\n" for line in changes)
+    starts = [] if run.is_recorded else describe_training_starts(run.recipe, run.run_dir)
+    sys.stderr.writelines(f"{line}\n" for line in (*changes, *starts))
     warn_of_stale_modules(run.recipe)
     return changes
 

@@ -278,10 +278,7 @@ def score_models(
         section["engine"]["plain"] = True
     _check_endpoint_options(places, options)
     stored = {} if options.endpoint else places
-    models = {
-        name: resolve_model(place, is_dry_run=options.dry_run, must_stay=True)
-        for name, place in stored.items()
-    }
+    models = {name: resolve_model(place, is_dry_run=options.dry_run) for name, place in stored.items()}
     located = {name: _name_inputs(model, options.tokenizer) for name, model in models.items()}
     origins = {name: model.origin for name, model in models.items()}
     for name, origin in origins.items():
@@ -420,6 +417,8 @@ def _name_inputs(model: ResolvedModel, tokenizer: str) -> tuple[str, str]:
         )
     if tokenizer or is_external(model.url) or model.state is None:
         return model.url + model.typed_options, tokenizer
+    if own := find_tokenizer(model.url):
+        return model.url, own
     beside = storage.join(model.url.rstrip("/").rpartition("/")[0], "tokenizer")
     if not storage.list_files(beside):
         raise InputError(

@@ -23,6 +23,7 @@ from tokenmill.api.estimates import (
 from tokenmill.api.options import Output, print_warning
 from tokenmill.api.placement import PlacementOptions, site_of
 from tokenmill.api.planned_files import plan_files, print_planned_files
+from tokenmill.api.resuming.starts import describe_training_starts
 from tokenmill.api.tracking import with_tracking
 from tokenmill.api.tuning.row_checks import find_row_stops
 from tokenmill.api.used_weights import print_commits
@@ -138,6 +139,8 @@ def load_for_plan(
             print(line, file=sys.stderr)
     for sentence in [*changed_jobs(loaded, run_dir), *notes, *describe_conflicts(recipe, full)]:
         view.warn(sentence)
+    for line in describe_training_starts(loaded, run_dir):
+        print(line, file=sys.stderr)
     loaded = placement.assume_hardware(loaded) if placement else loaded
     loaded, _ = fit_recipe(loaded, recipe, run_dir, hardware, full, warn=view.warn)
     if view.has_details:

@@ -11,7 +11,7 @@ from tokenmill.api.passes.commands import PassKeywords, RemovalKeywords, open_pl
 from tokenmill.api.placement import redactor_of
 from tokenmill.api.removal.entries import RemovalEntries
 from tokenmill.backends.queues import recipe_status
-from tokenmill.checkpoint_index import list_steps, read_metrics
+from tokenmill.checkpoint_index import read_metrics
 from tokenmill.errors import InputError
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.inputs.other_runs import find_result
@@ -20,6 +20,7 @@ from tokenmill.operations.job_labels import state_of_run
 from tokenmill.operations.report import write_report
 from tokenmill.operations.sweep import summarise_sweep
 from tokenmill.run_folder.files.marks import released_ports
+from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder, input_files
 from tokenmill.run_folder.reading import driver_of, folders_of, read_run
@@ -218,5 +219,5 @@ def _read_rows(folder: JobFolder) -> list[dict[str, Any]]:
     """Return the records of a job that has ended, or those that its checkpoints cover so far."""
     if (records := read_logged_steps(folder)) or folder.manifest() is not None:
         return records
-    progress = folder.at("progress")
-    return read_metrics(progress, last_step=max(steps)) if (steps := list_steps(progress)) else []
+    newest = TrainingHistory(folder).newest
+    return read_metrics(newest.folder.at("progress"), last_step=newest.step) if newest else []

@@ -157,7 +157,8 @@ def load_changed(run_dir: str, overrides: Sequence[str]) -> tuple[Recipe, str, S
         print(note, file=sys.stderr)
     folder = saved.working_dir if os.access(saved.working_dir, os.X_OK) else os.getcwd()
     # A replaced override stays, since those after it may name what it has added.
-    changed = replace(saved, overrides=(*saved.overrides, *new), working_dir=folder)
+    kept = [each for each in config.parse_overrides(saved.overrides) if each.path[2:] != ("stop_at_step",)]
+    changed = replace(saved, overrides=(*kept, *new), working_dir=folder)
     if not os.path.samefile(folder, "."):
         _refuse_relative_inputs(new, folder, run_url)
     with contextlib.chdir(folder), use_input_home(Path(saved.installation)):

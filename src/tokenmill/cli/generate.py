@@ -31,7 +31,7 @@ ModelArgument = Annotated[
     str,
     typer.Argument(
         metavar="MODEL",
-        help="A run, a checkpoint, a Hugging Face folder, a GGUF file, or OWNER/NAME on the Hub.",
+        help="A run, RUN@STEP, a checkpoint, a Hugging Face folder, a GGUF file, or OWNER/NAME on the Hub.",
     ),
 ]
 TemplateOption = Annotated[

@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Annotated
 
 import typer
@@ -12,13 +12,14 @@ from tokenmill.api.driving import (
     KeepOption,
     RecipeRun,
     ReleaseOption,
+    Resumption,
     RunMode,
     releasing,
     start_run,
 )
 from tokenmill.api.flags import print_flag_values
 from tokenmill.api.notifications import NotifyOptions, load_notify_options
-from tokenmill.api.options import DetailsOption
+from tokenmill.api.options import DetailsOption, print_warning
 from tokenmill.api.placement import PlacementOptions, load_placement, use_frozen_code
 from tokenmill.api.saved_command import load_changed, read_command, read_recipe_values
 from tokenmill.cli.command import (
@@ -31,11 +32,16 @@ from tokenmill.cli.command import (
 from tokenmill.cli.recipe_flags import current_line, recipe_command
 from tokenmill.cli.run import serve_torchrun_rank
 from tokenmill.config import Override, parse_overrides
+from tokenmill.errors import ConfigError
 from tokenmill.executors.control.trust import confirm_remote_modules, confirm_run
+from tokenmill.executors.frozen.snapshot import lacks_module
 from tokenmill.object_store.names import PICKLES
 from tokenmill.operations.repeating import use_repeated_modules
+from tokenmill.run_folder import history
 from tokenmill.run_folder.files.paths import locate_run_file
 from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.jobs.kinds import read_kinds
+from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 from tokenmill.run_folder.quota.intermediates import with_release
 from tokenmill.run_folder.reading import read_run
 
@@ -53,6 +59,15 @@ class ResumeOptions(PlacementOptions):
             help="On SLURM, freeze today's code for new tasks; queued and running ones keep what they have.",
         ),
     ] = False
+    from_step: Annotated[
+        int | None,
+        typer.Option(
+            "--from-step",
+            metavar="STEP",
+            min=1,
+            help="Take a training back to this checkpoint, and continue from there. Later ones stay.",
+        ),
+    ] = None
     overrides: SetOption = None
     keep_old_inputs: KeepOption = False
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would be done, and stop.")] = False
@@ -72,7 +87,8 @@ def resume(
 ) -> None:
     """Continue a run and retry failed shards, with the values, executor and frozen code that it last had.
 
-    It takes the flags of `run`, which `tokenmill run RECIPE --help` lists.
+    It takes the flags of `run`, which `tokenmill run RECIPE --help` lists. A training continues from its
+    newest checkpoint with the changed options.
     """
     confirm_run(run_dir)
     given = asdict(placement)
@@ -81,12 +97,14 @@ def resume(
     dry_run = given.pop("dry_run", False)
     keeps_old = given.pop("keep_old_inputs", False)
     details = given.pop("details", False)
+    resumption = _read_resumption(given.pop("from_step", None))
     if overrides:
         read_command(run_dir)  # without one, the run's frozen code may not know the option
     chosen = load_placement(run_dir, PlacementOptions(**given))
     of_flags = _resolve_flags(run_dir, chosen, overrides, is_plan=dry_run)
     overrides = [*of_flags, *overrides]
     if not update_code and not dry_run:
+        _check_frozen_code(run_dir, overrides, resumption)
         use_frozen_code(run_dir, chosen, "resume")
     if not dry_run and storage.list_names(storage.join(run_dir, PICKLES)):
         confirm_remote_modules(run_dir, ["its pickles"])
@@ -104,12 +122,51 @@ def resume(
                 keeps_code=not update_code,
                 retry_failed=True,
             )
+        run = replace(run, recipe=_without_last_stops(run.recipe, run.overrides), resumption=resumption)
         if dry_run:
             print_flag_values(of_flags, output, run.overrides[-len(overrides) :])
         manner = RunMode(
             dry_run=dry_run, detach=detach, controller=controller, keep_old_inputs=keeps_old, details=details
         )
         start_run(run, manner, chosen, load_notify_options(run_dir, telling), output)
+
+
+def _read_resumption(from_step: int | None) -> Resumption:
+    line = current_line()
+    job_flags = [flag for flag in line.flags if flag.name == "job"]
+    if from_step is not None and job_flags == line.flags:
+        line.flags = []  # the recipe would refuse a --job that chooses for none of its own flags
+    return Resumption(from_step=from_step, jobs=tuple(job for flag in job_flags for job in flag.read_items()))
+
+
+def _check_frozen_code(run_dir: str, overrides: Sequence[Override], resumption: Resumption) -> None:
+    """Refuse a change of a training that the run's frozen code would not know, or would start again for."""
+    kinds = read_kinds(read_run(run_dir)) if lacks_module(run_dir, history.__name__) else {}
+    trainings = [name for name, kind in kinds.items() if kind.is_training]
+    paths = [each.path[2:] for each in overrides if each.path[0] == "jobs" and each.path[1] in trainings]
+    fix = "add --update-code to this command"
+    is_new = any(path[-1:] in (("stop_at_step",), (RESUME_INPUT,)) for path in paths)
+    if trainings and (is_new or resumption.from_step is not None):
+        what = "the run's frozen code is from a release that does not have this option"
+        raise ConfigError(what, where=run_dir, fix=fix)
+    if any(path[:1] == ("config",) for path in paths):
+        print_warning(
+            "warning: the run's frozen code is from a release that starts a training again after most "
+            f"changes. To continue from its checkpoint in any case, stop now and {fix}"
+        )
+
+
+def _without_last_stops(recipe: Recipe, overrides: Sequence[str]) -> Recipe:
+    """Return the recipe without a ``stop_at_step`` of an earlier command, which ``resume`` goes past.
+
+    Its branches are dropped too. ``lay_out`` finds them again for every job that has not changed.
+    """
+    stopping = {each.path[1] for each in parse_overrides(overrides) if each.path[2:] == ("stop_at_step",)}
+    jobs = [
+        replace(job, branched_from="", stop_at_step=job.stop_at_step if job.name in stopping else 0)
+        for job in recipe.jobs
+    ]
+    return replace(recipe, jobs=tuple(jobs))
 
 
 def _resolve_flags(

@@ -19,6 +19,12 @@ from tokenmill.object_store.names import RUN_JSON
 from tokenmill.operations.billing.bill import make_bill
 from tokenmill.operations.billing.records import refresh_records
 from tokenmill.operations.billing.text import print_bill
+from tokenmill.operations.checkpoint_list import (
+    list_changes_of_run,
+    list_histories,
+    print_changes,
+    print_histories,
+)
 from tokenmill.operations.controller_status import controller_label, find_controller
 from tokenmill.operations.cost import total
 from tokenmill.operations.job_labels import state_of_run
@@ -62,6 +68,12 @@ def status(
     job: Annotated[
         str, typer.Option("--job", metavar="NAME", help="Show the progress of only this job.")
     ] = "",
+    checkpoints: Annotated[
+        bool,
+        typer.Option(
+            "--checkpoints", help="List the checkpoints of the trainings, and each change of an option."
+        ),
+    ] = False,
     output: Output,
 ) -> None:
     """Show the progress, resource usage and events of a run, or list the runs in a folder.
@@ -69,10 +81,15 @@ def status(
     With --quiet, only the states are printed.
     """
     run_dir = find_default_runs() if run_dir is None else run_dir
-    if not folders and is_run(storage.absolute(run_dir)):
+    if checkpoints:
+        _show_checkpoints(run_dir, job, output, has_other_options=bool(folders or watch or prometheus))
+    elif not folders and is_run(storage.absolute(run_dir)):
         _show_run(run_dir, prometheus, output, job, watch=watch)
-        return
-    given = [run_dir, *(folders or ())]
+    else:
+        _show_runs([run_dir, *(folders or ())], prometheus, output, job, watch=watch)
+
+
+def _show_runs(given: Sequence[str], prometheus: str, output: Output, job: str, *, watch: bool) -> None:
     watches = {url: RunWatch(url) for url in _find_or_refuse(given)}
     if job:
         fix = shlex.join(["tokenmill", "status", next(iter(watches)), "--job", job])
@@ -95,6 +112,15 @@ def status(
                 summaries = _poll_runs(watches)
     states = "\n".join(f"{summary.state}\t{run_label(summary)}" for summary in summaries)
     output.show({"runs": [asdict(each) for each in summaries]}, lambda: print_runs(summaries), quiet=states)
+
+
+def _show_checkpoints(run_dir: str, job: str, output: Output, *, has_other_options: bool) -> None:
+    if has_other_options:
+        fix = shlex.join(["tokenmill", "status", run_dir, "--checkpoints"])
+        raise ConfigError("checkpoints are listed once, and for one run", where="--checkpoints", fix=fix)
+    histories = list_histories(run_dir, job)
+    names = "\n".join(dict.fromkeys(row["name"] for history in histories for row in history["checkpoints"]))
+    output.show({"run": run_dir, "trainings": histories}, lambda: print_histories(histories, run_dir), names)
 
 
 def _find_or_refuse(folders: Sequence[str]) -> list[str]:
@@ -168,6 +194,8 @@ def _show_run(run_dir: str, prometheus: str, output: Output, job: str, *, watch:
             print(f"controller: {controller_label(controller)}")
         print_bill(bill)
         print_trainings(views)
+        for name, changes in list_changes_of_run(run_dir, job).items():
+            print_changes(name, changes)
         print_events(events)
         if sweep:
             print_sweep(sweep)

@@ -27,6 +27,7 @@ from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.evaluator import check_questions, evaluate_shard, make_task_manager, read_items
 from tokenmill.evaluation.step_results import StepResults
 from tokenmill.inference.engine import task_engine
+from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.jobs.job import Piece, Shard, Sharding, Task, TaskStopped
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.reading import folders_of
@@ -106,13 +107,12 @@ def run(config: FollowConfig, task: Task) -> None:
 
 
 def _follow(config: FollowConfig, task: Task, results: StepResults, tracked: TrackedJob) -> None:
-    folder = _folder_of(config.folder, task)
     done, since = set(results.steps()), time.monotonic()
     while True:
-        available = checkpoint.list_steps(folder)
+        available = _list_checkpoints(config.folder, task)
         if new := _select_steps(config, [step for step in available if step not in done]):
             task.tell(f"evaluating step {new[0]}, {len(new) - 1} more pending")
-            _evaluate(config.evaluation, task, results, checkpoint.step_folder(folder, new[0]), new[0])
+            _evaluate(config.evaluation, task, results, available[new[0]], new[0])
             if new[0] < max(
                 done, default=0
             ):  # the training has rolled back, and trackers take steps in order
@@ -128,10 +128,12 @@ def _follow(config: FollowConfig, task: Task, results: StepResults, tracked: Tra
             _sleep(task, config.poll_seconds)
 
 
-def _folder_of(name: str, task: Task) -> str:
+def _list_checkpoints(name: str, task: Task) -> dict[int, str]:
+    """Return the folder of each checkpoint of a training, by its step, oldest first."""
     if "/" in name:
-        return name
-    return folders_of(task.run_url, name)[name].at("progress")
+        return {step: checkpoint.step_folder(name, step) for step in checkpoint.list_steps(name)}
+    history = TrainingHistory(folders_of(task.run_url, name)[name])
+    return {saved.step: saved.url for saved in history.own_checkpoints if saved.has_state}
 
 
 def _select_steps(config: FollowConfig, steps: Sequence[int]) -> list[int]:

@@ -39,6 +39,7 @@ from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import open_shards
 from tokenmill.training.checkpointing.previous_run import continued_step
 from tokenmill.training.mixing.sources import folders_as_inputs, list_divided
+from tokenmill.training.option_effects import measurement
 from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training.planning.sizing import sized_unless_begun
 from tokenmill.training.trainer import build_folder_ports, check_with_folders, estimate_with_folders
@@ -62,9 +63,9 @@ class InTrainingConfig:
 
     trainer: TrainerConfig = field(default_factory=TrainerConfig)
     """Training options."""
-    evaluation: EvaluateConfig = field(default_factory=EvaluateConfig)
+    evaluation: EvaluateConfig = measurement(field(default_factory=EvaluateConfig))
     """Evaluation options. Device, dtype, kernels, threads and layout are those of the training."""
-    every_steps: int = 100
+    every_steps: int = measurement(100)
     """Steps between two evaluations; the last step is always evaluated."""
 
     def __post_init__(self) -> None:
@@ -120,7 +121,9 @@ def run(config: InTrainingConfig, task: Task) -> None:
             error.scope_fix(FixScope(section="trainer"))
             raise
     if task.rank == 0:
-        StepResults(task).write_outputs()
+        results = StepResults(task)
+        results.inherit()
+        results.write_outputs()
 
 
 class EvaluationHook:

@@ -8,6 +8,7 @@ outputs results/step-000500.json, details/step-000500/00000.jsonl: as in an eval
 """
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from tokenmill import checkpoint, storage
@@ -15,7 +16,9 @@ from tokenmill.errors import InputError
 from tokenmill.evaluation.analysis.tracking import record_of_results, scores_of
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import report, summarise
+from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.ledger import JobFolder
 
 __all__ = ["Results", "scores_of"]
 
@@ -42,6 +45,18 @@ class StepResults:
         scores = ", ".join(f"{name} {value:.4f}" for name, value in scores_of(results).items())
         self._task.log.info("step %d: %s", step, scores)
         return results
+
+    def inherit(self) -> None:
+        """Copy the results of the steps that the training has made in earlier folders of its job."""
+        history = TrainingHistory(JobFolder(self._task.job_url))
+        known = self.steps()
+        for segment in history.segments[:-1]:
+            earlier = StepResults(replace(self._task, job_url=segment.folder.url))
+            steps = earlier.steps() if history.is_own(segment.folder) else []
+            for step in steps:
+                if segment.start.step < step <= segment.last_step and step not in known:
+                    storage.write_atomic(self._details(step), storage.read_bytes(earlier._details(step)))
+                    storage.write_atomic(self._results(step), storage.read_bytes(earlier._results(step)))
 
     def read_record(self, step: int) -> dict[str, Any]:
         """Return the scores of an evaluated step, as trackers get them."""

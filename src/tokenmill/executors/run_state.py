@@ -101,7 +101,7 @@ def _incomplete_status(folder: JobFolder, driven: bool, queue: QueueAnswer | Non
     if quarantined:
         state, message = "failed", _reasons(quarantined)
     elif is_cancelled:
-        state, message = _cancelled_state(activity)
+        state, message = _cancelled_state(activity, folder.read_stopped_step())
     elif leased:
         state = "running"
         progress = {} if message else read_progress(folder, leased)
@@ -149,7 +149,7 @@ def _read_refusal(folder: JobFolder) -> str:
     return WaitEpisode(folder.run_url, str(folder.record["job"]["name"])).read_refusal()
 
 
-def _cancelled_state(activity: Activity) -> tuple[State, str]:
+def _cancelled_state(activity: Activity, stopped_step: int) -> tuple[State, str]:
     """State and message of a job that a user has cancelled; it runs until its tasks have stopped."""
     if activity.kind == "running":
         return "running", BEING_CANCELLED

@@ -1,8 +1,8 @@
 """One typed value for whatever a user names as a model. It needs no torch, and reads no weights.
 
-    run, RUN:job.port, checkpoint     ─┐                     files, format, tokenizer,
-    Hugging Face folder, OWNER/NAME    ├──▶ ResolvedModel:   the run and the job that made it,
-    GGUF file                         ─┘                     its fine-tunings and their prompt
+    RUN, RUN@STEP, RUN:job.port       ─┐                     files, format, tokenizer,
+    checkpoint, Hugging Face folder    ├──▶ ResolvedModel:   the run and the job that made it,
+    OWNER/NAME, GGUF file             ─┘                     its fine-tunings and their prompt
 
 A command resolves a name once, so that its messages and all its ranks mean the same weights, even while a
 training writes newer ones.
@@ -15,8 +15,16 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from tokenmill import storage
-from tokenmill.checkpoint_index import INDEX_NAME, State, list_steps, read_index, state_of
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.checkpoint_index import INDEX_NAME, State, read_index, state_of
+from tokenmill.errors import ConfigError, FormatError, InputError
+from tokenmill.inputs.checkpoint_names import (
+    StepName,
+    find_kept,
+    find_named_step,
+    is_whole_model,
+    list_unfinished,
+    parse_step_name,
+)
 from tokenmill.inputs.model_names import hub_name, open_hub_model, path_or_hub
 from tokenmill.inputs.other_runs import results_of
 from tokenmill.inputs.run_results import ends_in_imported_tokenizer, find_model_jobs
@@ -26,10 +34,11 @@ from tokenmill.models.by_name import fetch_model
 from tokenmill.models.stored import StoredModel, find_model, load_own_tokenizer
 from tokenmill.models.tuning import Tuning
 from tokenmill.object_store.names import RUN_JSON
-from tokenmill.run_folder.files.paths import is_run, parse_job_path
+from tokenmill.run_folder.files.paths import is_job, is_run, parse_result_name
+from tokenmill.run_folder.history import SavedStep, TrainingHistory
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.lineage import find_writer, is_training
+from tokenmill.run_folder.lineage import find_writer
 from tokenmill.run_folder.originals import (
     TOKENIZER_FIX,
     find_inherited_tokenizer,
@@ -44,7 +53,6 @@ from tokenmill.tokens.tokenizer import Tokenizer
 __all__: list[str] = []
 
 _CONFIG_NAME = "config.json"
-_RESULT = re.compile(r"(.+):([\w-]+)(?:\.([\w-]+))?")
 _RUN = re.compile(r"(.+)/(?:jobs|latest)/[\w-]+/.+")
 
 
@@ -134,26 +142,24 @@ def resolve_model(
     *,
     port: str = "checkpoint",
     is_dry_run: bool = False,
-    must_stay: bool = False,
 ) -> ResolvedModel:
     """Resolve the name of a whole model; one on the Hub becomes its copy in the cache, which is filled first.
 
     Args:
-        place: a checkpoint, a run folder, ``RUN:job.port``, a Hugging Face folder, a GGUF file, or
-            ``OWNER/NAME`` on the Hub.
+        place: a checkpoint, a run folder, ``RUN@STEP``, ``RUN:job.port``, a Hugging Face folder, a GGUF file,
+            or ``OWNER/NAME`` on the Hub. An unfinished run means its newest checkpoint, which is held.
         tokenizer: its file, its folder or ``RUN:job.port``; empty: the model's own.
         port: ``adapter`` asks for a LoRA adapter instead.
         is_dry_run: as in ``fetch_model``.
-        must_stay: jobs read the weights later, so a run must have a result, and no training may be running
-            that removes its checkpoints.
 
     Raises:
         InputError: a run has no model, a name is neither a path nor on the Hub, or it is only an adapter.
         ConfigError: an option after ``#`` does not apply.
     """
-    model = _resolve(place, port, is_dry_run=is_dry_run, must_stay=must_stay)
+    model = _resolve(place, port, is_dry_run=is_dry_run)
     if port == "checkpoint":
         refuse_adapter(model.url, model.place)
+        model = model if model.run else _with_base_weights(model)
     return replace(model, tokenizer_url=folder_of(tokenizer, "tokenizer")) if tokenizer else model
 
 
@@ -168,17 +174,19 @@ def folder_of(place: str, port: str) -> str:
     return _resolve(place, port).url
 
 
-def _resolve(place: str, port: str, *, is_dry_run: bool = False, must_stay: bool = False) -> ResolvedModel:
+def _resolve(place: str, port: str, *, is_dry_run: bool = False) -> ResolvedModel:
     location, options = split_options(place)
     implementation = options.implementation or "auto"
-    match = _RESULT.fullmatch(location)
-    if match and is_run(match[1]) and (match[3] or not storage.exists(location)):
-        model = _find_in_run(match[1], match[3] or port, location, match[2], must_stay=must_stay)
+    named = parse_result_name(location)
+    if step_name := parse_step_name(location):
+        model = _find_step(step_name, port, location)
+    elif named and is_run(named.run_url) and (named.port or not storage.exists(location)):
+        model = _find_in_run(named.run_url, named.port or port, location, named.job)
     else:
         url = _fetch(location, port, implementation, is_dry_run=is_dry_run)
         model = ResolvedModel(place=location, url=url)
         if RUN_JSON in model.files:
-            model = _find_in_run(location, port, location, must_stay=must_stay)
+            model = _find_in_run(location, port, location)
     has_choice = port != "checkpoint" or not options.implementation or _CONFIG_NAME in model.files
     if not has_choice or options != InputOptions(implementation=options.implementation):
         raise ConfigError(
@@ -200,65 +208,84 @@ def _fetch(place: str, port: str, implementation: str, *, is_dry_run: bool) -> s
     return found if "://" in found else storage.absolute(found)
 
 
-def _find_in_run(run: str, port: str, place: str, job: str = "", *, must_stay: bool = False) -> ResolvedModel:
+def _find_step(name: StepName, port: str, place: str) -> ResolvedModel:
+    saved = find_named_step(name, place, needs_state=port == "adapter")
+    url = saved.url
+    if port == "checkpoint" and not is_whole_model(saved):
+        from tokenmill.inference.merged_checkpoints import require_model  # torch
+
+        url = require_model(saved, place)
+    return ResolvedModel(place=place, url=url, run=saved.folder.run_url, job=saved.folder.job.name)
+
+
+def _with_base_weights(model: ResolvedModel) -> ResolvedModel:
+    """Return a whole model in place of the path of a LoRA training's checkpoint, which has only adapters."""
+    try:
+        extra = model.state.extra if model.state else {}
+    except FormatError:  # its loader reports the damage
+        return model
+    if model.state is None or "counters" not in extra or not extra["config"].get("lora"):
+        return model
+    writer = find_writer(model.files[INDEX_NAME])
+    if writer is None or not is_job(writer.job_url):
+        raise InputError(
+            "this checkpoint has only the adapters of a LoRA training",
+            where=model.place,
+            fix="name it in its run, as RUN@STEP; or finish the training with its base model: "
+            f"tokenmill run RECIPE --model BASE --lora --resume-from-checkpoint {shlex.quote(model.place)}",
+        )
+    from tokenmill.inference.merged_checkpoints import require_model  # torch
+
+    saved = SavedStep(step=model.state.step, url=model.url, folder=JobFolder(writer.job_url))
+    return replace(model, url=require_model(saved, model.place))
+
+
+def _find_in_run(run: str, port: str, place: str, job: str = "") -> ResolvedModel:
     """Return a run's last result on a port, or the newest checkpoint of an unfinished training after it."""
     if port == "tokenizer" and not job:
         run = find_run_with_tokenizer(run)
     run_url = storage.absolute(run)
     model = ResolvedModel(place=place, url="", run=run)
-    unfinished: list[JobFolder] = []
     folders = folders_of(run_url, job)
     model_jobs = list(find_model_jobs(folders, (port, "adapter"))) if port == "checkpoint" else []
-    is_past_model = False
     for name, folder in folders.items():
-        manifest = folder.manifest()
-        outputs: Sequence[Mapping[str, str]] = (manifest or {}).get("outputs", ())
-        paths = {item["path"].rpartition("/")[0] for item in outputs if item["name"].startswith(f"{port}/")}
-        if paths and not is_past_model:
-            model = replace(model, url=folder.at(max(paths)), job=name, result=f"{run}:{name}.{port}")
-            unfinished = []
-        elif manifest is None and port in ("checkpoint", "adapter") and is_training(folder):
-            unfinished.append(folder)
-        is_past_model |= name in model_jobs[-1:]
+        outputs: Sequence[Mapping[str, str]] = (folder.manifest() or {}).get("outputs", ())
+        files = sorted(
+            (item["name"], item["path"]) for item in outputs if item["name"].startswith(f"{port}/")
+        )
+        if files:
+            url = folder.at(files[-1][1].rpartition("/")[0])
+            model = replace(model, url=url, job=name, result=f"{run}:{name}.{port}")
+        if name in model_jobs[-1:]:
+            break
+    if port in ("checkpoint", "adapter"):
+        later = list(folders)[list(folders).index(model.job) + 1 :] if model.job else list(folders)
+        unfinished = [folder for folder in list_unfinished(run, job) if folder.job.name in later]
+        model = _find_newest(model, unfinished, port) if unfinished else model
     if not job:
         refuse_swept(run_url, model.job, port)
-    if unfinished and (model.url or not must_stay):
-        if must_stay:
-            _refuse_running(model, unfinished)
-        model = _find_newest(model, job, port)
     if not model.url:
         _refuse_missing(run, port, place, job)
     return model
 
 
-def _find_newest(last: ResolvedModel, job: str, port: str) -> ResolvedModel:
-    """Return the newest checkpoint of the trainings after a run's last result, or else that result."""
-    from tokenmill.inference.newest_checkpoint import find_newest_adapter, find_newest_checkpoint  # torch
+def _find_newest(last: ResolvedModel, trainings: Sequence[JobFolder], port: str) -> ResolvedModel:
+    """Return the newest checkpoint of the first of some trainings that has one, or else ``last``."""
+    from tokenmill.inference.merged_checkpoints import has_adapter, locate_model  # torch
+    from tokenmill.inference.unfinished_runs import refuse_untrained
 
-    run_url = storage.absolute(last.run)
-    if port == "adapter":
-        url = find_newest_adapter(run_url, job, last.job)
-    else:
-        url = find_newest_checkpoint(run_url, last.place, job, last.job)
-    path = parse_job_path(url)
-    if path and not job:
-        refuse_swept(run_url, path.job, port)
-    if not url:
-        return last
-    return replace(last, url=url, job=path.job if path else job, result="")
-
-
-def _refuse_running(last: ResolvedModel, trainings: Sequence[JobFolder]) -> None:
-    from tokenmill.inference.unfinished_runs import is_untrained, may_be_running
-
-    run_url = storage.absolute(last.run)
-    if not any(list_steps(each.at("progress")) and may_be_running(run_url, each) for each in trainings):
-        return
-    which = "untrained" if is_untrained(folders_of(run_url)[last.job]) else "earlier"
-    fix = f"wait for it, or stop it; or score the {which} model: {shlex.quote(last.result)}"
-    raise InputError(
-        "the run is still training, and may remove a checkpoint before it is scored", where=last.run, fix=fix
-    )
+    for folder in trainings:
+        kept = find_kept(folder, only_newest=True)
+        if port == "adapter":
+            state = TrainingHistory(folder).newest
+            url = state.url if state and has_adapter(state.url) else ""
+        else:
+            url = locate_model(kept[0]) if kept else ""
+        if url:
+            return replace(last, url=url, job=folder.job.name, result="")
+    if port == "checkpoint" and last.job:
+        refuse_untrained(last.run, last.place, last.job, trainings[-1])
+    return last
 
 
 def _refuse_missing(run: str, port: str, place: str, job: str) -> None:
@@ -306,13 +333,16 @@ def _tokenizer_at(url: str, *, is_lazy: bool = False) -> Tokenizer:
 
 
 def _tokenizer_of_training(url: str, place: str) -> Tokenizer:
-    """Tokenizer beside a checkpoint, that of its run, or that of the jobs that lead to it."""
+    """Tokenizer in a checkpoint, beside it, that of its run, or that of the jobs that lead to it."""
+    names = storage.list_names(url)
+    if INDEX_NAME in names and TOKENIZER_NAME in names:
+        return _tokenizer_at(url)
     beside = f"{url.rstrip('/').rpartition('/')[0]}/tokenizer"
     if TOKENIZER_NAME in storage.list_names(beside):
         return _tokenizer_at(beside)
     if (match := _RUN.fullmatch(url)) and is_run(match[1]):
         has_own = has_tokenizer(match[1]) and not ends_in_imported_tokenizer(match[1])
-        writer = None if has_own else find_writer(url)
+        writer = None if has_own else find_writer(url) or find_writer(storage.join(url, INDEX_NAME))
         if writer and (inherited := find_inherited_tokenizer(JobFolder(writer.job_url))):
             return _tokenizer_at(folder_of(inherited, "tokenizer"))
         if has_tokenizer(find_run_with_tokenizer(match[1])):

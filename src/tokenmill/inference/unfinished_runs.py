@@ -1,13 +1,13 @@
-"""The error for a run that is named as a model, while its training has only checkpoints on the way."""
+"""The errors for a run that is named as a model, while its training has no checkpoint that can be one."""
 
 import shlex
-from collections.abc import Sequence
 
 from tokenmill import storage
 from tokenmill.backends.queues import queue_of
-from tokenmill.checkpoint_index import INDEX_NAME, list_steps, step_folder
+from tokenmill.checkpoint_index import INDEX_NAME
 from tokenmill.errors import InputError
 from tokenmill.executors.run_state import job_status
+from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import (
     driver_of,
@@ -37,12 +37,15 @@ def refuse_unfinished_training(run: str, place: str, job: str = "") -> None:
     for name, current in reversed(folders_of(run, job).items()):
         if current.manifest() is not None:
             continue
-        root = current.at("progress")
+        history = TrainingHistory(current)
+        replaced = {folder.url for folder in find_replaced_folders(run).get(name, ())}
+        abandoned = [saved for saved in history.other_checkpoints if saved.folder.url in replaced]
         note = ""
-        if steps := list_steps(root):
-            step = steps[-1]
-        elif saved := _list_last_checkpoints(find_replaced_folders(run).get(name, ())):
-            _, step, root = max(saved)  # not the highest step, which may be another model's
+        if history.newest:
+            saved = history.newest
+        elif abandoned:
+            # The newest by time, since the highest step may be another model's.
+            saved = max(abandoned, key=lambda each: (_read_saving_time(each.folder, each.url), each.step))
             note = ", with earlier options"
         else:
             _refuse_earlier_result(run, place, name, current)
@@ -50,13 +53,26 @@ def refuse_unfinished_training(run: str, place: str, job: str = "") -> None:
         fix = _name_next_command(run, current)
         # The checkpoints of an alignment job hold only what it needs to resume, such as its adapters.
         if not (current.job.kind.is_built_in and current.job.kind.is_tuning):
-            fix = f"name that checkpoint as the model: {shlex.quote(step_folder(root, step))}; or {fix}"
+            fix = f"name that checkpoint as the model: {shlex.quote(saved.url)}; or {fix}"
         raise InputError(
             f"the training {name} is not complete",
             where=place,
             expected="the result of a complete training",
-            got=f"its checkpoint of step {step:,}{note}",
+            got=f"its checkpoint of step {saved.step:,}{note}",
             fix=fix,
+        )
+
+
+def refuse_untrained(run: str, place: str, last_job: str, training: JobFolder) -> None:
+    """Raise InputError if a run's last model is only the one with which an unfinished training begins."""
+    if is_untrained(folders_of(run)[last_job]):
+        refuse_unfinished_training(run, place)
+        raise InputError(
+            f"the training {training.job.name} is not complete",
+            where=place,
+            expected="its result, or a checkpoint",
+            got="only the untrained model",
+            fix=_name_next_command(run, training),
         )
 
 
@@ -84,17 +100,6 @@ def _refuse_earlier_result(run: str, place: str, name: str, current: JobFolder) 
             fix=f"name that model, as in: tokenmill generate {model} 'Once upon a time'; "
             f"or {_name_next_command(run, current)}",
         )
-
-
-def _list_last_checkpoints(replaced: Sequence[JobFolder]) -> list[tuple[float, int, str]]:
-    """Return the time of writing, the step and the parent folder of each folder's last checkpoint."""
-    found = []
-    for folder in replaced:
-        with skip_if_damaged(folder.url):
-            root = folder.at("progress")
-            if steps := list_steps(root):
-                found.append((_read_saving_time(folder, step_folder(root, steps[-1])), steps[-1], root))
-    return found
 
 
 def _read_saving_time(folder: JobFolder, checkpoint_url: str) -> float:

@@ -23,7 +23,7 @@ from tokenmill.run_folder.files.paths import has_manifest, is_job, is_run
 from tokenmill.run_folder.files.places import replace_paths, split_move
 from tokenmill.run_folder.graph import content_key, lay_out, source_of
 from tokenmill.run_folder.jobs.job import InputContents, Recipe
-from tokenmill.run_folder.jobs.ports import MODEL_INPUTS
+from tokenmill.run_folder.jobs.ports import MODEL_INPUTS, RESUME_INPUT
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import (
@@ -180,7 +180,8 @@ def _find_local_inputs(recipe: Recipe, run_url: str) -> dict[str, tuple[str, tup
     """Return the name and the paths of each local input by its key, without models and shipped files."""
     readers = [(key, source) for job in recipe.jobs for key, source in job.inputs.items()]
     # A model's folder often has notes and results too, and a folder of checkpoints grows.
-    models = {recipe.inputs.get(source) for key, source in readers if key in (*MODEL_INPUTS, "checkpoints")}
+    model_keys = (*MODEL_INPUTS, "checkpoints", RESUME_INPUT)
+    models = {recipe.inputs.get(source) for key, source in readers if key in model_keys}
     first_paths = read_first_paths(run_url)
     found = {}
     for name in dict.fromkeys(source for _, source in readers):

@@ -7,14 +7,15 @@
                    └── the held-out shards: the nearest before those
 
 All is read from the run's records, and no entry is imported. A job need not be complete to be chosen: an
-unfinished run must be refused, and not be read at an earlier job.
+unfinished run must be read at its checkpoints or be refused, and never at an earlier job.
 """
 
 import contextlib
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from tokenmill import storage
+from tokenmill.checkpoint_index import INDEX_NAME
 from tokenmill.errors import InputError, NetworkError, StorageError
 from tokenmill.inputs.other_runs import merge_command_of_run, results_of
 from tokenmill.listing.options import split_options
@@ -26,7 +27,7 @@ from tokenmill.run_folder.files.paths import (
     parse_result_name,
 )
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.lineage import list_ancestors
+from tokenmill.run_folder.lineage import find_writer, list_ancestors
 from tokenmill.run_folder.originals import find_inherited_tokenizer
 from tokenmill.run_folder.reading import folders_of, refuse_swept
 
@@ -120,13 +121,24 @@ def find_tokenizer_of_run(run: str, where: str) -> str:
 
 
 def find_tokenizer(model: str) -> str:
-    """Return the tokenizer of the model ``RUN:job.port`` as an input; empty if the records name none."""
+    """Return the tokenizer of ``RUN:job.port`` or of a checkpoint's folder, as an input; empty if unknown."""
     result = open_result(model)
-    path = find_inherited_tokenizer(result[0]) if result else ""
+    path = find_inherited_tokenizer(result[0]) if result else _find_tokenizer_of_folder(model)
     writer = parse_job_path(path)
     if writer is None or not is_job(writer.job_url):
         return path
     return _name_result(JobFolder(writer.job_url), writer.port) or path
+
+
+def _find_tokenizer_of_folder(text: str) -> str:
+    """Return the tokenizer of the job that has saved a checkpoint, or else the copy in the checkpoint."""
+    is_listable = text and "*" not in text and (storage.is_local(text) or text.startswith(_RUN_STORES))
+    names = storage.list_names(storage.absolute(text)) if is_listable else []
+    if INDEX_NAME not in names:
+        return ""
+    writer = find_writer(storage.join(storage.absolute(text), INDEX_NAME))
+    inherited = find_inherited_tokenizer(JobFolder(writer.job_url)) if writer else ""
+    return inherited or (storage.absolute(text) if "tokenizer.json" in names else "")
 
 
 def ends_in_imported_tokenizer(run: str) -> bool:
@@ -168,11 +180,15 @@ def _find_writers(folders: Mapping[str, JobFolder], ports: Sequence[str], conten
     return found
 
 
+def list_last_jobs(folders: Mapping[str, JobFolder], names: Collection[str]) -> list[str]:
+    """Return those among some jobs from which none of the others descends."""
+    earlier = {each.folder_name for each in list_ancestors(folders[name] for name in names)}
+    return [name for name in names if folders[name].folder_name not in earlier]
+
+
 def _choose_last(run: str, ports: Mapping[str, str], what: str, where: str) -> str:
     """Return the result of the one among some jobs from which none of the others descends."""
-    folders = folders_of(run)
-    earlier = {each.folder_name for each in list_ancestors(folders[name] for name in ports)}
-    last = [name for name in ports if folders[name].folder_name not in earlier]
+    last = list_last_jobs(folders_of(run), ports)
     results = [f"{run}:{name}.{ports[name]}" for name in last]
     if len(results) > 1:
         refuse_swept(run, last[-1], ports[last[-1]])

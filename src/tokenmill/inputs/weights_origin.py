@@ -6,16 +6,18 @@ from dataclasses import dataclass
 
 from tokenmill import storage
 from tokenmill.errors import InputError
+from tokenmill.inputs.checkpoint_names import parse_step_name
 from tokenmill.inputs.model_names import describe_commit
 from tokenmill.inputs.other_runs import merge_command, merge_command_of_run, name_input, results_of
-from tokenmill.run_folder.files.paths import is_job, is_run
+from tokenmill.inputs.run_results import find_model_jobs, list_last_jobs
+from tokenmill.run_folder.files.paths import is_job, is_run, parse_job_path
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import find_writer
 from tokenmill.run_folder.reading import folders_of
 
 __all__ = ["WeightsOrigin", "find_origin", "refuse_adapter"]
 
-_SAVED_STEP = re.compile(r"/progress/(?:step|merged)-(\d+)$")
+_SAVED_STEP = re.compile(r"/progress/(?:step|merged|kept/step)-(\d+)$")
 _ADAPTER_CONFIG = "adapter_config.json"
 _WHOLE_WEIGHTS = (
     "model.safetensors",
@@ -57,12 +59,18 @@ def find_origin(place: str, url: str, port: str = "checkpoint") -> WeightsOrigin
     """
     if (commit := describe_commit(url)).startswith("hf://"):
         return WeightsOrigin(description=commit)
+    step_name = parse_step_name(place)
     run = place if _is_run(place) else place.rpartition(":")[0]
+    if step_name:
+        run = step_name.run
     folders = folders_of(storage.absolute(run)) if run and _is_run(run) else {}
-    job = next((name for name, folder in folders.items() if f"{url}/".startswith(f"{folder.url}/")), "")
+    writer = parse_job_path(url)
+    job = writer.job if writer and writer.job in folders else ""
     if not job:
         return WeightsOrigin(description=url)
     description = f"the job {job} of {run}"
+    if step_name:
+        return WeightsOrigin(description=f"step {step_name.step:,} of {description}")
     step = _SAVED_STEP.search(url)
     if step and folders[job].manifest() is None:
         return WeightsOrigin(
@@ -94,6 +102,13 @@ def _find_origin_in_run(run: str, job: str, port: str, description: str) -> Weig
             description=description,
             caveat=f"the later job {adapters[-1].partition('.')[0]} has written only an adapter",
             fix=merge_command_of_run(run, results_of(folders.values())),
+        )
+    models = find_model_jobs(folders, (port,)) if port == "checkpoint" else {}
+    if others := [name for name in list_last_jobs(folders, models) if name != job]:
+        return WeightsOrigin(
+            description=description,
+            caveat="the run ends in several models",
+            fix=f"for another, name {', '.join(shlex.quote(f'{run}:{name}.{port}') for name in others)}",
         )
     return WeightsOrigin(description=description)
 

@@ -3,7 +3,7 @@
     data/              files of attempts that were not committed
     exchange/          messages between the ranks of an ended attempt
     leases/            of ended launches
-    progress/          checkpoints and scored items of a complete job, except its outputs
+    progress/          checkpoints and scored items of a complete job, except its outputs and those held
     flight_recorder/   NCCL's dumps, once the job is complete
     *.request          requests of operators that a complete job will not serve
     .*.partial         files whose writer died
@@ -41,6 +41,7 @@ from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.files.marks import was_restored
 from tokenmill.run_folder.files.paths import has_manifest, is_job
 from tokenmill.run_folder.files.removal import CHECKPOINT_FILE, FOREIGN, JOB_FILE, Remover
+from tokenmill.run_folder.holds import read_holds
 from tokenmill.run_folder.jobs.workload import STAGES_FOLDER
 from tokenmill.run_folder.ledger import FORMAT, JobFolder
 from tokenmill.run_folder.quota.release import references_of
@@ -218,6 +219,8 @@ def find_orphans(
     infos = list(infos)
     ledger = _read(folder)
     may_remove_progress = ledger.is_complete and _are_checkpoints_readable(job, folder, infos)
+    held_steps = read_holds(folder.at("progress")) if may_remove_progress else {}
+    held = tuple(f"progress/{kind}-{step:06d}/" for step in held_steps for kind in ("step", "merged"))
     rules: Mapping[str, Callable[[list[str]], bool]] = {
         "data": lambda parts: _is_dead(_attempt_of(parts[-1]), ledger, live),
         "exchange": lambda parts: _launch_of(parts[1]) not in live,
@@ -232,7 +235,7 @@ def find_orphans(
     for info in infos:
         path = _path_below(folder.url, info.url)
         parts = path.split("/")
-        if path in ledger.named:
+        if path in ledger.named or path.startswith(held):
             continue
         if parts[0] == "data" and not _is_of_an_attempt(path, ledger):
             Remover(folder.url).leave(path, FOREIGN)

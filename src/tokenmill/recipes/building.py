@@ -13,12 +13,13 @@ from typing import Any
 from tokenmill import config, values
 from tokenmill.allowed_code import allow_imports
 from tokenmill.config import Place
+from tokenmill.errors import ConfigError
 from tokenmill.inputs.finder import InputFinder, check_files
 from tokenmill.recipes import given_tokenizer
 from tokenmill.recipes.draft import JobValues, RecipeDraft
 from tokenmill.recipes.given_inputs.hints import describe_inputs
 from tokenmill.run_folder.jobs.job import Job, Recipe
-from tokenmill.run_folder.jobs.ports import Ports, check_port, declare_kind, ports_of
+from tokenmill.run_folder.jobs.ports import RESUME_INPUT, Ports, check_port, declare_kind, ports_of
 from tokenmill.run_folder.jobs.sizes import leave_open
 from tokenmill.run_folder.jobs.workload import workload_of
 
@@ -45,6 +46,7 @@ def build_recipe(draft: RecipeDraft) -> Recipe:
     """
     checked = {name: _check_job(name, job, draft.place.at("jobs", name)) for name, job in draft.jobs.items()}
     _check_names(checked, draft.inputs)
+    _check_resuming(checked, draft)
     finder = InputFinder(
         draft.need_inputs, draft.place, _find_imported(draft), describe_inputs(draft), draft.may_read
     )
@@ -88,6 +90,18 @@ def with_added_jobs(recipe: Recipe, draft: RecipeDraft) -> Recipe:
     return replace(recipe, jobs=(*recipe.jobs, *(item.job for item in added.values())))
 
 
+def _check_resuming(jobs: Mapping[str, _CheckedJob], draft: RecipeDraft) -> None:
+    """Refuse a step to stop at, or a checkpoint to resume from, that no training would use."""
+    for checked in jobs.values():
+        if checked.job.stop_at_step and not checked.job.kind.is_training:
+            where = str(checked.place.at("stop_at_step"))
+            raise ConfigError("only a training has steps", where=where, fix="leave it out")
+    is_read = any(RESUME_INPUT in checked.job.inputs.values() for checked in jobs.values())
+    if draft.inputs.get(RESUME_INPUT) and not is_read:
+        where = str(draft.place.at("inputs", RESUME_INPUT))
+        raise ConfigError("no job reads this input", where=where, fix="--resume-from-checkpoint FOLDER")
+
+
 def _find_imported(draft: RecipeDraft) -> list[str]:
     """Return the inputs that the recipe's own jobs import; an added import gives way to a checkpoint."""
     sources = {
@@ -98,7 +112,7 @@ def _find_imported(draft: RecipeDraft) -> list[str]:
 
 def build_job(name: str, mapping: JobValues, place: Place) -> Job:
     """Return a job of a recipe file, without importing its entry; its name is the key above it."""
-    unwritten = {"name", "declared_kind"}
+    unwritten = {"name", "declared_kind", "branched_from"}
     for key in sorted(unwritten & mapping.keys()):
         known = {item.name for item in dataclasses.fields(Job)} - unwritten
         raise config.unknown("key", key, known, place.at(key))
@@ -196,4 +210,5 @@ def _check_names(jobs: Mapping[str, _CheckedJob], inputs: Mapping[str, object]) 
             if name and name not in job.inputs:
                 raise config.unknown("input", name, job.inputs, place.at("sharding", key))
         if checked.ports is not None:
-            checked.ports.check_inputs(list(job.inputs), place)
+            names = [name for name in job.inputs if name != RESUME_INPUT or not job.kind.is_training]
+            checked.ports.check_inputs(names, place)

@@ -1,6 +1,6 @@
 """Editions of recipes: a new run gets today's, and a run that has begun keeps the one in its record.
 
-An edition differs from the one before it in up to five ways:
+An edition differs from the one before it in these ways:
 
 - Shipped recipes have other jobs. Their last files of edition N are in ``configs/recipes/earlier/N``.
 - Options have other defaults. These are written into the jobs here, while the config classes keep the first
@@ -10,6 +10,7 @@ An edition differs from the one before it in up to five ways:
 - Added jobs have other options: from edition 6 on, evaluations and exports read external models in place.
   Evaluations then also score tool calls.
 - A sample has other content: from edition 9 on, ``sample://pages`` stands for ``sample://pages-v2``.
+- From edition 9 on, a training that continues a checkpoint's data inherits its seed; see ``recipes.seeds``.
 """
 
 from collections.abc import Mapping

@@ -50,6 +50,7 @@ from tokenmill.recipes.robots import add_robots_jobs
 from tokenmill.recipes.run_documents import use_last_documents, warn_of_uncleaned_inputs
 from tokenmill.recipes.samplers import add_sampler_jobs
 from tokenmill.recipes.scorers import with_scorer_workloads
+from tokenmill.recipes.seeds import inherit_seeds
 from tokenmill.recipes.sweep.gathering import without_stars
 from tokenmill.recipes.sweep.members import load_sweep
 from tokenmill.recipes.sweep.section import overrides_of_mapping, read_section
@@ -197,6 +198,8 @@ PASSES: tuple[Callable[[RecipeDraft], RecipeDraft], ...] = (
     write_new_defaults,
     # After the overrides, which may replace the whole config of a training.
     keep_initial_weights,
+    # After the overrides, which may write a seed.
+    inherit_seeds,
     # After the overrides too, and before the budget, which sizes the jobs.
     align_bloom_jobs,
     align_publishing_jobs,

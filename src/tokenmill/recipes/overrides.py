@@ -11,6 +11,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.recipes.references import resolve_job_references
 from tokenmill.recipes.samplers import SAMPLER_JOB
+from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 
 __all__ = [
     "RECIPE_KEYS",
@@ -229,5 +230,7 @@ def _check_overrides(mapping: Mapping[str, Any], overrides: Sequence[Override]) 
         known = mapping.get(path[0])
         merged = override.value if override.is_merge and isinstance(override.value, Mapping) else ()
         for name in path[1:2] or merged:
+            if (path[0], name) == ("inputs", RESUME_INPUT):  # any training may be given one
+                continue
             if path[0] in ("inputs", "jobs") and isinstance(known, Mapping) and name not in known:
                 raise config.unknown(path[0].removesuffix("s"), str(name), known, override.origin)

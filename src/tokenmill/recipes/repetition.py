@@ -55,6 +55,10 @@ def load_repetition(
     """
     run = read_run(run_url)
     recipe = recipe_of_run(run["recipe"], locate_run_file(run_url))
+    # The earlier folders of a changed training are not repeated, so it begins with its first step.
+    recipe = replace(
+        recipe, jobs=tuple(replace(job, branched_from="", stop_at_step=0) for job in recipe.jobs)
+    )
     recipe = _with_moved_inputs(
         recipe, _find_shipped_inputs(recipe, run_url) | _read_places(recipe, overrides)
     )

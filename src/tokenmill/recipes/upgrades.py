@@ -89,6 +89,8 @@ def _report_earlier_edition(recipe: Recipe) -> None:
 def _load_with_choices(
     url: str, overrides: Sequence[config.Override], run_url: str, choices: RunChoices
 ) -> Recipe:
+    overrides = begun.keep_read_checkpoints(overrides, run_url)
+
     def load(*more: config.Override) -> Recipe:
         recipe = with_recorded_edits(load_edition(url, [*overrides, *more], choices.edition), run_url)
         recipe = begun.keep_shipped_inputs(recipe, choices.shipped_inputs, overrides, run_url)

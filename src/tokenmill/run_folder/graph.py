@@ -25,7 +25,13 @@ from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.ports import declare_kind, writes_outside
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.reading import find_original, read_first_paths, read_run
+from tokenmill.run_folder.reading import (
+    find_original,
+    folders_of,
+    list_job_folders,
+    read_first_paths,
+    read_run,
+)
 from tokenmill.run_folder.record.fields import EarlierJob
 from tokenmill.run_folder.record.stored import read_record
 from tokenmill.run_folder.removals import list_input_urls
@@ -33,8 +39,7 @@ from tokenmill.run_folder.removals import list_input_urls
 __all__ = ["Node", "lay_out", "refuse_foreign", "source_of", "write_run"]
 
 DIAGNOSTIC_OPTIONS = ("plain", "check_first_step")
-"""Options that are no part of an alignment job's identity. It resumes only from the checkpoints in its own
-folder, whereas a pretraining also finds those of its other folders."""
+"""Options that are no part of an alignment job's identity."""
 _FORMAT = 1
 _RUN_STORES = ("s3", "s3a", "gs", "gcs", "memory")
 _OWN = (PICKLES, "driver.json", "drivers", "jobs", "torchrun")
@@ -78,6 +83,7 @@ def lay_out(recipe: Recipe, run_url: str) -> dict[str, Node]:
                 identities[name] = "\n".join(_identities(recipe, reference, first_paths))
         identify = functools.partial(_identify, input_identities=identities, first_paths=first_paths)
         begun = _with_earlier_values(job, identify, earlier)
+        begun = _with_earlier_branch(begun, identify, run_url)
         identity = identify(begun)
         folder = JobFolder(locate_job_folder(run_url, _name_folder(job, identity)))
         begun = _with_recorded_division(begun, folder)
@@ -85,6 +91,28 @@ def lay_out(recipe: Recipe, run_url: str) -> dict[str, Node]:
             job=begun, identity=identity, folder=folder, sources=sources, parents=recipe.parents(job)
         )
     return nodes
+
+
+def _with_earlier_branch(job: Job, identify: Callable[[Job], str], run_url: str) -> Job:
+    """Return the job as the branch that ``resume`` has made with these very options, if there is one.
+
+    No command names that checkpoint, and without it the same options would train again from step 1.
+    """
+    if job.branched_from or not (job.kind.is_training or job.partner) or not is_run(run_url):
+        return job
+    matches = []
+    for folder in list_job_folders(run_url, job.name):
+        with contextlib.suppress(TokenmillError):  # `verify` reports a damaged record
+            branch = replace(job, branched_from=folder.record["job"].get("branched_from", ""))
+            if _name_folder(job, identify(branch)) == folder.folder_name:
+                matches.append((folder.url, branch))
+    current = {folder.url for folder in folders_of(run_url).values()} if matches else ()
+
+    def rank(match: tuple[str, Job]) -> tuple[bool, bool, int]:
+        url, branch = match
+        return url in current, not branch.branched_from, int(branch.branched_from.rpartition("@")[2] or 0)
+
+    return max(matches, key=rank)[1] if matches else job
 
 
 def _with_recorded_division(job: Job, folder: JobFolder) -> Job:
@@ -194,6 +222,8 @@ def identity_of(job: Job, input_identities: Mapping[str, str]) -> str:
         "ranks": ranks,
         "sharding": {key: value for key, value in vars(job.sharding).items() if key != "sample" or value},
     }
+    if job.branched_from:
+        value["branched_from"] = job.branched_from
     return hashlib.sha256(storage.dump_json(value)).hexdigest()
 
 

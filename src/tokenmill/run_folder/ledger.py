@@ -36,13 +36,14 @@ scheduler reports.
 import contextlib
 import json
 import os
+import time
 from collections.abc import Iterator, Mapping, Set
 from dataclasses import asdict
 from functools import cached_property
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.errors import IdentityError, InputError, StorageError, VersionError
+from tokenmill.errors import IdentityError, InputError, StorageError, TokenmillError, VersionError
 from tokenmill.listing.input_files import InputFile
 from tokenmill.listing.locations import files_of_paths
 from tokenmill.object_store.names import JOB_YAML, MANIFEST_JSON
@@ -86,6 +87,7 @@ from tokenmill.run_folder.jobs.sources import (
     digest_of,
     files_of_parts,
     files_of_port,
+    name_by_step,
     recorded_source,
 )
 from tokenmill.run_folder.jobs.workload import STAGES_FOLDER
@@ -527,6 +529,17 @@ class JobFolder:
         """Whether the user has cancelled the job."""
         return storage.exists(self.at("cancelled.json"))
 
+    def mark_stopped_at(self, step: int) -> None:
+        """Keep a training that has reached its ``stop_at_step`` from starting again, as ``cancel`` does."""
+        mark = {"cancelled": time.time(), "stopped_at_step": step}
+        storage.write_atomic(self.at("cancelled.json"), storage.dump_json(mark))
+
+    def read_stopped_step(self) -> int:
+        """Return the step of that mark; 0 if the job has none."""
+        with contextlib.suppress(TokenmillError):  # the job is not cancelled, or its mark is cut off
+            return int(storage.read_json(self.at("cancelled.json")).get("stopped_at_step", 0))
+        return 0
+
     def num_stopped(self) -> int:
         """Number of attempts that saved their progress and stopped on request."""
         return sum(record.outcome == "stopped" for record in self.read_attempts())
@@ -731,7 +744,7 @@ def input_files(source: Source, name: str, run_url: str = "") -> list[InputFile]
         return _parent_files(source)
     if source.parts:
         return files_of_parts(source.parts, lambda part: input_files(part, name, run_url))
-    return files_of_paths(source.paths, name, run_url)
+    return name_by_step(source.paths, files_of_paths(source.paths, name, run_url))
 
 
 def _list_planned_rows(folder: JobFolder, source: Source) -> Iterator[list[list[Any]]]:

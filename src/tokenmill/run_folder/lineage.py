@@ -18,6 +18,7 @@ from tokenmill.errors import TokenmillError
 from tokenmill.run_folder.files.paths import (
     JobPath,
     is_job,
+    locate_branch_point,
     locate_job_folder,
     locate_run_file,
     parse_job_path,
@@ -37,7 +38,9 @@ _log = logging.getLogger("tokenmill.driver")
 
 def is_pretraining(folder: JobFolder) -> bool:
     """Return whether a job pretrains: by its role, or by the start that a wrapped trainer records."""
-    return folder.job.kind.role == "pretraining" or bool(read_starts(folder.url))
+    return folder.job.kind.role == "pretraining" or any(
+        start.is_of_pretraining for start in read_starts(folder.url)
+    )
 
 
 def is_import_in_place(job: Job) -> bool:
@@ -121,7 +124,9 @@ def _list_direct_ancestors(folder: JobFolder) -> list[JobFolder]:
         return []
     starts = read_starts(folder.url)
     continued = [each for start in starts for each in list_continued(folder, start)]
-    if not starts and folder.job.kind.role == "pretraining" and folder.done():
+    if name := folder.job.branched_from:  # it counts before the job has begun, too
+        continued += open_writers([locate_branch_point(folder.run_url, name)])
+    elif not starts and folder.job.kind.role == "pretraining" and folder.done():
         continued = list_sibling_folders(folder.url)  # without the record, it may have continued any of them
     return [*list_parents(folder), *continued]
 

@@ -34,6 +34,11 @@ class TrainingStart:
     """Both as in a checkpoint's ``extra``, but only the counters that determine the samples."""
     time: float = field(default_factory=time.time)
 
+    @property
+    def is_of_pretraining(self) -> bool:
+        """Whether the pretraining loop has recorded it, and not that of fine-tunings."""
+        return "mixture" in self.config
+
 
 def read_starts(job_url: str) -> list[TrainingStart]:
     """Return the starts of a training, oldest first; earlier releases recorded none.

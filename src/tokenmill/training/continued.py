@@ -26,7 +26,8 @@ from tokenmill.executors.planning.estimate import (
     estimator,
 )
 from tokenmill.models.stored import find_model, read_model
-from tokenmill.run_folder.files.paths import is_job
+from tokenmill.run_folder.files.paths import is_job, locate_job_folder
+from tokenmill.run_folder.history import compare_options
 from tokenmill.run_folder.jobs.job import Job, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.sources import Source
@@ -55,6 +56,9 @@ _RATE_TIMES_WIDTH = 0.06  # a rule of thumb: 1e-4 at a hidden size of 576, 1.5e-
 _MIN_STEPS = 200  # the batch grows only while so many steps are left
 _MAX_BATCH_TOKENS = 1 << 20
 _ASSUMED_TOKENS = 100_000_000
+_LENGTH_OPTIONS = frozenset(
+    ["budget_tokens", "num_passes", "warmup_share", "trainer.num_steps", "trainer.schedule.warmup_steps"]
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -242,13 +246,23 @@ def _with_begun_length(trainer: TrainerConfig, task: Task) -> TrainerConfig:
     own = JobFolder(task.job_url)
     if not is_job(own.url):
         return trainer
-    for folder in (own, *_find_twins(own.job, own.url, own.sources)):
+    others = _find_parent(own) if own.job.branched_from else _find_twins(own.job, own.url, own.sources)
+    for folder in (own, *others):
         state = _read_last_state(folder)
-        if state is not None and (folder is own or state.step < state.extra["config"]["num_steps"]):
+        is_same_training = folder is own or bool(own.job.branched_from)
+        if state is not None and (is_same_training or state.step < state.extra["config"]["num_steps"]):
             begun = state.extra["config"]
             schedule = replace(trainer.schedule, warmup_steps=begun["schedule"]["warmup_steps"])
             return replace(trainer, num_steps=begun["num_steps"], schedule=schedule)
     return trainer
+
+
+def _find_parent(own: JobFolder) -> list[JobFolder]:
+    """Return the folder that a job branches from, unless the user has changed the length or the warm-up."""
+    parent = JobFolder(locate_job_folder(own.run_url, own.job.branched_from.rpartition("@")[0]))
+    if not is_job(parent.url) or compare_options(parent.job, own.job).keys() & _LENGTH_OPTIONS:
+        return []
+    return [parent]
 
 
 def _read_last_state(folder: JobFolder) -> State | None:

@@ -19,6 +19,7 @@ from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.tokenizer import END_TOKEN
 from tokenmill.training.checkpointing.previous_run import continued_step
+from tokenmill.training.option_effects import fixed
 from tokenmill.training.planning.checks import check_training
 from tokenmill.training.planning.estimate import estimate_training
 from tokenmill.training.planning.sizing import sized_unless_begun
@@ -39,9 +40,9 @@ class OnTheFlyConfig:
         default_factory=lambda: {"tokens": "documents", "heldout": "documents"}
     )
     """Name of an input with indices -> name of the input with the indexed documents."""
-    tokenizer_input: str = "tokenizer"
+    tokenizer_input: str = fixed("tokenizer")
     """Name of the input with a tokenizer.json."""
-    end_token: str = END_TOKEN
+    end_token: str = fixed(END_TOKEN)
     """The tokenizer's token that ends a document."""
 
 

@@ -5,20 +5,18 @@ from dataclasses import dataclass, field, replace
 from operator import attrgetter
 from typing import Any, Literal
 
-from tokenmill import values
 from tokenmill.errors import ConfigError
 from tokenmill.models.continued import model_pins
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.run_folder.jobs.tracking import TrackerKind
 from tokenmill.training.custom.interfaces import CustomCallback, CustomLoss
 from tokenmill.training.optimization.guard import GuardConfig
-from tokenmill.training.optimization.optimizer_config import OptimizerConfig
-from tokenmill.training.parallel_config import ParallelConfig
+from tokenmill.training.option_effects import execution, fixed, list_execution_options, measurement
 from tokenmill.training.samples.skipping import SkippedData
 from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.schedules.lr import LearningRateSchedule, ScheduleConfig
 from tokenmill.training.schedules.mixture import Share, mixture_stages
-from tokenmill.values import added, changed, check_range
+from tokenmill.training.shared_options import LoopOptions
+from tokenmill.values import added, check_range
 
 __all__ = [
     "BIGRAM_ROWS",
@@ -33,31 +31,6 @@ MatmulPrecision = Literal["exact", "tf32", "bfloat16"]
 BIGRAM_ROWS = 512
 """Tokens whose counts one step of the bigram initialisation learns from."""
 
-_PLACEMENT = (
-    "parallel",
-    "microbatch_size",
-    "device",
-    "triton",
-    "plain",
-    "check_first_step",
-    "check_causality",
-    "num_threads",
-    "num_workers",
-    "gang_timeout_seconds",
-    "slow_step_factor",
-    "slow_step_seconds",
-    "save_in_background",
-    "keep_checkpoints",
-    "keep_checkpoints_every_steps",
-    "keep_initial",
-    "checkpoint_every_steps",
-    "checkpoint_every_seconds",
-    "straggler_seconds",
-    "log_every_steps",
-    "profile_steps",
-    "trackers",
-)
-"""Fields that do not affect what a run learns, and so may change between attempts."""
 EMA_OUTPUT = "ema"
 """Name of the output with the moving average of the weights, and of its held-out curve."""
 INITIAL_OUTPUT = "initial"
@@ -87,35 +60,30 @@ SIZED_FIELDS = (
 
 
 @dataclass(frozen=True, kw_only=True)
-class TrainerConfig:
+class TrainerConfig(LoopOptions):
     """A training run."""
 
-    preset: str = "micro"
+    preset: str = fixed("micro")
     """Name of a model preset. With an input ``checkpoint`` the default is the checkpoint's model."""
-    model: TransformerConfig | None = None
+    model: TransformerConfig | None = fixed(None)
     """Sizes of the model, in place of a preset. Options that it leaves out are those of the input
     ``checkpoint``, if there is one."""
-    model_changes: Mapping[str, Any] | None = added(None)
+    model_changes: Mapping[str, Any] | None = fixed(added(None))
     """Options that replace those of the checkpoint's model or of the preset. A recipe's ``model`` without all
     sizes is moved here. ``rope_theta: auto`` raises the RoPE base by as much as the context grows."""
-    drop_layers: bool = added(False)
+    drop_layers: bool = fixed(added(False))
     """Allow fewer layers than the input ``checkpoint`` has: its first ones are kept."""
-    vocab_size: int = 0
+    vocab_size: int = fixed(0)
     """Vocabulary size for a preset; 0 reads it from the token shards."""
-    pad_vocab: bool = added(False)
+    pad_vocab: bool = fixed(added(False))
     """Allow a ``vocab_size``, here or in ``model``, above the tokenizer's. The further rows are trained like
     tokens that never occur, and stay in checkpoints and exports."""
-    dtype: Literal["auto", "float32", "bfloat16", "float64"] = changed("auto", was="float32")
-    """Dtype of parameters and activations; gradients and optimizer state are at least float32. auto: that of
-    the training that this one continues, else bfloat16 on a GPU that supports it, and otherwise float32."""
     seq_len: int = 256
     """Tokens per sequence."""
     batch_size: int | str = 16
     """Sequences per step over all ranks, or a schedule: ``0:256 10B:512`` is 512 after 10 billion tokens."""
-    microbatch_size: int = 8
+    microbatch_size: int = execution(8)
     """Sequences per forward pass of a rank."""
-    num_steps: int = 200
-    """Optimizer steps."""
     mixture: Mapping[str, Share] = field(default_factory=lambda: {"tokens": 1.0})
     """Name of an input with token shards -> its share of the samples, or a schedule: ``0:0.9 8B:0.6`` is 0.6
     after 8 billion tokens. ``INPUT/FOLDER`` is one source of an input that was tokenized ``by_source``."""
@@ -135,13 +103,11 @@ class TrainerConfig:
     mask_documents: bool = added(False)
     """A token attends only to its own document, not to earlier ones in its sequence; positions and the state
     of recurrent layers begin anew in each."""
-    num_workers: int = 0
+    num_workers: int = execution(0)
     """Threads per rank that prefetch the next step's batches; 0 disables prefetching. Shards in an object
     store always get at least 16."""
     schedule: ScheduleConfig = field(default_factory=ScheduleConfig)
     """Learning rate."""
-    optimizer: OptimizerConfig = field(default_factory=OptimizerConfig)
-    """AdamW, Muon or a ``torch.optim`` class."""
     losses: tuple[CustomLoss, ...] = added(())
     """Terms that are added to the training loss, each as ``{kind: mine.losses.Entropy, OPTION: VALUE}``. The
     held-out loss stays the cross-entropy."""
@@ -149,97 +115,61 @@ class TrainerConfig:
     """Weight of the cross-entropy, with its z-loss, beside ``losses``; 0: they replace it."""
     callbacks: tuple[CustomCallback, ...] = added(())
     """Classes that are called after every step, each as ``{kind: mine.watch.Drift, OPTION: VALUE}``."""
-    ema_decay: float = added(0.0)
+    ema_decay: float = measurement(added(0.0))
     """Decay per step of an exponential moving average of the weights, such as 0.999; 0: none. It has the
     curve ``heldout_loss/ema``, is the output ``ema``, and does not affect the training."""
-    heldout_input: str = "heldout"
+    heldout_input: str = measurement("heldout")
     """Name of the input with held-out token shards; no held-out loss if the job has no such input."""
-    heldout_every_steps: int = 50
-    """Steps between two measurements of the held-out loss; the last step is always measured."""
-    heldout_sequences: int = 64
+    heldout_sequences: int = measurement(64)
     """Sequences per measurement."""
-    last_heldout_sequences: int = added(0)
+    last_heldout_sequences: int = measurement(added(0))
     """Sequences of the measurement after the last step; 0: as many as before."""
-    compared_heldout: tuple[str, ...] = added(())
+    compared_heldout: tuple[str, ...] = measurement(added(()))
     """Names of inputs with held-out token shards that each get a curve, ``heldout_loss/NAME``. Their loss
     is also reported before the first step and after the last, on the same sequences."""
-    checkpoint_every_steps: int = 100
-    """Steps between two checkpoints; the last step is always saved. A loss spike rolls back to these."""
-    checkpoint_every_seconds: float = added(900.0)
-    """Most training time that a failure may cost: further checkpoints are saved by the clock; 0: none."""
-    keep_checkpoints: int = 2
-    """Newest checkpoints to keep."""
-    keep_checkpoints_every_steps: int = 0
-    """Checkpoints at multiples of this step are kept and form the output ``checkpoints``; 0: none."""
-    keep_initial: bool = added(False)
+    keep_initial: bool = execution(added(False))
     """Keep the weights of step 0 as the output ``initial``, so that they can be evaluated; with an input
     ``checkpoint``, its weights. A recipe in which a job reads that output need not set this."""
-    save_in_background: bool = True
+    save_in_background: bool = execution(True)
     """Write checkpoints in a background thread, from a copy in host memory."""
     guard: GuardConfig = field(default_factory=GuardConfig)
-    """Handling of non-finite steps, outliers and loss spikes."""
+    """Handling of non-finite steps, outliers and loss spikes. A spike rolls back to a multiple of
+    ``checkpoint_every_steps``."""
     skip_steps: int | str | tuple[int | str, ...] = added("")
     """Steps whose data is not trained on, as in ``50,60-62``; all other steps keep theirs. A training to
     which this is added continues from its last checkpoint before them."""
     skip_samples: int | str | tuple[int | str, ...] = added("")
     """The same for every step with one of these samples, whose numbers no rollback changes."""
-    log_every_steps: int = 10
+    log_every_steps: int = execution(10)
     """Steps between two log lines."""
-    profile_steps: str = ""
+    profile_steps: str = execution("")
     """First and last step to profile, as in ``10:12``: every rank writes traces for Chrome or Perfetto beside
     the checkpoints; empty: none."""
-    trackers: tuple[TrackerKind, ...] = ()
-    """Trackers of this job alone, beside those of the recipe's section ``tracking``."""
-    parallel: ParallelConfig = field(default_factory=ParallelConfig)
-    """Parallelism options."""
-    start: Literal["weights", "state"] = "weights"
+    start: Literal["weights", "state"] = fixed("weights")
     """Parts to load from the input ``checkpoint``: only the weights, or also the optimizer, step and data
     position, which branches the run that wrote it."""
-    bigram_init_steps: int = added(0)
+    bigram_init_steps: int = fixed(added(0))
     """Steps in which embedding and output layer are first fitted to the bigram counts of the text, each as
     costly as the output layer for 512 tokens. Needs ``model.init: zero_outputs``."""
-    seed: int = 0
-    """Seed of the parameters and of the order of samples."""
-    device: Literal["auto", "cpu", "cuda"] = "auto"
-    """Device to train on."""
     products: MatmulPrecision = "exact"
     """Input precision of float32 matmuls, which still accumulate in float32: exact; tf32, on GPUs; bfloat16,
     also on CPUs that support it (AMX, AVX512-BF16)."""
     fp8: bool = added(False)
     """Experimental: the linear layers of the blocks multiply in FP8 while they train. Weights, checkpoints
     and the held-out loss keep their dtype."""
-    plain: bool = added(False)
-    """Plain mode: only stock operators of torch and no overlap, to rule out a fault of a fast path."""
-    check_first_step: bool = added(True)
-    """On a GPU, first compare a microbatch with plain mode, and turn off a fast path that disagrees."""
-    check_causality: bool = added(True)
+    check_causality: bool = execution(added(True))
     """With each held-out loss, check that a model with custom code or of transformers does not read later
     tokens. A training in which this is changed continues from its last checkpoint."""
-    triton: bool = added(True)
-    """Use tokenmill's Triton kernels on a GPU; false: torch's operations, which take more time and memory."""
-    num_threads: int = 1
-    """CPU threads per rank; affects the last bits of sums."""
-    gang_timeout_seconds: float = 600.0
-    """Timeout of the rendezvous and of every collective, in seconds."""
-    slow_step_factor: float = 20.0
-    """A step, evaluation or save that takes this multiple of its median time counts as hung: the gang ends
-    and logs the stacks of all ranks. 0 disables the check. ``resources.hang_seconds`` applies regardless."""
-    slow_step_seconds: float = 120.0
-    """A step shorter than this many seconds never counts as hung."""
-    straggler_seconds: float = added(300.0)
-    """A rank that costs a fifth of the speed for so long is reported as a node to replace; the first alert
-    comes sooner. 0: ranks are not timed."""
     explicit_defaults: tuple[str, ...] = added(())
     """Dotted keys that keep their default although the input ``size`` or ``checkpoint`` has another value.
     Loading a recipe fills this in with the defaults that it or ``--set`` spells out."""
 
     def __post_init__(self) -> None:
         check_range(self, "seq_len", "microbatch_size", "num_steps", "num_threads", at_least=1)
-        check_range(self, "heldout_every_steps", "checkpoint_every_steps", "log_every_steps", at_least=1)
-        check_range(self, "heldout_sequences", "keep_checkpoints", at_least=1)
+        self.check_loop_options()
+        check_range(self, "log_every_steps", "heldout_sequences", at_least=1)
         check_range(self, "num_workers", "bigram_init_steps", "last_heldout_sequences", at_least=0)
-        check_range(self, "shuffle_len", "slow_step_factor", "slow_step_seconds", at_least=0)
-        check_range(self, "checkpoint_every_seconds", "straggler_seconds", at_least=0)
+        check_range(self, "shuffle_len", at_least=0)
         # the schedule checks it too, but under the name ``peak``, which no recipe has
         check_range({"schedule.peak_learning_rate": self.schedule.peak_learning_rate}, above=0, finite=True)
         check_range({"schedule.warmup_steps": self.schedule.warmup_steps}, at_least=0)
@@ -341,10 +271,12 @@ class TrainerConfig:
     def learned(self) -> dict[str, Any]:
         """Plain values of the fields that determine what the run learns."""
         # The model is compared by itself, so the options that only say how it comes about do not count.
-        ignored = (*_PLACEMENT, "model")
+        ignored = (*list_execution_options(TrainerConfig), "model")
         pinned = tuple(key for key in self.explicit_defaults if key.partition(".")[0] not in ignored)
-        options = values.plain(replace(self, explicit_defaults=pinned) if self.explicit_defaults else self)
-        return {key: value for key, value in options.items() if key not in (*_PLACEMENT, "drop_layers")}
+        options = LoopOptions.learned(
+            replace(self, explicit_defaults=pinned) if self.explicit_defaults else self
+        )
+        return {key: value for key, value in options.items() if key != "drop_layers"}
 
     def learning_rates(self, batches: BatchSchedule | None = None) -> LearningRateSchedule:
         """The learning rate schedule in tokens; a branched run passes its own ``batches``."""
@@ -373,6 +305,13 @@ class TrainerConfig:
             decay_end_tokens=end_tokens if self.schedule.decay_end_step else 0,
             **options,
         )
+
+    def find_last_stable_step(self, batches: BatchSchedule | None = None) -> int:
+        """Return the last step before the decay of a wsd schedule; 0 for any other schedule."""
+        if self.schedule.shape != "wsd":
+            return 0
+        batches = batches or self.batches
+        return batches.num_steps(self.learning_rates(batches).decay_start + 1) - 1
 
     def learning_rate_at(self, step: int) -> float:
         """Return the learning rate of a step, for a run whose batch sizes held from step 1 on."""

@@ -9,6 +9,7 @@ from typing import Any
 
 from tokenmill import checkpoint
 from tokenmill.checkpoint import Checkpoint, State
+from tokenmill.differences import find_differences
 from tokenmill.errors import DivergenceError
 from tokenmill.executors.gangs.ending import recording_errors
 from tokenmill.kernels.checking.fast_paths import job_scope
@@ -20,13 +21,12 @@ from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
 from tokenmill.run_folder.starts import TrainingStart, record_start
 from tokenmill.telemetry import NoTracker, Tracker
 from tokenmill.tokens.shards import TokenShard, TokenSource, open_shards
-from tokenmill.training.checkpointing.branch import check_branch
+from tokenmill.training.checkpointing.branch import check_branch, check_continuation
 from tokenmill.training.checkpointing.checkpointer import (
     Checkpointer,
     RunIdentity,
     SavePolicy,
     load_weights,
-    read_metrics,
 )
 from tokenmill.training.checkpointing.masters import load_masters
 from tokenmill.training.checkpointing.previous_run import (
@@ -35,8 +35,10 @@ from tokenmill.training.checkpointing.previous_run import (
     find_previous_run,
     find_successor,
 )
+from tokenmill.training.checkpointing.resumed import inherit_records, open_resumed
 from tokenmill.training.checkpointing.saving import LocalTensor
 from tokenmill.training.checkpointing.start_model import check_places
+from tokenmill.training.checkpointing.tokenizer_files import find_tokenizer_files
 from tokenmill.training.checkpointing.weight_outputs import publish_ema, write_initial
 from tokenmill.training.compute_settings import collecting_together, compute_settings
 from tokenmill.training.custom.callbacks import Callbacks
@@ -46,18 +48,24 @@ from tokenmill.training.gang import connect
 from tokenmill.training.hook import Hook, HookRunner
 from tokenmill.training.job_outputs import publish_outputs
 from tokenmill.training.learner import StepResult, build_learner
-from tokenmill.training.monitoring.heldout import BigramStart, HeldoutComparison, heldout_note
+from tokenmill.training.monitoring.heldout import (
+    COMPARISON_OPTIONS,
+    BigramStart,
+    HeldoutComparison,
+    heldout_note,
+    without_first_losses,
+)
 from tokenmill.training.monitoring.metrics import TimeLeft
 from tokenmill.training.monitoring.profiler import StepProfiler
 from tokenmill.training.monitoring.records import is_logged, measure_heldout, step_fields
-from tokenmill.training.monitoring.status import inherit_curves
 from tokenmill.training.monitoring.step_log import StepLog
 from tokenmill.training.monitoring.watch import Watch
-from tokenmill.training.optimization.update import CURRENT_RULES
+from tokenmill.training.optimization.update import CURRENT_RULES, with_current_rules
 from tokenmill.training.planning.auto_options import choose_options
 from tokenmill.training.planning.out_of_memory import guarding_memory
 from tokenmill.training.samples.advice import advising_on_data
 from tokenmill.training.samples.epochs import report_epochs
+from tokenmill.training.samples.positions import ORDER_OPTIONS
 from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.tracking.tracked_job import track_job
 from tokenmill.training.trainer_config import TrainerConfig
@@ -146,17 +154,22 @@ class _TrainingLoop:
             keep=config.keep_checkpoints,
             keep_every_steps=config.keep_checkpoints_every_steps,
             roll_back_every_steps=config.checkpoint_every_steps if config.guard.spike_factor else 0,
+            last_stable_step=config.find_last_stable_step(),
             in_background=config.save_in_background,
             timeout_seconds=config.gang_timeout_seconds,
             max_copy_bytes=_COPY_SHARE * task.job.resources.memory_bytes,
         )
-        self._identity = data.identity(config)
+        identity = data.identity(config)
+        self._identity = replace(
+            identity, tokenizer_files=find_tokenizer_files(task, identity.tokenizer_sha256)
+        )
         self._checkpointer = Checkpointer(
             task.progress_url, self._identity, world.everyone, task.log, policy, task
         )
         self._profiler = StepProfiler(config.profile_steps, task.progress_url, rank=task.rank)
         self._time_left = TimeLeft()
         self._ancestors: Sequence[str] = ()
+        self._is_branched = False
         self._comparison = HeldoutComparison(config, task, data, self._learner)
         self._bigram_start = BigramStart(config, task, data, self._learner)
         task.pace.expect(factor=config.slow_step_factor, least_seconds=config.slow_step_seconds)
@@ -170,24 +183,34 @@ class _TrainingLoop:
         self._watch = Watch(
             config, self._task, layout, self._checkpointer, first_step=step, num_steps=config.num_steps
         )
-        with track_job(self._task, plain(config), config.trackers, step=step) as self._tracked:
-            try:
-                with recording_errors():
-                    self._train_from(step)
-            finally:
-                self._checkpointer.close()
-                self._watch.status.write()
-            publish_ema(self._task, self._learner, self._checkpointer.folder(config.num_steps))
-            if self._task.rank == 0:
-                self._publish_outputs()
-            self._checkpointer.release()
+        try:
+            with track_job(self._task, plain(config), config.trackers, step=step) as self._tracked:
+                self._train_and_publish(step)
+        except TaskStopped:  # only now, since the mark lets the driver end the ranks
+            self._watch.end_if_at_stop(self._saved_step)
+            raise
         self._tracker.close()
+
+    def _train_and_publish(self, step: int) -> None:
+        try:
+            with recording_errors():
+                self._train_from(step)
+        finally:
+            self._checkpointer.close()
+            self._watch.status.write()
+        last_url = self._checkpointer.folder(self._config.num_steps)
+        publish_ema(self._task, self._learner, self._identity, last_url)
+        if self._task.rank == 0:
+            self._publish_outputs()
+        self._checkpointer.release()
 
     def _train_from(self, step: int) -> None:
         num_steps = self._config.num_steps
         self._task.log.info(
             "%d steps to do, up to %d tokens", num_steps - step, self._batches.consumed_tokens(num_steps)
         )
+        if step < num_steps and any(gather_objects(self._watch.reaches_stop(step), self._world.everyone)):
+            raise TaskStopped
         self._tracked.log_records(self._checkpointer.metrics)
         self._tracked.log_records(self._hook.earlier_records(step))
         self._learner.start(self._task, has_new_tokens=self._data.has_new_tokens)
@@ -195,6 +218,9 @@ class _TrainingLoop:
         compiling = ", which torch.compile makes slow" if self._config.parallel.compile else ""
         self._task.report_phase(f"starting the first step{compiling}")
         self._measure_start(step)
+        if step == num_steps and self._is_branched:  # the result must be a checkpoint of this job
+            self._save(step)
+            self._checkpointer.finish()
         self._run_hook(step)
         keeping = keeping_diverged_steps(self._task, lambda: self._checkpointer.metrics)
         with keeping, collecting_together(self._world.device) as collect:
@@ -221,7 +247,7 @@ class _TrainingLoop:
             self._profiler.step(step),
             self._task.doing("skipped step" if is_left_out else "step", f"step {step}"),
         ):
-            stop = self._task.stop_requested()
+            stop = self._task.stop_requested() or self._watch.reaches_stop(step)
             save, own_seconds, _ = self._watch.begin_step()
             advising = advising_on_data(self._task, self._learner.skipped, self._learner.refused)
             with self._world.everyone.own_time.working(), advising:
@@ -370,7 +396,9 @@ class _TrainingLoop:
         """Load the state to begin with; return the steps that are done."""
         self._task.report_phase("loading the weights")
         successor = self._find(find_successor)
-        return self._continue(successor) if successor else self._restore()
+        if successor is None:
+            return self._restore()
+        return self._continue(checkpoint.open_folder(successor.url), successor.lineage)
 
     def _find(self, find: Callable[[Task, RunIdentity], PreviousRun | None]) -> PreviousRun | None:
         """Let rank 0 search for another training of this run folder, and return its result on all ranks."""
@@ -399,19 +427,23 @@ class _TrainingLoop:
     def _set_schedules(self, batches: BatchSchedule) -> None:
         self._batches = batches
         self._learner.follow(batches, self._config.learning_rates(batches))
+        self._checkpointer.set_last_stable_step(self._config.find_last_stable_step(batches))
 
     def _initialise(self) -> int:
         """Start from a previous run, the input ``checkpoint`` or scratch; return the steps already done."""
-        previous = self._find(find_previous_run)
-        is_continued = previous is not None and not previous.obstacle
+        previous = None if self._task.job.branched_from else self._find(find_previous_run)
+        continued = previous if previous is not None and not previous.obstacle else None
+        resumed = None if continued else open_resumed(self._task)
         pieces = self._task.inputs("checkpoint")
         # A continued training makes its step 0 again, since gc may remove the folder of the earlier job.
-        if not pieces and (self._config.keep_initial or not is_continued):
+        if not pieces and (self._config.keep_initial or not (continued or resumed)):
             self._initialise_weights()
         if self._config.keep_initial:
             self._keep_initial(pieces)
-        if previous is not None and is_continued:
-            return self._continue(previous)
+        if continued:
+            return self._continue(checkpoint.open_folder(continued.url), continued.lineage)
+        if resumed:
+            return self._continue(resumed, self._list_ancestors(resumed.state))
         if not pieces:
             if previous is not None:
                 self._task.log.warning("starting from scratch: %s", previous.advice(self._task.job))
@@ -440,7 +472,7 @@ class _TrainingLoop:
         """Write the weights of the input ``checkpoint``, or else those that the model has been given."""
         if pieces:
             load_weights(checkpoint.open_pieces(pieces), self._learner.held())
-        write_initial(self._task, self._learner, self._identity.build_state(0, 0, {}))
+        write_initial(self._task, self._learner, self._identity)
 
     def _record_start(self, step: int, url: str) -> int:
         """Record what determines the samples after a step and its checkpoint's URL; return the step."""
@@ -453,7 +485,7 @@ class _TrainingLoop:
     def _branch(self, opened: Checkpoint, held: Sequence[LocalTensor]) -> int:
         """Load the full state of another run and continue with the samples that it has not read."""
         done = opened.state.step
-        check_branch(opened, self._config, self._task.job.name)
+        check_branch(opened.state, opened.url, self._config, self._task.job.name)
         state = self._checkpointer.branch(opened, held)
         self._set_schedules(self._config.batches.after(step=done, consumed_tokens=state.consumed_tokens))
         schedule = self._config.schedule
@@ -465,29 +497,42 @@ class _TrainingLoop:
         self._data.branch(state, self._learner.next_sample(state.step))
         return state.step
 
-    def _continue(self, previous: PreviousRun) -> int:
-        """Continue another training of this run folder; return its last step."""
-        log = self._task.log
-        self._ancestors = previous.lineage
-        state = self._checkpointer.branch(checkpoint.open_folder(previous.url), self._learner.held())
-        if self._world.everyone.rank == 0:
-            self._checkpointer.metrics = read_metrics(previous.url.rpartition("/")[0], last_step=state.step)
-            inherit_curves(self._task, previous.url)
+    def _list_ancestors(self, state: State) -> list[str]:
+        """Return the folders of this job that have led to the checkpoint which it is told to continue."""
+        name = self._task.job.branched_from.rpartition("@")[0]
+        earlier = state.extra["counters"].get(ANCESTORS, ())
+        return [*(other for other in earlier if other != name), name] if name else []
+
+    def _continue(self, opened: Checkpoint, ancestors: Sequence[str]) -> int:
+        """Continue a checkpoint of this training that has other options; return its step."""
+        check_continuation(opened.state, opened.url, self._config)
+        self._is_branched = True
+        self._ancestors = ancestors
+        state = self._checkpointer.branch(opened, self._learner.held())
+        if self._task.rank == 0:
+            self._checkpointer.metrics = inherit_records(self._task, opened.url, state.step)
         before = state.extra["config"]
-        if before["batch_size"] != self._config.batch_size:
-            begun = {"begun_after": {"step": state.step, "consumed_tokens": state.consumed_tokens}}
-            state = replace(state, extra={**state.extra, "counters": state.extra["counters"] | begun})
+        changed = {key.partition(".")[0] for key in find_differences(before, self._identity.config)}
+        counters = with_current_rules(state.extra["counters"], before, self._identity.config)
+        if changed & {"batch_size", "seq_len"}:
+            counters["begun_after"] = {"step": state.step, "consumed_tokens": state.consumed_tokens}
+        if changed & COMPARISON_OPTIONS:
+            counters = without_first_losses(counters)
+        step = self._resume(replace(state, extra={**state.extra, "counters": counters | {ANCESTORS: []}}))
+        if changed & ORDER_OPTIONS:
+            self._data.branch(state, self._learner.next_sample(step))
+        self._log_continuation(before, step)
+        return self._record_start(step, opened.url.removesuffix(f"/{checkpoint.INDEX_NAME}"))
+
+    def _log_continuation(self, before: Mapping[str, Any], step: int) -> None:
+        config = self._config
+        if before["batch_size"] != config.batch_size:
             message = "batch_size was %s and is %s; the samples continue with the next unread one"
-            log.info(message, before["batch_size"], self._config.batch_size)
-        step = self._resume(state)
-        if before["num_steps"] < self._config.num_steps:
-            rates = [
-                config.learning_rates(self._batches).rate_at(step, self._batches)
-                for config in (replace(self._config, num_steps=before["num_steps"]), self._config)
-            ]
-            message = "num_steps has grown from %d to %d; the learning rate, last %.3g, continues from %.3g"
-            log.info(message, before["num_steps"], self._config.num_steps, *rates)
-        return self._record_start(step, previous.url)
+            self._task.log.info(message, before["batch_size"], config.batch_size)
+        if before["num_steps"] < config.num_steps:
+            rate = config.learning_rates(self._batches).rate_at(step + 1, self._batches)
+            message = "num_steps has grown from %d to %d; the learning rate continues with %.3g"
+            self._task.log.info(message, before["num_steps"], config.num_steps, rate)
 
     def _publish_outputs(self) -> None:
         publish_outputs(self._config, self._task, self._checkpointer.metrics)

@@ -6,11 +6,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from tokenmill.checkpoint_index import INDEX_NAME, list_steps
+from tokenmill.checkpoint_index import INDEX_NAME
 from tokenmill.data.publishing.history import name_paths, public_name
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.files.paths import has_manifest, is_job, split_job_url
 from tokenmill.run_folder.files.places import resolve_links
+from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import find_job, is_training, list_ancestors
@@ -124,7 +125,7 @@ def _has_tuned(folder: JobFolder) -> bool:
     if not {"checkpoint", "examples"} <= folder.sources.keys():
         return False
     counters = (folder.manifest() or {}).get("counters", {})
-    return "train_steps" in counters or bool(list_steps(folder.at("progress")))
+    return "train_steps" in counters or TrainingHistory(folder).newest is not None
 
 
 def _has_trained(folder: JobFolder) -> bool:
@@ -189,7 +190,8 @@ def _find_saved_step(folder: JobFolder, stretches: Sequence[Stretch] = ()) -> in
     counters = (folder.manifest() or {}).get("counters", {})
     if "train_steps" in counters:
         return int(counters.get("result_step", counters["train_steps"]))
-    steps = [*list_steps(folder.at("progress")), *(each.start.step for each in stretches[:1])]
+    steps = [saved.step for saved in TrainingHistory(folder).own_checkpoints]
+    steps += [each.start.step for each in stretches[:1]]
     if not any(steps):
         raise InputError(
             "the training has no checkpoint yet",
@@ -211,7 +213,9 @@ def _visit(folder: JobFolder, step: int | None, lineage: Lineage) -> None:
     last_step = _find_saved_step(folder, stretches) if step is None else step
     if not stretches:
         _follow(folder, "checkpoint", lineage)
-        _add_stage(ModelStage(folder=folder, last_step=last_step), lineage)
+        # The options of that step decide how many examples were read, and they may be an earlier folder's.
+        begun = [each for each in TrainingHistory(folder).segments if each.start.step < last_step]
+        _add_stage(ModelStage(folder=begun[-1].folder if begun else folder, last_step=last_step), lineage)
         return
     first = stretches[-1]
     if first.start.step:

@@ -1,6 +1,5 @@
 """The count of the examples that a fine-tuning has read, and the models that it has learned from."""
 
-import itertools
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -9,12 +8,14 @@ import numpy.typing as npt
 
 from tokenmill import storage
 from tokenmill.alignment.configs import OfflineConfig
-from tokenmill.alignment.examples import Example, count_draws, count_whole_draws, cut_batches, max_tokens_of
+from tokenmill.alignment.examples import Example, count_draws, count_whole_draws, max_tokens_of
 from tokenmill.alignment.packed_batches import PackedBatches
+from tokenmill.alignment.positions import BatchOrigin
 from tokenmill.errors import InputError
 from tokenmill.operations.curves.reading import CurveReader
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.starts import read_starts
 from tokenmill.training.samples.cuts import (
     find_first_attempt,
     has_accepted_cuts,
@@ -143,16 +144,14 @@ def _count_times(folder: JobFolder, last_step: int, lengths: npt.NDArray[np.int6
 
 def _count_drawn(folder: JobFolder, last_step: int, lengths: npt.NDArray[np.int64]) -> int:
     config: Mapping[str, Any] = folder.job.config
-    if batch_tokens := config.get("batch_tokens"):
-        return next(itertools.islice(cut_batches(lengths, batch_tokens, config["seed"]), last_step, None))
-    if not is_on_policy(folder):
-        # The width of the model affects only the learning rate.
-        chosen = OfflineConfig(batch_size=config["batch_size"]).chosen(len(lengths), hidden_size=1)
-        return last_step * chosen.batch_size
-    curves = CurveReader(folder).poll()
-    rounds = curves.column("sampling_rounds")[curves.column("step") <= last_step]
-    num_batches = last_step + int(np.nansum(rounds - 1))  # dynamic sampling draws further batches
-    return num_batches * int(config["batch_size"] // config["num_samples"])
+    starts = read_starts(folder.url)
+    origin = BatchOrigin.from_counters(starts[-1].counters if starts else {})
+    num_batches = last_step
+    if is_on_policy(folder):
+        curves = CurveReader(folder).poll()
+        rounds = curves.column("sampling_rounds")[curves.column("step") <= last_step]
+        num_batches += int(np.nansum(rounds - 1))  # dynamic sampling draws further batches
+    return origin.count_drawn(config, num_batches, len(lengths), lengths.tolist)
 
 
 def _find_dataset(folder: JobFolder, finder: DatasetFinder) -> SourceDataset:

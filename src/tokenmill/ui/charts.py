@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Any
 
-from tokenmill.checkpoint_index import list_steps
 from tokenmill.operations.curves.figures import choose_charts
 from tokenmill.operations.curves.labels import HELDOUT_PREFIX, place_heldout
 from tokenmill.operations.curves.reading import CurveReader
+from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.ui.query import Query
 from tokenmill.ui.series import SeriesOptions, build_series, read_options
 from tokenmill.ui.trainings import ShownTraining
@@ -57,7 +57,9 @@ class ChartSource:
         with self._lock:
             if not known or known["is_behind"]:
                 reader = self._reader(training)
-                kept_steps = list_steps(now.folder(training.job).at("progress"))
+                kept_steps = sorted(
+                    {saved.step for saved in TrainingHistory(now.folder(training.job)).checkpoints}
+                )
                 curves = reader.poll(_PARSE_SECONDS)
                 known.update(build_series(curves, options, kept_steps), num_rows=curves.num_rows)
                 known.update(is_behind=reader.is_behind, problems=list(reader.problems.values()))

@@ -13,7 +13,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.api.evaluation_results import read_result
 from tokenmill.api.placement import redactor_of
-from tokenmill.checkpoint_index import INDEX_NAME, list_steps, read_index, step_folder
+from tokenmill.checkpoint_index import INDEX_NAME, read_index
 from tokenmill.differences import flatten, join_keys
 from tokenmill.errors import TokenmillError
 from tokenmill.evaluation.analysis.scorecard import benchmarks_of, primary_score
@@ -21,6 +21,7 @@ from tokenmill.object_store.confinement import check_url
 from tokenmill.operations.curves.curve_files import read_last_value
 from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.run_folder.files.paths import find_run
+from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import read_run
@@ -157,9 +158,8 @@ def _list_outputs(folder: JobFolder, port: str) -> Iterator[tuple[str, str]]:
 def _count_parameters(folder: JobFolder) -> int:
     """Return the size of the model in a training's result, or else in its newest checkpoint; 0: unknown."""
     urls = [url for name, url in _list_outputs(folder, "checkpoint") if name.endswith(INDEX_NAME)]
-    if not urls:
-        root = folder.at("progress")
-        urls = [storage.join(step_folder(root, step), INDEX_NAME) for step in list_steps(root)[-1:]]
+    if not urls and (newest := TrainingHistory(folder).newest):
+        urls = [storage.join(newest.url, INDEX_NAME)]
     tensors = read_index(urls[0])["tensors"] if urls else {}
     return sum(math.prod(each["shape"]) for name, each in tensors.items() if name.startswith("model."))
 

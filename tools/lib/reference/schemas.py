@@ -124,6 +124,7 @@ def _complete_job(builder: SchemaBuilder, entries: Mapping[str, type[Any]]) -> N
     job = builder.definitions["Job"]
     keys = job["properties"]
     del keys["name"]  # it is the key above the job
+    del keys["branched_from"]  # `resume` chooses it
     del keys["declared_kind"]  # the entry declares it
     del builder.definitions["JobKind"]
     for key in ("former_config", "sized"):  # the loader sets these

@@ -25,6 +25,7 @@ from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.offline import measure_work
 from tokenmill.alignment.planning.checks import check_alignment
 from tokenmill.alignment.planning.estimate import estimate_alignment
+from tokenmill.alignment.positions import find_origin
 from tokenmill.alignment.reinforcement.diagnosis import (
     ScoredBatch,
     average_metrics,
@@ -105,7 +106,12 @@ class OnPolicy:
             session.examples("train", "prompts"),
             session.examples("heldout", "prompts"),
         )
+        self.origin = find_origin(config, session.read_start(), len(self._train), list)
         self.num_steps = config.steps_for(len(self._train) * config.num_samples)
+        if self.origin.step:
+            size = config.batch_size // config.num_samples
+            self.num_steps = self.origin.count_steps(config, len(self._train), size=size)
+        self._has_asked = False
         self._rewards, self._reference = Rewards(config.rewards, session), None
         self._set_progress(0)
         self._offloads = config.offload is True or (session.fit is not None and session.fit.setup.offload)
@@ -245,7 +251,10 @@ class OnPolicy:
         """Prompts of a batch; batches count from 1, and are the steps unless dynamic sampling draws more."""
         config = self._config
         size = config.batch_size // config.num_samples
-        return self._train.batch(number, size, config.seed, drop_last=config.drop_last_batch)
+        if config.drop_last_batch:
+            return self._train.batch(number, size, config.seed, drop_last=True)
+        start = self.origin.find_start(number, size=size)
+        return self._train.draw(start, start + size, config.seed)
 
     def _request(self, name: str, prompts: Sequence[Example]) -> SampleRequest:
         return SampleRequest.of(
@@ -276,8 +285,11 @@ class OnPolicy:
             request = self._request(str(number), prompts)
             return self._answer(prompts, request, "sampling"), 0
         last = step + options.max_staleness
-        ahead = range(1 if step == 1 else last, min(last, self.num_steps) + 1)
-        self._queue.ask(self._policy, step - 1, {n: self._request(str(n), self._prompts(n)) for n in ahead})
+        # The folder of a branch has no requests yet. After a restart they are there, and stay as they are.
+        ahead = range(last if self._has_asked else step, min(last, self.num_steps) + 1)
+        self._has_asked = True
+        requests = {n: self._request(str(n), self._prompts(n + number - step)) for n in ahead}
+        self._queue.ask(self._policy, step - 1, requests)
         sampled, version = self._queue.wait(step)
         return with_answers(prompts, sampled), step - 1 - version
 

@@ -22,6 +22,7 @@ from tokenmill.alignment.reinforcement.sampling import can_sample, check_samplin
 from tokenmill.errors import ConfigError
 from tokenmill.inference.vllm_config import MIN_TEMPERATURE
 from tokenmill.run_folder.jobs.ports import Ports
+from tokenmill.training.option_effects import execution, fixed, measurement
 from tokenmill.values import added, changed, check_range
 
 __all__ = ["OnPolicyConfig", "RolloutOptions"]
@@ -69,7 +70,7 @@ class RolloutOptions:
 class OnPolicyConfig(TuningConfig, SamplingOptions):
     """Config of ``on_policy.run``."""
 
-    method: Literal["rloo", "reinforce", "raft", "vanilla_pg", "ppo", "grpo", "distill"] = "rloo"
+    method: Literal["rloo", "reinforce", "raft", "vanilla_pg", "ppo", "grpo", "distill"] = fixed("rloo")
     """Estimate of the advantage, and loss. distill learns from the input ``teacher``, and only reports
     rewards."""
     rewards: tuple[Reward, ...] = (ModelReward(),)
@@ -78,7 +79,7 @@ class OnPolicyConfig(TuningConfig, SamplingOptions):
     """Tools that the policy calls, over several turns; null: an answer is one turn."""
     beta: float = 0.05
     """Weight of the KL to the reference; with 0 no reference is held."""
-    offload: bool | Literal["auto"] = changed("auto", was=False, is_added=True)
+    offload: bool | Literal["auto"] = execution(changed("auto", was=False, is_added=True))
     """Read the reference from its checkpoint in every step, and free gradients between steps, so that the
     two never take memory together. auto: if the GPUs are too small otherwise."""
     max_kl: float = 5.0
@@ -111,7 +112,7 @@ class OnPolicyConfig(TuningConfig, SamplingOptions):
     """Most batches that dynamic sampling draws for one step, which then learns from the prompts it has."""
     mask_truncated_completions: bool = added(False)
     """Answers that are cut off carry no loss; their rewards still count in the advantages of the others."""
-    drop_last_batch: bool = added(False)
+    drop_last_batch: bool = fixed(added(False))
     """Skip the prompts at the end of each epoch that do not fill a step, as TRL does, unless that is all."""
     num_minibatches: int = 1
     """Updates into which the prompts of a step are divided."""
@@ -127,7 +128,7 @@ class OnPolicyConfig(TuningConfig, SamplingOptions):
     """Rate after the warm-up."""
     value_learning_rate: float = 0.0
     """Rate of the value model; 0: that of the policy."""
-    samples_every_steps: int = 10
+    samples_every_steps: int = measurement(10)
     """Steps between two records of some answers with their rewards."""
     rollouts: RolloutOptions = field(default_factory=RolloutOptions)
     """Sampling by an array job."""
@@ -248,6 +249,11 @@ class OnPolicyConfig(TuningConfig, SamplingOptions):
     def compares_answers(self) -> bool:
         """True if advantages are relative to the other answers of a prompt."""
         return self.method in ("rloo", "raft", "grpo")
+
+    @property
+    def order_options(self) -> tuple[str, ...]:
+        """Further options that cannot change here, since the batches of an epoch depend on them."""
+        return ("batch_size", "num_samples") if self.drop_last_batch else ()
 
     @property
     def has_values(self) -> bool:

@@ -26,8 +26,7 @@ __all__: list[str] = []
 
 _START_REVISION = 7
 """The revision of a job's outputs from which the choice of the best step looks at step 0."""
-_NUM_CHECKPOINTS = 2
-"""A resume begins at one of so many newest checkpoints, and needs the best weights as of that one."""
+_ROUNDING_SHARE = 0.005
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,6 +70,14 @@ class Rewarded(Protocol):
 
         With ``is_latest``, these are the scores of the last ``evaluate``.
         """
+
+
+def _are_alike(first: Scores | None, second: Scores | None) -> bool:
+    """Return whether two measurements of the same weights agree, but for the rounding of another layout."""
+    if first is None or second is None or (first.metric, first.weights) != (second.metric, second.weights):
+        return False
+    means = [scores.mean(scores.metric) or 0.0 for scores in (first, second)]
+    return math.isclose(*means, rel_tol=_ROUNDING_SHARE, abs_tol=1e-9)
 
 
 class Assessor:
@@ -271,7 +278,8 @@ class Assessor:
 
     def begin_save(self) -> dict[str, Any]:
         """Return the state for a checkpoint, whose best weights are kept for as long as it is."""
-        self._saved_best_steps = [*self._saved_best_steps, self._best_step][-_NUM_CHECKPOINTS:]
+        # A resume begins at one of the kept checkpoints, and needs the best weights as of that one.
+        self._saved_best_steps = [*self._saved_best_steps, self._best_step][-self._config.keep_checkpoints :]
         return {
             "measurements": {str(step): asdict(each) for step, each in self._measurements.items()},
             "first": self._first and asdict(self._first),
@@ -280,6 +288,32 @@ class Assessor:
             "num_since_best": self._num_since_best,
             "saved_best_steps": self._saved_best_steps,
         }
+
+    def branch(self, state: Mapping[str, Any] | None, step: int, checkpoint_url: str) -> None:
+        """Take over the measurements of the checkpoint that a job with other options continues.
+
+        Step 0 must have been added, and the model must have the checkpoint's weights. If the new options
+        measure otherwise, only the steps from here on compete for the best.
+        """
+        earlier = {int(key): Scores(**each) for key, each in state["measurements"].items()} if state else {}
+        if not state or not _are_alike(earlier.get(0), self._measurements.get(0)):
+            return
+        best_step = state["best_step"]
+        if self._config.keep_best and best_step == step:
+            self._save_best(step)
+        elif self._config.keep_best and best_step:
+            task = self._session.task
+            if not self._session.on_first(lambda: best.copy_best(task, checkpoint_url, best_step)):
+                task.log.warning(
+                    "the weights of step %d are gone, so only later steps can be best", best_step
+                )
+                return
+        self._measurements = earlier | self._measurements
+        self._best_step = best_step
+        self._saved_best_steps = [best_step]
+        self._num_since_best = state["num_since_best"]
+        if self.should_stop:  # the user has asked for more steps after an early stop
+            self._num_since_best = 0
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Resume from what ``begin_save`` returned."""

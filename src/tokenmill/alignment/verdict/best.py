@@ -1,12 +1,16 @@
 """The weights of step 0 and of the best measurement so far, in ``progress/best-STEP``."""
 
+import shutil
 from collections.abc import Collection
 from dataclasses import replace
 
 from tokenmill import checkpoint, storage
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.weights import write_weights
+from tokenmill.checkpoint_index import has_index
 from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.lineage import find_job
 from tokenmill.training.checkpointing.checkpointer import load
 from tokenmill.training.checkpointing.masters import MASTER_PREFIX
 from tokenmill.training.checkpointing.saving import LocalTensor, boxes_of, tensors_to_write
@@ -27,6 +31,20 @@ def save_best(task: Task, updater: Updater, step: int, kept_steps: Collection[in
         for name in storage.list_names(task.progress_url):
             if name.startswith(_PREFIX) and name not in kept:
                 checkpoint.remove(storage.join(task.progress_url, name))
+
+
+def copy_best(task: Task, checkpoint_url: str, step: int) -> bool:
+    """Copy the weights of a step from the job that has written a checkpoint; return whether it has them."""
+    writer = find_job(checkpoint_url, JobFolder(task.job_url))
+    if writer is None or not has_index(writer.at("progress", _name(step))):
+        return False
+    files = checkpoint.open_folder(writer.at("progress", _name(step))).files
+    for name, url in reversed(files.items()):  # the index comes last
+        target = storage.join(task.progress_url, _name(step), name)
+        storage.remove(target)  # that of an earlier attempt
+        with storage.open_input(url, span=(0, None)) as source, storage.create(target) as copy:
+            shutil.copyfileobj(source, copy)
+    return True
 
 
 def is_saved(task: Task, step: int) -> bool:

@@ -21,7 +21,7 @@ def has_converted_chat_model(run_dir: str) -> bool:
         if jobs := [name for name, kind in kinds.items() if kind.is_built_in_for("conversion", "average")]:
             from tokenmill.inference.resolving import resolve_model  # deferred: few recipes get here
 
-            model = resolve_model(run_dir, must_stay=True)
+            model = resolve_model(run_dir)
             if model.job in jobs and not _is_only_pretrained(model.state, model.tuning):
                 return bool(model.load_tokenizer().special.chat_template)
     return False

@@ -203,7 +203,9 @@ def failure_of(
         where = f" on {', '.join(idle_nodes)}" if idle_nodes else ""
         what = f"{MAX_IDLE_LAUNCHES} launches in a row ended before a task began to work{where}"
         return f"{what}; {_idle_reason(folder, idle[-1])}"
-    return "cancelled" if folder.is_cancelled() and status.state != "complete" else ""
+    if not folder.is_cancelled() or status.state == "complete" or folder.read_stopped_step():
+        return ""
+    return "cancelled"
 
 
 def next_step(

@@ -7,7 +7,9 @@ from tokenmill.executors.waiting.episodes import forget_refusals
 from tokenmill.run_folder.changes import is_outdated, warn_of_changes
 from tokenmill.run_folder.files.paths import is_job, locate_job_folder, split_job_url
 from tokenmill.run_folder.graph import DIAGNOSTIC_OPTIONS, Node, write_run
+from tokenmill.run_folder.holds import hold_for_jobs
 from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import register_reader
 from tokenmill.run_folder.pins import pin_inputs
 from tokenmill.run_folder.reading import find_original, list_job_folders, skip_if_damaged
@@ -36,6 +38,7 @@ def prepare_run(
     write_run(recipe, run_url, nodes)
     if not is_successor and not find_original(run_url):  # a repetition leaves its original as it is
         register_reader(run_url, [*list_input_urls(recipe), *_list_earlier_inputs(recipe, run_url)])
+        hold_for_jobs(JobFolder(node.folder.url) for node in nodes.values())
     inherit_removals(run_url, list_earlier_runs(recipe))
     if not is_successor:
         renew_publications(run_url, nodes)
@@ -46,7 +49,9 @@ def prepare_run(
     pin_inputs(run_url, folders, retry_failed=retry_failed, is_successor=is_successor)
     for name, node in nodes.items():
         if not is_successor:
-            storage.remove(node.folder.at("cancelled.json"))
+            # A repeated command with --stop-at-step has nothing to do, and so needs no allocation.
+            if not 0 < node.job.stop_at_step <= node.folder.read_stopped_step():
+                storage.remove(node.folder.at("cancelled.json"))
             node.folder.reset_idle_launches()
             warn_of_changes(node.folder, recipe.contents.verified if recipe.contents else ())
         has_changed = name in changed or name in served_anew

@@ -130,7 +130,7 @@ def _confirm_authors(run: Path, authors: Mapping[int, Sequence[str]], scope: _Sc
     notice = _build_notice(run, authors)
     # The records also declare the secrets that the stream hides, which could be any words of the notice.
     print(notice, file=unfiltered(sys.stderr), flush=True)
-    if not scope.is_trusted and _is_at_terminal() and not _ask(notice):
+    if not scope.is_trusted and is_at_terminal() and not _ask(notice):
         raise IdentityError(
             "the run is not trusted, and nothing was done",
             where=str(run),
@@ -145,7 +145,7 @@ def require_consent(run_url: str) -> None:
     Raises:
         IdentityError: the user has not agreed, or cannot be asked.
     """
-    if storage.is_local(run_url) and not ((_scope.get() or _Scope()).is_trusted or _is_at_terminal()):
+    if storage.is_local(run_url) and not ((_scope.get() or _Scope()).is_trusted or is_at_terminal()):
         run = Path(os.path.realpath(storage.absolute(run_url)))
         if any(status.st_uid != os.geteuid() for _, status in _stat_records(run)):
             raise IdentityError(
@@ -170,7 +170,7 @@ def confirm_remote_modules(run_url: str, modules: Sequence[str]) -> None:
     )
     print(notice, file=unfiltered(sys.stderr), flush=True)
     scope = _scope.get() or _Scope()
-    if scope.is_trusted or (_is_at_terminal() and _ask(notice)):
+    if scope.is_trusted or (is_at_terminal() and _ask(notice)):
         return
     raise IdentityError(
         "the run is not trusted, and nothing was done",
@@ -284,7 +284,8 @@ def _without_secrets(place: str) -> str:
     return re.sub(r"(https?://[^/?#\s]*)\S*", r"\1", re.sub(r"://[^/?#\s]*@", "://", place))
 
 
-def _is_at_terminal() -> bool:
+def is_at_terminal() -> bool:
+    """Return whether this process can ask its user a question."""
     is_other_rank = bool(variable("TORCHELASTIC_RUN_ID")) and variable("RANK") != "0"  # it waits for rank 0
     if not sys.stdin or not sys.stdin.isatty() or is_other_rank:
         return False

@@ -7,17 +7,20 @@ from dataclasses import dataclass, field
 
 from tokenmill.errors import TokenmillError
 from tokenmill.object_store.names import RUN_JSON
-from tokenmill.run_folder.files.paths import has_manifest, is_job
+from tokenmill.run_folder.files.paths import has_manifest, is_job, parse_job_path
 from tokenmill.run_folder.files.places import read_run_id, resolve_links
+from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import (
     find_readers,
+    is_training,
     list_ancestors,
     list_nearby_runs,
     list_parents,
     list_referred,
     open_writers,
 )
+from tokenmill.run_folder.quota.release import references_of
 from tokenmill.run_folder.reading import folders_of, list_job_folders, read_run
 from tokenmill.run_folder.republishing import list_publications
 
@@ -56,6 +59,8 @@ class _Uses:
     referred: _FolderSet = field(default_factory=_FolderSet)
     """Jobs with files that are outputs of other jobs too."""
     ancestors: _FolderSet = field(default_factory=_FolderSet)
+    checkpoints: set[tuple[str, str]] = field(default_factory=set)
+    """The permanent checkpoints on the way to a training, each as a job's folder name and a path in it."""
 
     def add(self, staying: Sequence[JobFolder], read: Sequence[JobFolder]) -> None:
         """Add the results that recipes read, and all that these and the staying jobs need."""
@@ -63,7 +68,10 @@ class _Uses:
         self.read.add(read)
         self.ancestors.add(list_ancestors(kept))
         for folder in kept:
-            self.referred.add(list_referred(folder))
+            if is_job(folder.url) and is_training(folder):  # it refers only to some of their checkpoints
+                self.checkpoints |= _list_permanent(folder)
+            else:
+                self.referred.add(list_referred(folder))
             if has_port(folder, "adapter") and not has_port(folder, "checkpoint"):
                 self.read.add(list_parents(folder))
 
@@ -115,6 +123,10 @@ class NeededResults:
     def needs_all_files(self, folder: JobFolder) -> bool:
         """Return whether a superseded job must stay as it is."""
         return self.is_read(folder) or self._uses is None or folder in self._uses.referred
+
+    def keeps_checkpoint(self, folder: JobFolder, path: str) -> bool:
+        """Return whether a folder below a superseded job's is a permanent checkpoint of a later training."""
+        return self._uses is None or (folder.folder_name, path) in self._uses.checkpoints
 
     def is_ancestor(self, folder: JobFolder) -> bool:
         """Return whether a result that stays descends from a job, or may."""
@@ -172,6 +184,12 @@ class NeededResults:
         ]
         publications = list(list_publications([*earlier, *folders_of(run_url).values()]).values())
         uses.ancestors.add([*publications, *list_ancestors(publications)])
+
+
+def _list_permanent(folder: JobFolder) -> set[tuple[str, str]]:
+    urls = [saved.url for saved in TrainingHistory(folder).checkpoints if saved.is_permanent]
+    urls += [folder.at(output["path"]).rpartition("/")[0] for output in references_of(folder.url)]
+    return {(path.folder_name, path.inner) for path in map(parse_job_path, urls) if path}
 
 
 def is_complete(run_url: str) -> bool:

@@ -1,7 +1,8 @@
 """Results of earlier options and inputs, which ``gc --superseded`` removes.
 
 A job that nothing descends from goes whole. An ancestor of a result that stays loses only its weights, since
-``training-summary``, ``samples`` and ``remove`` read its records and its data.
+``training-summary``, ``samples`` and ``remove`` read its records and its data. Its permanent checkpoints stay
+if they lie on the way to that result.
 """
 
 import re
@@ -21,7 +22,7 @@ from tokenmill.run_folder.starts import read_starts
 
 __all__: list[str] = []
 
-_CHECKPOINT = re.compile(rf"progress/(newest\.json|(step|best|merged)-[^/]+/(.+/)?{CHECKPOINT_FILE})")
+_CHECKPOINT = re.compile(rf"progress/(newest\.json|(kept/)?(step|best|merged)-[^/]+/(.+/)?{CHECKPOINT_FILE})")
 
 
 @dataclass(frozen=True)
@@ -74,7 +75,9 @@ def find_superseded(run_url: str, needed: NeededResults) -> tuple[list[Supersede
             found.append(SupersededJob(folder))
         else:
             reasons[folder.url] = "its records and data are the history of a later result"
-            if weights := _list_weights(folder):
+            paths = _list_weights(folder)
+            weights = [path for path in paths if not needed.keeps_checkpoint(folder, path.rpartition("/")[0])]
+            if weights:
                 found.append(SupersededJob(folder, weights))
     return found, reasons
 
@@ -87,7 +90,7 @@ def _list_weights(folder: JobFolder) -> list[str]:
     if kind.role == "pretraining":
         if not read_starts(folder.url) or not storage.list_names(folder.at("curves")):
             return []
-    elif not has_manifest(folder.url):
+    elif not has_manifest(folder.url) and not storage.list_names(folder.at("curves")):
         return []
     root = storage.local_path(folder.url)
     saved = (path.relative_to(root).as_posix() for path in root.glob("progress/**/*"))

@@ -51,7 +51,6 @@ BUILT_IN = (
     BuiltIn("shuffle", "training", "a training shuffles its data"),
     BuiltIn("append-eod", "tokens", "each document ends in the end-of-text token"),
     BuiltIn("logging-steps", "examples", "a fine-tuning logs every step", "N"),
-    BuiltIn("save-total-limit", "examples", "a fine-tuning keeps its two newest checkpoints", "2"),
     BuiltIn("per-device-eval-batch-size", "training", "validation is batched like the training", "N"),
 )
 

@@ -21,6 +21,7 @@ from tokenmill.recipes.flags.computed import PER_DEVICE, TOKEN_COUNT, compute_fl
 from tokenmill.recipes.flags.declared import RecipeOption, list_flags, name_input_flags, read_options
 from tokenmill.recipes.flags.lists import format_rewards, split_paths
 from tokenmill.recipes.flags.resources import NodeFacts, describe_resized_gangs, translate_resources
+from tokenmill.recipes.flags.resuming import translate_resuming
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.keys.options import OptionKey
 from tokenmill.recipes.keys.outline import RecipeOutline, read_mapping
@@ -306,8 +307,14 @@ class _Translator:
             self.note(
                 f"{flag} is taken as --max-length, which drops longer rows, and not as --max-new-tokens"
             )
+        if overrides := translate_resuming(self.outline, name, flag, jobs):
+            return overrides
         if name in STANDARD_OPTIONS and (targets := self.outline.find_targets(STANDARD_OPTIONS[name], jobs)):
             return self._translate_standard(name, flag, targets, jobs)
+        return self._translate_other(name, flag, jobs)
+
+    def _translate_other(self, name: str, flag: TypedFlag, jobs: Sequence[str]) -> list[Override]:
+        """Return the overrides of a flag that asks for what is built in, or is spelled like a key's end."""
         if fact := self._describe_built_in(name, flag):
             self.note(fact)
             return []

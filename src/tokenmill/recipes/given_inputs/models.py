@@ -1,10 +1,40 @@
-"""A run's folder where a model or a tokenizer is read; ``inputs.run_results`` chooses the result."""
+"""A run's folder, or ``RUN@STEP``, where a model or a tokenizer is read.
 
+``inputs.run_results`` chooses the result, and ``inputs.checkpoint_names`` the checkpoints.
+"""
+
+import shlex
+from collections.abc import Sequence
+
+from tokenmill import storage
+from tokenmill.checkpoint_index import INDEX_NAME
+from tokenmill.errors import InputError
+from tokenmill.inputs.checkpoint_names import (
+    StepName,
+    find_kept,
+    find_named_step,
+    is_whole_model,
+    list_unfinished,
+    parse_step_name,
+)
 from tokenmill.inputs.downloads import TOKENIZER_INPUTS
-from tokenmill.inputs.run_results import find_tokenizer, find_tokenizer_of_run, find_weights, is_run_folder
+from tokenmill.inputs.run_results import (
+    find_tokenizer,
+    find_tokenizer_of_run,
+    find_weights,
+    is_run_folder,
+    open_result,
+)
 from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.recipes.given_tokenizer import replacing_inputs
 from tokenmill.recipes.merges import find_merged_inputs
+from tokenmill.run_folder.files.events import warn_once
+from tokenmill.run_folder.files.paths import has_manifest
+from tokenmill.run_folder.history import SavedStep, TrainingHistory
+from tokenmill.run_folder.jobs.ports import RESUME_INPUT
+from tokenmill.run_folder.lineage import is_training
+from tokenmill.run_folder.reading import folders_of, refuse_swept
+from tokenmill.tokens.special import TOKENIZER_NAME
 
 __all__: list[str] = []
 
@@ -30,18 +60,72 @@ def use_models_of_runs(draft: RecipeDraft) -> RecipeDraft:
     tokenizers = {source for key in TOKENIZER_INPUTS for source in draft.sources_of(key)}
     tokenizers.update(replacing_inputs(draft.jobs, draft.inputs))
 
-    def resolve(name: str, text: str) -> str:
+    resumed = draft.sources_of(RESUME_INPUT)
+
+    def resolve(name: str, text: str) -> list[str]:
         run = text.rstrip("/")
-        if not (draft.may_read(run) and is_run_folder(run)):
-            return text
         where = str(draft.place.at("inputs", name))
-        found = find_weights(run, ports[name], where) if name in ports else find_tokenizer_of_run(run, where)
-        return found or text
+        if not draft.may_read(run):
+            return [text]
+        if step_name := parse_step_name(run):
+            wants_state = name in resumed or ports.get(name) == ("adapter",)
+            saved = find_named_step(step_name, where, needs_state=wants_state)
+            return [_locate_model(saved, where) if name in ports and not wants_state else saved.url]
+        if not is_run_folder(run):
+            return [text]
+        if name in resumed:
+            return [_find_newest_state(run, where)]
+        if name not in ports:
+            return [find_tokenizer_of_run(run, where) or text]
+        result = find_weights(run, ports[name], where)
+        return _find_checkpoints(run, result, ports[name], where) or [result or text]
 
     for name, value in draft.inputs.items():
-        if name in ports or name in tokenizers:
-            draft = draft.with_paths(name, [resolve(name, text) for text in paths_of(value)])
+        if name in ports or name in tokenizers or name in resumed:
+            draft = draft.with_paths(name, [url for text in paths_of(value) for url in resolve(name, text)])
     return _with_own_tokenizer(draft)
+
+
+def _find_checkpoints(run: str, result: str, ports: Sequence[str], where: str) -> list[str]:
+    """Return the checkpoints that a run stands for, if its ``result`` is not written yet or lacks some."""
+    if "checkpoint" not in ports:
+        return []
+    takes_all = "checkpoints" in ports
+    for folder in list_unfinished(run):
+        if kept := find_kept(folder, only_newest=not takes_all):
+            refuse_swept(folder.run_url, folder.job.name, "checkpoint")
+            if not takes_all:
+                warn_once(
+                    f"the training of {run} is not finished, so its model is that of step {kept[-1].step:,}"
+                )
+            return [_locate_model(saved, where) for saved in kept]
+    named = open_result(result)
+    if not takes_all or named is None or not has_manifest(named[0].url):
+        return []
+    # An earlier release has left out of its output the checkpoints from before a change of the training.
+    folder = named[0]
+    kept = find_kept(folder) if folder.job.kind.is_training else []
+    outputs = {
+        folder.at(output["path"]).rpartition("/")[0] for output in (folder.manifest() or {})["outputs"]
+    }
+    is_whole = all(saved.url in outputs for saved in kept if saved.folder.url != folder.url)
+    return [] if is_whole else [_locate_model(saved, where) for saved in kept]
+
+
+def _find_newest_state(run: str, where: str) -> str:
+    for folder in reversed(folders_of(storage.absolute(run)).values()):
+        if is_training(folder) and (newest := TrainingHistory(folder).newest):
+            return find_named_step(StepName(run, "", newest.step), where, needs_state=True).url
+    fix = f"tokenmill status {shlex.quote(run)} --checkpoints"
+    raise InputError("the run has no checkpoint with an optimizer state", where=where, got=run, fix=fix)
+
+
+def _locate_model(saved: SavedStep, where: str) -> str:
+    if is_whole_model(saved):
+        return saved.url
+    from tokenmill.inference.merged_checkpoints import require_model  # deferred: it imports torch
+
+    return require_model(saved, where)
 
 
 def _find_model_inputs(draft: RecipeDraft) -> dict[str, tuple[str, ...]]:
@@ -68,6 +152,10 @@ def _with_own_tokenizer(draft: RecipeDraft) -> RecipeDraft:
     found = (
         set(map(find_tokenizer, models)) if len(missing) == 1 and all(map(draft.may_read, models)) else set()
     )
+    if len(found) > 1 and all(url and storage.exists(storage.join(url, INDEX_NAME)) for url in found):
+        # Each of several copied checkpoints carries the tokenizer.
+        contents = {storage.read_bytes(storage.join(url, TOKENIZER_NAME)) for url in found}
+        found = {min(found)} if len(contents) == 1 else found
     if len(found) != 1 or "" in found:
         return draft
     return draft.with_input(missing[0], found.pop())

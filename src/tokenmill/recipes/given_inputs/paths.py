@@ -16,7 +16,7 @@ from tokenmill.listing import samples
 from tokenmill.recipes.draft import Jobs, RecipeDraft, paths_of
 from tokenmill.recipes.external_models import import_encoders, list_model_sources
 from tokenmill.recipes.given_tokenizer import replacing_inputs
-from tokenmill.run_folder.jobs.ports import is_built_in
+from tokenmill.run_folder.jobs.ports import RESUME_INPUT, is_built_in
 
 __all__: list[str] = []
 
@@ -113,6 +113,7 @@ def resolve_data_names(draft: RecipeDraft) -> RecipeDraft:
     wired = import_encoders(draft)  # only then is the model of a block read as a model
     models = {source for key in NAMED_INPUTS for source in wired.sources_of(key)}
     models.update(replacing_inputs(draft.jobs, draft.inputs), list_model_sources(draft))
+    models.update(draft.sources_of(RESUME_INPUT))
     read = {str(source) for job in draft.jobs for source in draft.inputs_of(job).values()}
     for name, value in draft.inputs.items():
         where = str(draft.place.at("inputs", name))

@@ -162,6 +162,9 @@ def _choose(keys: Sequence[OptionKey], path: config.Path, override: Override) ->
     for length in reversed(range(1, len(path))):  # no schema knows the keys below an open mapping
         parents = [key.path for key in keys if key.is_open and _fits(path[:length], key.path)]
         found = found or [parent + path[length:] for parent in parents]
+    if path == ("keep_checkpoints",):  # it meant the pretraining's before fine-tunings had the option
+        options = {key.path for key in keys}
+        found = [full for full in found if (*full[:-1], "seq_len") in options] or found
     if len(found) == 1:
         return found[0]
     if found:

@@ -153,7 +153,15 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
         "save-interval save-every checkpoint-every",
         is_for_all=True,
     ),
-    "save-total-limit": StandardOption("N", "Newest checkpoints to keep.", "training:keep_checkpoints"),
+    "save-total-limit": StandardOption(
+        "N", "Newest checkpoints to keep.", "pretraining:keep_checkpoints training:keep_checkpoints"
+    ),
+    "keep-steps": StandardOption(
+        "N",
+        "Keep the checkpoint of every Nth step for good.",
+        "training:keep_checkpoints_every_steps",
+        "keep-every",
+    ),
     "eval-steps": StandardOption(
         "N",
         "Steps between measurements of the validation loss.",
@@ -388,6 +396,8 @@ _ADVICE = {
     "completion-only-loss assistant-only-loss": "leave it out: only the assistant's tokens count in the loss",
     "resume resume-from-checkpoint": "leave it out: the same command continues a run, as does "
     "tokenmill resume RUN",
+    "from-step": "that is an option of resume: tokenmill resume RUN --from-step <value>",
+    "stop-at-step": "only a training has steps; `tokenmill cancel RUN` stops any job",
     "push-to-hub hub-model-id": "after the run: tokenmill export RUN hf://OWNER/NAME",
     "eval-data": "--validation-share 0.1 holds out a part of "
     "the data; to score other rows afterwards: tokenmill evaluate RUN --tasks ROWS.jsonl",

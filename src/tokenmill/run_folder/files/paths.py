@@ -9,6 +9,7 @@ import re
 from typing import NamedTuple
 
 from tokenmill import storage
+from tokenmill.checkpoint_index import step_folder
 from tokenmill.object_store.names import JOB_YAML, MANIFEST_JSON, RUN_JSON
 
 __all__: list[str] = []
@@ -71,6 +72,16 @@ def name_job(folder_name: str) -> str:
 def locate_job_folder(run_url: str, folder_name: str) -> str:
     """Return the URL of a job's folder; with an empty ``run_url``, its path in the run."""
     return storage.join(run_url, JOBS, folder_name) if run_url else f"{JOBS}/{folder_name}"
+
+
+def locate_branch_point(run_url: str, name: str) -> str:
+    """Return the folder of the checkpoint that a job's ``branched_from`` names.
+
+    >>> locate_branch_point("/runs/a", "train-0123456789@20")
+    '/runs/a/jobs/train-0123456789/progress/step-000020'
+    """
+    folder_name, _, step = name.rpartition("@")
+    return step_folder(storage.join(locate_job_folder(run_url, folder_name), "progress"), int(step))
 
 
 def list_folder_names(run_url: str) -> list[str]:

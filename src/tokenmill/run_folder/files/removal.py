@@ -33,7 +33,10 @@ __all__: list[str] = []
 
 _ATTEMPT = r"\w+-(?:[0-9a-f]+|s\d+r\d+(?:n\d+)?)"
 _NUMBERED = r"(\d+/)?\d+(\.\d+)?\.json"
-CHECKPOINT_FILE = r"(index\.json|shard-\d+\.safetensors|written-[\w-]+\.json)"
+CHECKPOINT_FILE = (
+    r"(index\.json|shard-\d+\.safetensors|written-[\w-]+\.json|tokenizer\.json|chat_template\.jinja"
+    r"|(tokenizer|generation|source_multimodal)_config\.json|special_tokens_map\.json)"
+)
 """Pattern of the names in the folder of a checkpoint."""
 JOB_FILE = "|".join(
     [

@@ -26,7 +26,7 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError, StorageError
 from tokenmill.run_folder.files.events import Event, EventKind, plain_details, record_event
 from tokenmill.run_folder.files.layout import output_subfolder, reference_to
-from tokenmill.run_folder.files.paths import split_job_url
+from tokenmill.run_folder.files.paths import parse_job_path, split_job_url
 from tokenmill.run_folder.jobs.budget import BudgetSplit
 from tokenmill.run_folder.jobs.hardware import Hardware
 from tokenmill.run_folder.jobs.kinds import JobKind, read_kind
@@ -271,6 +271,12 @@ class Job:
     allow_modules: tuple[str, ...] = ()
     """Modules that checkpoints may import for their custom layers. Loading a recipe adds those that its other
     jobs allow, and those whose layers it names."""
+    stop_at_step: int = 0
+    """A training saves a checkpoint after this step and stops, with its schedule as it is; 0: never. Not part
+    of the identity, and ``resume`` goes on past it."""
+    branched_from: str = ""
+    """Set by ``resume``: the checkpoint that a training with changed options continues, as ``FOLDER@STEP``
+    with the name of another folder of this job. Part of the identity."""
     former_config: Mapping[str, Any] | None = None
     """Set when a recipe is loaded: the config with the defaults of earlier releases; empty if they are the
     same. None in what those releases recorded."""
@@ -287,6 +293,7 @@ class Job:
         recorded: object = self.workload
         if isinstance(recorded, Mapping):
             object.__setattr__(self, "workload", Workload(**recorded))
+        check_range(self, "stop_at_step", at_least=0)
         of_gangs = {
             "parts": bool(self.resources.parts),
             "segments": self.resources.segments > 1,
@@ -313,7 +320,8 @@ class Job:
 
     def recorded(self) -> dict[str, Any]:
         """Return the values for a run folder, without the empty ones that earlier releases would refuse."""
-        values = {key: value for key, value in asdict(self).items() if value or key != "allow_modules"}
+        added_keys = ("allow_modules", "stop_at_step", "branched_from")
+        values = {key: value for key, value in asdict(self).items() if value or key not in added_keys}
         del values["declared_kind"]  # it is stored beside the job, where earlier releases ignore it
         for key in ("section", "gpu_check_seconds", "threads", "scratch_bytes"):
             if getattr(self.resources, key) == getattr(Resources, key):
@@ -575,15 +583,19 @@ class Task:
         """Make a finished file below the job's folder an output under a logical name.
 
         Args:
-            url: the file.
+            url: the file; one of another job of the run becomes a reference.
             name: logical name ``port/rest``.
             sha256: its checksum, if that is known; empty: the file is read for it.
         """
         info = storage.list_files(url)[0]
+        writer = parse_job_path(url)
+        is_reference = (
+            writer is not None and writer.run_url == self.run_url and writer.job_url != self.job_url
+        )
         self.outputs.append(
             {
                 "name": name,
-                "path": url.removeprefix(self.job_url).lstrip("/"),
+                "path": reference_to(url) if is_reference else url.removeprefix(self.job_url).lstrip("/"),
                 "bytes": info.num_bytes,
                 "sha256": sha256 or storage.sha256_of(url),
             }

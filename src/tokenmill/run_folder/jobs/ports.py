@@ -36,6 +36,8 @@ __all__ = [
 
 MODEL_INPUTS = ("checkpoint", "reference", "teacher", "reward_model", "model")
 """Inputs of a job that hold a model."""
+RESUME_INPUT = "resume_from"
+"""The input that any training may have: a checkpoint of that same training, which it continues."""
 
 ONLY = ""
 """In ``Ports.needs``, this placeholder takes one input of any name that is not declared otherwise."""

@@ -2,6 +2,7 @@
 
 import functools
 import hashlib
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -9,7 +10,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import InputError
 from tokenmill.listing.input_files import InputFile
-from tokenmill.run_folder.files.paths import locate_job_folder, split_job_url
+from tokenmill.run_folder.files.paths import locate_job_folder, parse_job_path, split_job_url
 from tokenmill.run_folder.files.places import resolve_links
 
 __all__ = ["Source", "digest_of"]
@@ -75,6 +76,21 @@ def differences(paths: Sequence[str]) -> list[str]:
             for parts in split:
                 del parts[end]
     return ["/".join(parts) for parts in split]
+
+
+def name_by_step(paths: Sequence[str], files: list[InputFile]) -> list[InputFile]:
+    """Name the checkpoints of one training ``step-N``, also if they lie in several folders of its job.
+
+    Otherwise an evaluation would draw a curve for each of these folders. Any other files keep their names.
+    """
+    places = [place for path in paths if (place := parse_job_path(path))]
+    steps = {place.inner.rpartition("/")[2] for place in places}
+    is_one_job = len({(place.run_url, place.job) for place in places}) == 1
+    is_by_step = all(re.fullmatch(r"step-\d+", step) for step in steps)
+    if not (is_one_job and is_by_step and len(steps) == len(paths) > 1):
+        return files
+    renamed = [replace(file, name="/".join(file.url.rsplit("/", 2)[1:])) for file in files]
+    return sorted(renamed, key=lambda file: file.name)
 
 
 def files_of_parts(

@@ -123,7 +123,7 @@ def _check_counts(config: AverageConfig, origins: Mapping[str, InputOrigin]) -> 
     if not is_by_input and least <= num_weights < sum(counts):
         return (
             f"{num_weights} weights for {sum(counts)} checkpoints: the merge will fail, unless a training "
-            "keeps fewer since it stops early or continues a shorter one; correct `weights`, or set `last`",
+            "keeps fewer since it stops early; correct `weights`, or set `last`",
         )
     compute_shares(config.weights, counts)
     return ()

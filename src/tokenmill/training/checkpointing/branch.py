@@ -1,29 +1,69 @@
-"""The check of a checkpoint whose whole state another training is to continue (``start: state``)."""
+"""The checks of a checkpoint whose whole state a training is to continue. Plans make them too: no torch."""
 
-from tokenmill.checkpoint import Checkpoint
+from tokenmill.checkpoint_index import State
 from tokenmill.errors import ConfigError
 from tokenmill.training.trainer_config import TrainerConfig
 
 __all__: list[str] = []
 
 
-def check_branch(opened: Checkpoint, config: TrainerConfig, job: str) -> None:
-    """Raise ConfigError if a checkpoint leaves a training no steps, or is of another optimizer."""
-    done = opened.state.step
+def check_branch(state: State, url: str, config: TrainerConfig, job: str) -> None:
+    """Raise ConfigError if a checkpoint leaves a further stage no steps, or is of another optimizer."""
+    done = state.step
     if done >= config.num_steps:
         raise ConfigError(
             "no steps are left: num_steps counts those of the checkpoint as well",
             where=f"num_steps of job {job}",
-            expected=f"more than {done}, the steps of {opened.url}",
+            expected=f"more than {done}, the steps of {url}",
             got=str(config.num_steps),
             fix=f"for as many steps after it: --set jobs.JOB.config.num_steps={done + config.num_steps}",
         )
-    kind = opened.state.extra.get("config", {}).get("optimizer", {}).get("kind", "adamw")
-    if kind != config.optimizer.kind:
+    check_optimizer_kind(state, config.optimizer.kind, url, ", or --set jobs.JOB.config.start=weights")
+
+
+def check_continuation(state: State, url: str, config: TrainerConfig) -> None:
+    """Raise ConfigError if a pretraining cannot go on from a checkpoint as if it were its own."""
+    if "mixture" not in state.extra.get("config", {}):
+        raise ConfigError(
+            "the checkpoint is of a fine-tuning, and this is a pretraining",
+            where=url,
+            fix="to start from its weights: tokenmill run continue-pretraining --model CHECKPOINT",
+        )
+    check_steps_left(state, config.num_steps, url)
+    check_optimizer_kind(state, config.optimizer.kind, url)
+
+
+def check_optimizer_kind(state: State, kind: str, url: str, other_fix: str = "") -> None:
+    """Raise ConfigError if a checkpoint has the state of another kind of optimizer."""
+    saved_kind = state.extra.get("config", {}).get("optimizer", {}).get("kind", "adamw")
+    if saved_kind != kind:
         raise ConfigError(
             "the checkpoint has the state of another optimizer",
-            where=opened.url,
-            expected=config.optimizer.kind,
-            got=kind,
-            fix=f"--set jobs.JOB.config.optimizer.kind={kind}, or --set jobs.JOB.config.start=weights",
+            where=url,
+            expected=kind,
+            got=saved_kind,
+            fix=f"--set jobs.JOB.config.optimizer.kind={saved_kind}{other_fix}",
+        )
+
+
+def refuse_weights_alone(state: State, url: str) -> None:
+    """Raise ConfigError if a checkpoint has a model, but not the state of its training."""
+    if "counters" not in state.extra:
+        raise ConfigError(
+            "this checkpoint has only weights, and no optimizer state to resume from",
+            where=url,
+            fix="name one with a state, which `tokenmill status RUN --checkpoints` lists; or start a new "
+            "training from these weights: give them as --model to sft or continue-pretraining",
+        )
+
+
+def check_steps_left(state: State, num_steps: int, url: str) -> None:
+    """Raise ConfigError if a training would end before the checkpoint that it is to continue."""
+    if state.step > num_steps:
+        raise ConfigError(
+            "the training would end before its checkpoint",
+            where=url,
+            expected=f"at least {state.step} steps, since those of the checkpoint count as well",
+            got=str(num_steps),
+            fix=f"--steps {state.step + num_steps}, or an earlier checkpoint",
         )

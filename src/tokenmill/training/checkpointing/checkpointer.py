@@ -1,7 +1,8 @@
 """Saves and restores the checkpoints of a run, and the metrics up to each of them.
 
 progress/
-  step-000100/              a checkpoint
+  step-000100/              a checkpoint, with the files of its tokenizer
+  holds/                    the checkpoints that stay because they are read; see ``run_folder.holds``
   metrics/000100.jsonl      records since the previous checkpoint, written before the index
   newest.json               step of the newest checkpoint, written after its index
   skipped-000200-…/         a checkpoint that was passed over; only the user removes it
@@ -12,7 +13,7 @@ import logging
 import math
 import secrets
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import MISSING, dataclass, fields
+from dataclasses import MISSING, dataclass, field, fields, replace
 from typing import Any
 
 import torch
@@ -36,6 +37,7 @@ from tokenmill.models.layers.named import layer_code
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import Group, barrier, broadcast
 from tokenmill.run_folder.files.removal import Remover
+from tokenmill.run_folder.holds import hold_before_decay
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.checkpointing.masters import exact_name
 from tokenmill.training.checkpointing.recovery import Recovery, set_aside
@@ -48,11 +50,14 @@ from tokenmill.training.checkpointing.saving import (
     prune,
     tensors_to_write,
 )
+from tokenmill.training.checkpointing.tokenizer_files import write_tokenizer_files
 
 __all__ = ["Checkpointer", "RunIdentity", "SavePolicy", "load_weights", "read_metrics"]
 
 MAX_MAPPED_BYTES = 1_000_000_000
 """Bytes read before a checkpoint's files are unmapped: their pages count as memory of the rank."""
+_CONFIG_FIX = "give the run a folder of its own, or the config that wrote the checkpoint"
+_TOKENIZER_FIX = "tokenize the data with the checkpoint's own tokenizer: --tokenizer CHECKPOINT"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,6 +73,10 @@ class RunIdentity:
     """Context length of the model if it exceeds ``seq_len``, else 0. It is recorded, but need not match."""
     tuning: Mapping[str, Any] | None = None
     """The facts of a fine-tuning that are known from its start. They are recorded, but need not match."""
+    ignored: tuple[str, ...] = ()
+    """Keys that earlier releases have recorded in ``config``, and that need not match."""
+    tokenizer_files: Mapping[str, bytes] = field(default_factory=dict, repr=False)
+    """Name -> content of the files that each checkpoint carries; only rank 0 needs them."""
 
     def build_state(self, step: int, consumed_tokens: int, counters: Mapping[str, Any]) -> State:
         """Return all that a checkpoint of this run holds besides its tensors."""
@@ -96,7 +105,8 @@ class RunIdentity:
             "tokenizer": (self.tokenizer_sha256, state.extra.get("tokenizer_sha256")),
         }
         if with_config:
-            pairs["config"] = (self.config, state.extra.get("config"))
+            stored = state.extra.get("config", {})
+            pairs["config"] = (self.config, {key: stored[key] for key in stored if key not in self.ignored})
         found: dict[str, tuple[Any, Any]] = {}
         for name, (ours, theirs) in pairs.items():
             found.update(sorted(find_differences(ours, theirs, name, missing="nothing").items()))
@@ -113,6 +123,8 @@ class SavePolicy:
     """Also keep every checkpoint whose step is a multiple of this; 0: none."""
     roll_back_every_steps: int = 0
     """A rollback returns to the newest checkpoint at a multiple of this, which is kept too; 0: none."""
+    last_stable_step: int = 0
+    """The newest checkpoint up to this step, after which the learning rate decays, is kept too; 0: none."""
     in_background: bool = True
     """Write in a background thread, from a copy in host memory."""
     timeout_seconds: float = 600.0
@@ -160,6 +172,10 @@ class Checkpointer:
     def folder(self, step: int) -> str:
         """Folder of a step's checkpoint."""
         return checkpoint.step_folder(self._url, step)
+
+    def set_last_stable_step(self, step: int) -> None:
+        """Change that value of the policy; a branch knows its schedule only once it has loaded its start."""
+        self._policy = replace(self._policy, last_stable_step=step)
 
     def save(
         self,
@@ -264,7 +280,7 @@ class Checkpointer:
         """
         self._check_identity(opened, with_config=False)
         self._recovery.verify_foreign(opened)
-        self._recovery.load(opened, lambda: load(opened, held))
+        self._recovery.load(opened, lambda: load(opened, held, is_exact=True))
         if self._everyone.rank == 0:
             self._log.info("starting after step %d of another run, from %s", opened.state.step, opened.url)
         return opened.state
@@ -330,6 +346,7 @@ class Checkpointer:
         with storage_errors(folder, "write"):
             shards = marks.collect(timeout_seconds=self._policy.timeout_seconds)
             self._write_metrics(state.step, lines)
+            shards += write_tokenizer_files(folder, self._identity.tokenizer_files)
             checkpoint.write_index(folder, state, shards)
             record_newest(self._url, state.step)  # this also makes the name of the step's folder durable
             for step in self._abandoned:
@@ -344,6 +361,7 @@ class Checkpointer:
     def _prune(self) -> None:
         policy = self._policy
         try:
+            self._hold_before_decay()
             prune(
                 self._url,
                 keep=policy.keep,
@@ -352,6 +370,13 @@ class Checkpointer:
             )
         except (StorageError, OSError) as error:
             self._log.warning("old checkpoints stay until the next save: %s", error)
+
+    def _hold_before_decay(self) -> None:
+        last_stable_step = self._policy.last_stable_step
+        if 0 < last_stable_step < self._last_step:
+            stable_steps = [step for step in checkpoint.list_steps(self._url) if step <= last_stable_step]
+            if stable_steps:
+                hold_before_decay(self._url, stable_steps[-1])
 
     def _check_identity(self, opened: Checkpoint, *, with_config: bool = True) -> None:
         pairs = self._identity.differences(opened.state, with_config=with_config)
@@ -363,7 +388,7 @@ class Checkpointer:
                 where=opened.url,
                 expected=", ".join(f"{key}={value}" for key, (value, _) in pairs.items()),
                 got=", ".join(f"{key}={value}" for key, (_, value) in pairs.items()),
-                fix="give the run a folder of its own, or the config that wrote the checkpoint",
+                fix=_TOKENIZER_FIX if what == "tokenizer" and not with_config else _CONFIG_FIX,
             )
 
     def _write_metrics(self, step: int, lines: Sequence[Mapping[str, Any]]) -> None:
@@ -378,8 +403,10 @@ class Checkpointer:
         self._stale_metrics = {}
 
 
-def load(opened: Checkpoint, held: Sequence[LocalTensor]) -> None:
+def load(opened: Checkpoint, held: Sequence[LocalTensor], *, is_exact: bool = False) -> None:
     """Load this rank's boxes into ``held``, from a checkpoint written in any layout.
+
+    With ``is_exact``, weights of a wider dtype than the checkpoint's come from its master weights.
 
     Raises:
         StorageError: a file cannot be read.
@@ -393,7 +420,10 @@ def load(opened: Checkpoint, held: Sequence[LocalTensor]) -> None:
             item.values.zero_()
             continue
         if name not in known and item.if_missing == "weights":
-            name = exact_name(opened, f"model.{name.split('.', 2)[2]}")
+            owner, _, rest = name.partition("optimizer.")  # the names of a value model have a prefix
+            name = exact_name(opened, f"{owner}model.{rest.partition('.')[2]}")
+        if is_exact and name.startswith("model.") and item.values.itemsize > opened.dtype(name).itemsize:
+            name = exact_name(opened, name)
         if opened.shape(name) != item.placement.shape:
             raise FormatError(
                 "the checkpoint is of a model of other sizes",

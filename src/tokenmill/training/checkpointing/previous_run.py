@@ -4,6 +4,7 @@
     jobs/train-6f7a8b9c0d/                        num_steps: 80, otherwise equal: starts after step 40
 
 Every config and number of ranks has its own job folder, so the second run would otherwise start from scratch.
+This is the rule of ``run``; ``resume`` continues after any change, and names the checkpoint (``resumed``).
 An unfinished training that moves to another number of ranks may also change its batch size, which has to
 divide among them. Its checkpoints name the folders that it came through, so that it can return to one.
 A training that skips other steps continues from the last checkpoint before the first of them.
@@ -74,9 +75,7 @@ class PreviousRun:
         """Message with the obstacle, and the options that continue from this checkpoint anyway."""
         return (
             f"an earlier training has done {self.step} steps, but {self.obstacle}. To continue from them "
-            f"anyway, add earlier: {self.url} to the inputs of the recipe, and run it with "
-            f"--set jobs.{job.name}.inputs.checkpoint=earlier "
-            f"--set jobs.{job.name}.{job.kind.options_key}.start=state"
+            f"anyway, add --resume-from-checkpoint {shlex.quote(self.url)} --job {job.name}"
         )
 
 

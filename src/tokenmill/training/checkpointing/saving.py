@@ -20,7 +20,10 @@ from tokenmill.parallel.collectives import Group
 from tokenmill.parallel.data_parallel import GradientBuckets
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.run_folder.files.removal import CHECKPOINT_FILE, Remover
+from tokenmill.run_folder.history import TrainingHistory
+from tokenmill.run_folder.holds import read_holds
 from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.training.optimization.optimizer import TRAINING_KIND, AdamW
 
 __all__ = ["LocalTensor", "local_buffers", "local_tensors"]
@@ -59,7 +62,7 @@ def local_tensors(chunks: Iterable[GradientBuckets], optimizer: AdamW) -> list[L
                     values=values.movedim(0, rows.dim),
                     placement=rows.placement,
                     replicas=rows.replicas,
-                    if_missing="weights" if kind == TRAINING_KIND else "fail",
+                    if_missing="weights" if kind in (TRAINING_KIND, "master") else "fail",
                 )
                 result.append(part)
     return result + [
@@ -239,7 +242,7 @@ def prune(root_url: str, *, keep: int, keep_every_steps: int, roll_back_every_st
     """Remove old checkpoints and the leftovers of interrupted saves.
 
     Keeps the newest ``keep``, all multiples of ``keep_every_steps``, and the newest multiple of
-    ``roll_back_every_steps``; 0 has no multiples.
+    ``roll_back_every_steps``; 0 has no multiples. Checkpoints that are held stay too.
 
     Raises:
         StorageError: a folder cannot be listed; nothing is removed then.
@@ -249,7 +252,8 @@ def prune(root_url: str, *, keep: int, keep_every_steps: int, roll_back_every_st
     steps = checkpoint.list_steps(root_url, complete=False)
     kept |= set(multiples(steps, keep_every_steps))  # also one whose index is out of reach
     for step in steps:
-        if step not in kept and complete and step < complete[-1]:
+        # The holds are read last, since a reader may place one at any moment.
+        if step not in kept and complete and step < complete[-1] and step not in read_holds(root_url):
             with contextlib.suppress(FileNotFoundError):
                 checkpoint.remove(checkpoint.step_folder(root_url, step))
 
@@ -267,7 +271,16 @@ def adopt_checkpoint(task: Task, folder: str, port: str) -> None:
 
 
 def adopt_kept(task: Task, root_url: str, steps: Sequence[int]) -> None:
-    """Make the checkpoints of some steps below a folder the output ``checkpoints``."""
-    for step in steps:
-        port = checkpoint.step_folder("checkpoints", step)
-        adopt_checkpoint(task, checkpoint.step_folder(root_url, step), port)
+    """Make the checkpoints of some steps below a folder the output ``checkpoints``.
+
+    Before them come those that the training has kept in earlier folders of its job, as references.
+    """
+    if not steps:
+        return
+    earlier = TrainingHistory(JobFolder(task.job_url)).own_checkpoints
+    folders = {
+        each.step: each.url for each in earlier if each.is_periodic and each.folder.url != task.job_url
+    }
+    folders |= {step: checkpoint.step_folder(root_url, step) for step in steps}
+    for step in sorted(folders):
+        adopt_checkpoint(task, folders[step], checkpoint.step_folder("checkpoints", step))

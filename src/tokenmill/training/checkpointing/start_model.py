@@ -4,7 +4,7 @@ import contextlib
 from dataclasses import dataclass
 
 from tokenmill import checkpoint
-from tokenmill.checkpoint import Checkpoint, State
+from tokenmill.checkpoint import Checkpoint
 from tokenmill.checkpoint_index import NEW_TOKENS_KEY
 from tokenmill.errors import ConfigError, FormatError, InputError, StorageError
 from tokenmill.models.continued import (
@@ -16,6 +16,7 @@ from tokenmill.models.continued import (
 from tokenmill.models.huggingface.convert import shapes_of
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.run_folder.jobs.job import Task
+from tokenmill.training.checkpointing.resumed import read_own_state
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.values import plain
 
@@ -48,7 +49,7 @@ def find_start_model(config: TrainerConfig, task: Task) -> StartModel | None:
     pieces = task.inputs("checkpoint")
     if not pieces:
         return None
-    own = _read_own_state(task)
+    own = read_own_state(task)
     changes = ""
     has_new_tokens = False
     if own is not None:
@@ -78,13 +79,6 @@ def find_start_model(config: TrainerConfig, task: Task) -> StartModel | None:
         changes=changes,
         has_new_tokens=has_new_tokens,
     )
-
-
-def _read_own_state(task: Task) -> State | None:
-    for step in reversed(checkpoint.list_steps(task.progress_url, complete=False)):
-        with contextlib.suppress(FormatError, InputError, StorageError):  # the checkpointer judges it
-            return checkpoint.open_folder(checkpoint.step_folder(task.progress_url, step)).state
-    return None
 
 
 def check_places(opened: Checkpoint) -> None:

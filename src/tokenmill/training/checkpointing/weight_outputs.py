@@ -7,7 +7,9 @@ from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import State
 from tokenmill.parallel.collectives import Group, barrier, gather_objects
 from tokenmill.run_folder.jobs.job import Task
+from tokenmill.training.checkpointing.checkpointer import RunIdentity
 from tokenmill.training.checkpointing.saving import LocalTensor, adopt_checkpoint, boxes_of, tensors_to_write
+from tokenmill.training.checkpointing.tokenizer_files import write_tokenizer_files
 from tokenmill.training.learner import Learner
 from tokenmill.training.optimization.weights import EMA_KIND
 from tokenmill.training.trainer_config import EMA_OUTPUT, INITIAL_OUTPUT
@@ -17,25 +19,27 @@ __all__: list[str] = []
 _PREFIX = f"optimizer.{EMA_KIND}."
 
 
-def write_initial(task: Task, learner: Learner, state: State) -> None:
+def write_initial(task: Task, learner: Learner, identity: RunIdentity) -> None:
     """Write the weights of step 0, which become the output ``initial`` when the training ends.
 
     Args:
         task: one rank of the training; all must call this.
         learner: this rank's, before the first step.
-        state: the description of step 0.
+        identity: the training.
     """
     with task.doing("result", "the output of the initial weights"):
         weights = [item for item in learner.held() if item.name.startswith("model.")]
-        _write(storage.join(task.progress_url, INITIAL_OUTPUT), weights, state, learner.model.layout.everyone)
+        folder = storage.join(task.progress_url, INITIAL_OUTPUT)
+        _write(folder, weights, identity.build_state(0, 0, {}), identity, learner.model.layout.everyone)
 
 
-def publish_ema(task: Task, learner: Learner, last_url: str) -> None:
+def publish_ema(task: Task, learner: Learner, identity: RunIdentity, last_url: str) -> None:
     """Write the output ``ema``, if there is an average: its parameters, and the buffers as they are.
 
     Args:
         task: one rank of the training; all must call this.
         learner: this rank's, after the last step.
+        identity: the training.
         last_url: folder of the training's last checkpoint.
     """
     if learner.average is None:
@@ -46,7 +50,7 @@ def publish_ema(task: Task, learner: Learner, last_url: str) -> None:
             held = [item for item in held if item.name.startswith("model.")]
         folder = storage.join(task.progress_url, EMA_OUTPUT)
         everyone = learner.model.layout.everyone
-        _write(folder, _select_averaged(held), checkpoint.open_folder(last_url).state, everyone)
+        _write(folder, _select_averaged(held), checkpoint.open_folder(last_url).state, identity, everyone)
         if everyone.rank == 0:
             adopt_checkpoint(task, folder, EMA_OUTPUT)
 
@@ -62,7 +66,9 @@ def _select_averaged(held: Sequence[LocalTensor]) -> list[LocalTensor]:
     return model + [item for item in held if item.name.startswith("model.") and item.name not in averaged]
 
 
-def _write(folder: str, weights: Sequence[LocalTensor], state: State, everyone: Group) -> None:
+def _write(
+    folder: str, weights: Sequence[LocalTensor], state: State, identity: RunIdentity, everyone: Group
+) -> None:
     if everyone.rank == 0:
         storage.remove(storage.join(folder, checkpoint.INDEX_NAME))  # that of an earlier attempt
     barrier(everyone)
@@ -70,4 +76,5 @@ def _write(folder: str, weights: Sequence[LocalTensor], state: State, everyone: 
     shards = gather_objects(shard, everyone)
     if everyone.rank == 0:
         extra = {key: value for key, value in state.extra.items() if key != "counters"}
+        shards += write_tokenizer_files(folder, identity.tokenizer_files)
         checkpoint.write_index(folder, replace(state, extra=extra), shards)

@@ -20,6 +20,15 @@ _FIRST = "heldout_first"
 _BIGRAM_START = "bigram_start"
 """Counter of a checkpoint: the losses of a ``BigramStart``."""
 _AMPLE_SHARE = 0.3  # a hash chooses the documents, so of a handful a smaller share often takes none
+COMPARISON_OPTIONS = frozenset(
+    ["compared_heldout", "heldout_input", "heldout_sequences", "last_heldout_sequences", "seq_len", "packing"]
+)
+"""The options after whose change a loss cannot be compared with one from before the first step."""
+
+
+def without_first_losses(counters: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a checkpoint's counters without the losses before its first step, to measure them anew."""
+    return {key: value for key, value in counters.items() if key not in (_BEFORE, _FIRST, _BIGRAM_START)}
 
 
 def announce_heldout(config: TrainerConfig, task: Task, data: TrainingData) -> None:

@@ -26,10 +26,10 @@ __all__ = ["StatusWriter"]
 _SPEED_STEPS = 20
 
 
-def inherit_curves(task: Task, checkpoint_url: str) -> None:
-    """Take over the curves of the job that has written a checkpoint; a failure is only logged."""
+def inherit_curves(task: Task, job_url: str) -> None:
+    """Take over the curves of the job that a training continues; a failure is only logged."""
     try:
-        copy_curve_files(checkpoint_url.rpartition("/progress/")[0], task.job_url)
+        copy_curve_files(job_url, task.job_url)
     except (TokenmillError, OSError) as error:
         task.log.warning("of the earlier training the curves have only the logged steps: %s", error)
 

@@ -1,12 +1,15 @@
 """Duties of every trainer in a long run: status, checkpoints by the clock or on request, stragglers."""
 
 import contextlib
+import time
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 
+from tokenmill.errors import TokenmillError
 from tokenmill.parallel.collectives import gather_objects
 from tokenmill.parallel.layout import Layout
 from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.training.checkpointing.checkpointer import Checkpointer
 from tokenmill.training.checkpointing.trigger import SaveTrigger
 from tokenmill.training.monitoring.status import StatusWriter
@@ -16,6 +19,8 @@ __all__ = ["WATCH_FIELDS", "Watch", "WatchOptions"]
 
 WATCH_FIELDS = ("checkpoint_every_seconds", "straggler_seconds", "slow_step_factor", "slow_step_seconds")
 """Fields of ``WatchOptions`` and of the hang watchdog, on which no result depends."""
+_REREAD_SECONDS = 30.0
+"""Time after which a running training notices a ``stop_at_step`` that a later command has recorded."""
 
 
 class WatchOptions(Protocol):
@@ -67,6 +72,24 @@ class Watch:
             task, first_step=first_step, num_steps=num_steps, records=checkpointer.metrics
         )
         checkpointer.on_saved = self._end_save
+        self._stop_at_step = task.job.stop_at_step
+        self._read_at = time.monotonic()
+
+    def reaches_stop(self, step: int) -> bool:
+        """Return on rank 0 whether the training is to stop after a step; the caller tells the other ranks."""
+        if self._task.rank:
+            return False
+        if time.monotonic() - self._read_at > _REREAD_SECONDS:
+            self._read_at = time.monotonic()
+            with contextlib.suppress(TokenmillError, OSError):  # the next reading finds it
+                self._stop_at_step = JobFolder(self._task.job_url).job.stop_at_step
+        return 0 < self._stop_at_step <= step
+
+    def end_if_at_stop(self, step: int) -> None:
+        """Keep the job from starting again if its stop after a saved step is the one of ``stop_at_step``."""
+        if self.reaches_stop(step):
+            self._task.log.info("stopped after step %d, as stop_at_step asks", step)
+            JobFolder(self._task.job_url).mark_stopped_at(step)
 
     def begin_step(self) -> tuple[bool, float, int]:
         """Return this rank's part of the step's collective: a save is due, own seconds, own tokens."""

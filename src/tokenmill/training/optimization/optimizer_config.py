@@ -7,6 +7,7 @@ from typing import Any, Literal
 
 from tokenmill.errors import ConfigError
 from tokenmill.training.optimization.class_options import SCHEDULED, checked_options
+from tokenmill.training.option_effects import fixed
 from tokenmill.training.schedules.lr import interpolate
 from tokenmill.values import added, check_range, nearest
 
@@ -65,17 +66,17 @@ class OptimizerConfig:
         ConfigError: a value is out of range, or a class is missing or has other options.
     """
 
-    kind: str = added("adamw")
+    kind: str = fixed(added("adamw"))
     """adamw; muon: Muon for the matrices of the blocks, AdamW for embedding, output layer, routers and
     vectors; or the dotted name of a ``torch.optim.Optimizer``, such as torch.optim.SGD or mine.optim.Lion.
     adamw_8bit needs the package bitsandbytes, and keeps 8-bit moments for all but the embeddings."""
     options: Mapping[str, Any] | None = added(None)
     """Arguments of that class, which ``tokenmill fields CLASS`` lists. It gets ``lr`` and ``weight_decay``
     at every step, and not ``beta1``, ``beta2`` or ``eps``, which are AdamW's."""
-    group_options: Mapping[str, Any] | None = added(None)
+    group_options: Mapping[str, Any] | None = fixed(added(None))
     """Keys that the class reads from its parameter groups and not from its arguments, as in
     ``{use_muon: true}``."""
-    applies_to: Literal["all", "hidden_matrices"] = added("all")
+    applies_to: Literal["all", "hidden_matrices"] = fixed(added("all"))
     """Parameters of that class. hidden_matrices: those that muon would take; the others get AdamW."""
     muon_momentum: float = added(0.95)
     """Decay rate of Muon's momentum."""

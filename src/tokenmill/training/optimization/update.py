@@ -35,6 +35,14 @@ A checkpoint without it is of an earlier release, and its training keeps the fac
 """
 
 
+def with_current_rules(
+    counters: Mapping[str, Any], before: Mapping[str, Any], now: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return a checkpoint's counters for a training with the plain options ``now``: new rules are its own."""
+    rules = [options.get("optimizer", {}).get("rules") for options in (before, now)]
+    return dict(counters) if rules[0] == rules[1] else {**counters, **CURRENT_RULES}
+
+
 def build_optimizer(chunks: Sequence[GradientBuckets], config: OptimizerConfig, everyone: Group) -> AdamW:
     """Return the optimizer of a rank's chunks. A collective; raises ConfigError if a class is unfit."""
     rows = {name: each for buckets in chunks for name, each in buckets.rows.items()}

@@ -1,10 +1,8 @@
 """Values for the options that a training leaves at ``auto``: dtype, sharding and recomputation."""
 
-import contextlib
 from dataclasses import replace
 
 from tokenmill import checkpoint
-from tokenmill.errors import FormatError, InputError, StorageError
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.devices import DTYPES, choose_dtype, dtype_name, log_device
@@ -12,6 +10,7 @@ from tokenmill.run_folder.jobs.hardware import Hardware
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.checkpointing.checkpointer import RunIdentity
 from tokenmill.training.checkpointing.previous_run import dtype_of, find_previous_run
+from tokenmill.training.checkpointing.resumed import open_resumed, read_own_state
 from tokenmill.training.planning.fitting import MAX_SHARE, fitted
 from tokenmill.training.planning.job_start import gather_gpu_limits, record_options
 from tokenmill.training.planning.layout_search import layout_error, remedies
@@ -112,9 +111,10 @@ def _former_choice(asked: TrainingLayout, memory_bytes: float) -> TrainingLayout
 
 def _continued_dtype(config: TrainerConfig, task: Task, identity: RunIdentity) -> str:
     """Return the dtype of the training whose optimizer state this one takes over; empty if there is none."""
-    for step in reversed(checkpoint.list_steps(task.progress_url, complete=False)):
-        with contextlib.suppress(FormatError, InputError, StorageError):  # the checkpointer judges it
-            return dtype_of(checkpoint.open_folder(checkpoint.step_folder(task.progress_url, step)).state)
+    if own := read_own_state(task):
+        return dtype_of(own)
+    if resumed := open_resumed(task):
+        return dtype_of(resumed.state)
     if (previous := find_previous_run(task, identity)) is not None and not previous.obstacle:
         return previous.dtype
     if config.start == "state" and (pieces := task.inputs("checkpoint")):

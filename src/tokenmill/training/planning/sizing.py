@@ -18,7 +18,7 @@ from tokenmill.errors import FormatError
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.models.continued import is_model_pin
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.run_folder.jobs.ports import RESUME_INPUT, Ports, ports, role
 from tokenmill.tokens.origins import shards_at
 from tokenmill.training.planning.size_choice import (
     ExpectedTraining,
@@ -29,7 +29,7 @@ from tokenmill.training.planning.size_choice import (
 )
 from tokenmill.training.planning.sizing_config import SizingConfig
 from tokenmill.training.scaling.rules import vocab_size_for
-from tokenmill.training.trainer_config import SIZE_INPUT, SIZED_SECTIONS, TrainerConfig
+from tokenmill.training.trainer_config import SIZE_INPUT, SIZED_FIELDS, SIZED_SECTIONS, TrainerConfig
 from tokenmill.values import Place, build, plain
 
 __all__ = [
@@ -85,7 +85,14 @@ def sized(config: TrainerConfig, task: Task) -> TrainerConfig:
     pieces = [] if INPUT in config.mixture else task.inputs(INPUT)
     if not pieces:
         return config
-    return _with_size(config, storage.read_json(pieces[0].url), task.world_size, pieces[0].url)
+    stored = storage.read_json(pieces[0].url)
+    for piece in task.inputs(RESUME_INPUT):
+        if piece.name.endswith(INDEX_NAME):
+            # Sizes follow from the speed of a machine, and a resumed training must keep those that it has.
+            trained = state_of(read_index(piece.url)).extra.get("config", {})
+            kept = {key: value for key, value in trained.items() if key in (*SIZED_FIELDS, "model")}
+            stored = {**stored, "config": {**stored["config"], **kept}}
+    return _with_size(config, stored, task.world_size, pieces[0].url)
 
 
 def sized_unless_begun(config: TrainerConfig, task: Task) -> TrainerConfig:

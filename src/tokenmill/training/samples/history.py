@@ -6,7 +6,6 @@ Each of these is a ``Stretch``. The curves record the first sample of its steps.
 step that failed or one of an earlier release, it follows from the schedule and the rollbacks before it.
 """
 
-import math
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -17,10 +16,9 @@ from numpy.typing import NDArray
 from tokenmill.operations.curves.history import Curves
 from tokenmill.operations.curves.reading import CurveReader
 from tokenmill.run_folder.files.events import read_events
+from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.lineage import list_continued
-from tokenmill.run_folder.starts import TrainingStart, read_starts
-from tokenmill.training.checkpointing.previous_run import ANCESTORS
+from tokenmill.run_folder.starts import ANCESTORS, TrainingStart
 from tokenmill.training.samples.job_files import (
     KeptCheckpoint,
     find_input_checkpoint,
@@ -94,12 +92,6 @@ class Stretch:
                 found.append(Rollback(step=step, samples=samples, back_to=event.details["back_to"]))
         return found
 
-    @property
-    def is_undone(self) -> bool:
-        """True if a rollback has returned to a checkpoint that the folder had before this start."""
-        marks = [mark for mark in self._curves.marks() if mark.kind == "rollback"]
-        return any(mark.time > self.start.time and mark.step < self.start.step for mark in marks)
-
     def find_samples(self, step: int) -> range:
         """Return the samples of a step as it counts, or as it will be without a further rollback."""
         scheduled = self._schedule.step(step)
@@ -157,42 +149,11 @@ def read_stretches(folder: JobFolder) -> list[Stretch]:
     A job that is no pretraining, or has recorded neither a start nor a checkpoint, has none.
     """
     stretches: list[Stretch] = []
-    found = _find_stretch(folder, math.inf)
-    while found is not None:
-        stretches.append(found)
-        parents = [
-            _find_stretch(parent, found.start.step) for parent in list_continued(found.folder, found.start)
-        ]
-        found = next(filter(None, parents), None)
+    for segment in reversed(TrainingHistory(folder).segments):
+        if not segment.start.is_of_pretraining:
+            break
+        stretches.append(Stretch(segment.folder, segment.start, segment.last_step))
     return stretches
-
-
-def _find_stretch(folder: JobFolder, last_step: float) -> Stretch | None:
-    starts = [start for start in read_starts(folder.url) if start.step < last_step]
-    for start in reversed(starts):
-        stretch = Stretch(folder, start, last_step)
-        if start is starts[0] or not stretch.is_undone:
-            return stretch
-    inferred = _infer_start(folder)
-    return Stretch(folder, inferred, last_step) if inferred and inferred.step < last_step else None
-
-
-def _infer_start(folder: JobFolder) -> TrainingStart | None:
-    """Return the start of an earlier release's training, as far as its oldest checkpoint shows it."""
-    checkpoints = list_checkpoints(folder)
-    extra = checkpoints[0].read_state().extra if checkpoints else {}
-    if "mixture" not in extra.get("config", {}):
-        return None
-    counters = extra.get("counters", {})
-    step = counters.get("begun_after", {}).get("step", 0)
-    loaded = find_input_checkpoint(read_inputs(folder).get("checkpoint", ()), step)
-    is_branch = loaded and extra["config"].get("start") == "state"
-    return TrainingStart(
-        step=step,
-        checkpoint=loaded[0].url if loaded else "",
-        config=extra["config"],
-        counters={**counters, "skipped_samples": _read_passed_over(loaded[0]) if is_branch else 0},
-    )
 
 
 def choose_checkpoint(stretches: list[Stretch], step: int) -> KeptCheckpoint | None:

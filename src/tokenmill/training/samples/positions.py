@@ -25,6 +25,8 @@ SOURCE_OFFSETS = "source_offsets"
 """Counter of a checkpoint and of a start: the offsets that are not zero, by the source's name."""
 SOURCE_TOKENS = "source_tokens"
 """Counter of a training with ``shuffle_len``: the size of each source that it or an earlier stage has had."""
+ORDER_OPTIONS = frozenset(["mixture", "exact_shares", "seq_len", "packing", "shuffle_len", "seed"])
+"""The options after whose change a training needs new offsets."""
 
 
 def find_shuffle_len(options: Mapping[str, Any]) -> int:

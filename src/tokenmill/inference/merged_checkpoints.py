@@ -1,9 +1,9 @@
-"""The model of a run whose training is unfinished: its newest checkpoint, with any adapters merged."""
+"""A checkpoint of a fine-tuning as a whole model: its base with the adapters merged."""
 
 import os
 import re
 import secrets
-import shlex
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -11,65 +11,16 @@ from torch import Tensor
 
 from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Box, Checkpoint
-from tokenmill.checkpoint_index import list_steps, step_folder
 from tokenmill.errors import FormatError, InputError
-from tokenmill.inference.unfinished_runs import is_untrained, may_be_running, refuse_unfinished_training
+from tokenmill.run_folder.history import SavedStep
+from tokenmill.run_folder.holds import read_holds
 from tokenmill.run_folder.ledger import JobFolder, input_files
-from tokenmill.run_folder.lineage import is_training
-from tokenmill.run_folder.reading import folders_of
 
 __all__: list[str] = []
 
 _PREFIX = "merged-"
 _ADAPTER = re.compile(r"model\..*\.lora_a")
 _SHARD_BYTES = 2_000_000_000
-
-
-def find_newest_checkpoint(run: str, place: str, job: str, last: str) -> str:
-    """Return the newest checkpoint of a run's last unfinished training; empty if a result is the model.
-
-    Args:
-        run: the run's folder.
-        place: the model as the user named it.
-        job: only this job; empty: any.
-        last: the last complete job with a checkpoint; empty if there is none.
-
-    Raises:
-        InputError: the only result is the untrained model, and its training has no usable checkpoint.
-    """
-    folders = folders_of(run, job)
-    names = list(folders)
-    later = names[names.index(last) + 1 :] if last else names
-    trainings = [name for name in later if folders[name].manifest() is None and is_training(folders[name])]
-    for name in reversed(trainings):
-        if url := _find_model(folders[name]):
-            return url
-    if trainings and last and is_untrained(folders[last]):
-        refuse_unfinished_training(run, place)
-        command = "status" if may_be_running(run, folders[trainings[0]]) else "resume"
-        raise InputError(
-            f"the training {trainings[0]} is not complete",
-            where=place,
-            expected="its result, or a checkpoint",
-            got="only the untrained model",
-            fix=f"tokenmill {command} {shlex.quote(run)}",
-        )
-    return ""
-
-
-def find_newest_adapter(run: str, job: str, last: str) -> str:
-    """Return the newest checkpoint of adapters in a run's unfinished trainings; empty if there is none.
-
-    The arguments are those of ``find_newest_checkpoint``, but ``last`` has written an adapter.
-    """
-    for name, folder in reversed(folders_of(run, job).items()):
-        if name == last:
-            break
-        root = folder.at("progress")
-        steps = list_steps(root) if folder.manifest() is None else []
-        if steps and has_adapter(step_folder(root, steps[-1])):
-            return step_folder(root, steps[-1])
-    return ""
 
 
 def has_adapter(url: str) -> bool:
@@ -85,20 +36,29 @@ def open_base(job: JobFolder) -> Checkpoint:
     return Checkpoint(urls.pop(checkpoint.INDEX_NAME), urls)
 
 
-def _find_model(folder: JobFolder) -> str:
-    """Return a training's newest checkpoint as a whole language model; empty if it cannot be one."""
-    root = folder.at("progress")
-    steps = list_steps(root)
-    if not steps:
-        return ""
-    url = step_folder(root, steps[-1])
+def require_model(saved: SavedStep, where: str) -> str:
+    """Return ``locate_model``; raises InputError if the checkpoint cannot be a whole language model."""
+    if url := locate_model(saved):
+        return url
+    raise InputError(
+        f"the checkpoint of step {saved.step} is no whole language model",
+        where=where,
+        got="a reward model, adapters on 4-bit weights, or adapters in an object store",
+        fix="for its adapter: tokenmill export RUN@STEP FOLDER --format adapter; with --keep-steps N, a "
+        "fine-tuning keeps whole models",
+    )
+
+
+def locate_model(saved: SavedStep) -> str:
+    """Return the folder of a checkpoint as a whole language model; empty if it cannot be one."""
+    url = saved.url
     if not any(".lora_" in name or name == "model.score.weight" for name in _list_tensors(url)):
         return url
     opened = checkpoint.open_folder(url)
     # Adapters on NF4 have learned to correct the rounding of their training's own layers.
     if "model.score.weight" in opened.names or opened.state.extra["config"].get("nf4"):
         return ""
-    return _merge_adapters(folder, opened) if storage.is_local(url) else ""
+    return _merge_adapters(saved.folder, opened) if storage.is_local(url) else ""
 
 
 def _list_tensors(url: str) -> list[str]:
@@ -112,8 +72,8 @@ def _list_tensors(url: str) -> list[str]:
 def _merge_adapters(job: JobFolder, learned: Checkpoint) -> str:
     """Return the folder of the base model with the adapters added, in a local job's folder.
 
-    It is written once for a step, and replaces that of an earlier one. The result is empty if an adapter
-    belongs to no matrix of the base, since it would be left out.
+    It is written once for a step, and replaces those of other steps that nobody reads. The result is empty if
+    an adapter belongs to no matrix of the base, since it would be left out.
 
     Raises:
         StorageError: the job's folder cannot be written to.
@@ -122,9 +82,10 @@ def _merge_adapters(job: JobFolder, learned: Checkpoint) -> str:
     url = job.at("progress", name)
     if storage.exists(storage.join(url, checkpoint.INDEX_NAME)):
         return url
-    for earlier in storage.list_names(job.at("progress")):
-        if earlier.startswith(_PREFIX) and earlier < name and "." not in earlier:
-            checkpoint.remove(job.at("progress", earlier))
+    held = {f"{_PREFIX}{step:06d}" for step in read_holds(job.at("progress"))}
+    for other in storage.list_names(job.at("progress")):
+        if other.startswith(_PREFIX) and other not in {name, *held} and "." not in other:
+            checkpoint.remove(job.at("progress", other))
     base = open_base(job)
     adapted = {each.removesuffix("lora_a") + "weight" for each in learned.names if _ADAPTER.fullmatch(each)}
     if not adapted <= set(base.names):
@@ -151,7 +112,13 @@ def _write_merged(url: str, base: Checkpoint, learned: Checkpoint) -> None:
         boxes[name] = Box.whole(_merge_weight(name, base, learned))
         num_bytes += boxes[name].values.nbytes
     shards.append(checkpoint.write_shard(url, len(shards), boxes))
-    checkpoint.write_index(url, learned.state, shards)
+    for name, source in learned.files.items():
+        if name != checkpoint.INDEX_NAME and not name.endswith(".safetensors"):  # the tokenizer
+            storage.write_atomic(storage.join(url, name), storage.read_bytes(source))
+            shards.append({"file": name, "sha256": learned.sha256_of(name), "tensors": {}})
+    # Without the counters it cannot be mistaken for a checkpoint to resume from.
+    extra = {key: value for key, value in learned.state.extra.items() if key != "counters"}
+    checkpoint.write_index(url, replace(learned.state, extra=extra), shards)
 
 
 def _merge_weight(name: str, base: Checkpoint, learned: Checkpoint) -> Tensor:

@@ -1,0 +1,154 @@
+"""The checkpoints of a fine-tuning: its own, and the one of an earlier job that it continues."""
+
+import contextlib
+from typing import Any
+
+from tokenmill.alignment.configs import TuningConfig
+from tokenmill.alignment.method import Method
+from tokenmill.alignment.positions import BatchOrigin
+from tokenmill.alignment.session import Session
+from tokenmill.alignment.verdict.assessor import Assessed, Assessor
+from tokenmill.checkpoint import Checkpoint, State
+from tokenmill.checkpoint_index import SCHEDULE_COUNTER
+from tokenmill.errors import ConfigError
+from tokenmill.run_folder.starts import TrainingStart, record_start
+from tokenmill.training.checkpointing.branch import check_optimizer_kind, check_steps_left
+from tokenmill.training.checkpointing.checkpointer import Checkpointer, RunIdentity, SavePolicy
+from tokenmill.training.checkpointing.resumed import inherit_records, open_resumed
+from tokenmill.training.monitoring.watch import Watch
+from tokenmill.training.optimization.update import with_current_rules
+from tokenmill.training.option_effects import list_execution_options
+
+__all__: list[str] = []
+
+
+class Saver:
+    """Checkpoints of all that a method changes; it begins by resuming from the newest.
+
+    Args:
+        config: the training.
+        session: this rank.
+        method: its models still have their first weights.
+        tuning: the facts of the training that its checkpoints record.
+
+    Attributes:
+        first_step: steps that are done when the attempt begins.
+        saved_step: step of the job's own newest checkpoint; 0 if there is none.
+        assessor: the held-out measurements, which checkpoints hold too; None if the method has no verdict.
+    """
+
+    def __init__(
+        self, config: TuningConfig, session: Session, method: Method, tuning: dict[str, Any] | None
+    ) -> None:
+        self._config = config
+        self._session = session
+        self._method = method
+        task = self._task = session.task
+        self._held = [item for updater in method.updaters for item in updater.held()]
+        model = method.updaters[0].model
+        self._identity = RunIdentity(
+            model=model.state.model,
+            config=config.learned(),
+            tokenizer_sha256=session.tokenizer.sha256,
+            context_len=model.state.context_len,
+            tuning=tuning,
+            ignored=list_execution_options(type(config)),
+            tokenizer_files=session.tokenizer_files,
+        )
+        policy = SavePolicy(
+            keep=config.keep_checkpoints,
+            last_stable_step=config.find_last_stable_step(method.num_steps),
+            in_background=False,  # a save in the background would double the memory of a CPU
+            timeout_seconds=config.gang_timeout_seconds,
+        )
+        self.progress = Checkpointer(
+            task.progress_url, self._identity, session.world.everyone, task.log, policy, task
+        )
+        self.assessor = None
+        if isinstance(method, Assessed):
+            self.assessor = Assessor(session, method, method.updaters[0], method.num_steps)
+        self.saved_step = self._restore()
+        self.first_step = self.saved_step or self._branch()
+        method.updaters[0].start(task)
+        self.watch = Watch(
+            config, task, model.layout, self.progress, first_step=self.first_step, num_steps=method.num_steps
+        )
+
+    def _restore(self) -> int:
+        if (state := self.progress.restore(self._held)) is None:
+            return 0
+        self._restore_counters(state)
+        if self.assessor and "verdict" in state.extra["counters"]:
+            self.assessor.restore(state.extra["counters"]["verdict"])
+        return state.step
+
+    def _restore_counters(self, state: State) -> None:
+        counters = state.extra["counters"]
+        self._method.state = counters["method"]
+        for updater, own in zip(self._method.updaters, counters["updaters"], strict=True):
+            updater.restore(with_current_rules(own, state.extra["config"], self._identity.config))
+
+    def _branch(self) -> int:
+        """Continue the checkpoint that the job is given, if there is one; return the steps that are done."""
+        opened = open_resumed(self._task)
+        if opened is None:
+            return 0
+        self._check_branch(opened)
+        if self.assessor:
+            # Other options may measure otherwise, and only now does the model have the weights of step 0.
+            with self._task.doing("evaluation", "the evaluation of step 0"):
+                self._method.evaluate()
+                self.assessor.add(0)
+        state = self.progress.branch(opened, self._held)
+        self._restore_counters(state)
+        if self.assessor:
+            with self._method.updaters[0].evaluating():
+                self.assessor.branch(state.extra["counters"].get("verdict"), state.step, opened.url)
+        if self._task.rank == 0:
+            self.progress.metrics = inherit_records(self._task, opened.url, state.step)
+        start = TrainingStart(
+            step=state.step, checkpoint=opened.url, config=self._identity.config, counters=self._origin()
+        )
+        record_start(self._task, start)
+        return state.step
+
+    def _check_branch(self, opened: Checkpoint) -> None:
+        counters = opened.state.extra["counters"]
+        if len(counters.get("updaters", ())) != len(self._method.updaters):
+            raise ConfigError(
+                "the checkpoint is of another kind of training",
+                where=opened.url,
+                fix="to start a new training from its weights, give it as --model",
+            )
+        check_steps_left(opened.state, self._method.num_steps, opened.url)
+        check_optimizer_kind(opened.state, self._config.optimizer.kind, opened.url)
+
+    def _origin(self) -> dict[str, Any]:
+        origin: BatchOrigin = getattr(self._method, "origin", BatchOrigin())  # a custom method has none
+        return origin.to_counters()
+
+    def save(self, step: int) -> None:
+        """Save the state after a step, unless it is saved."""
+        if step <= self.saved_step:
+            return
+        method = self._method
+        self.saved_step = step
+        counters = {"method": method.state, "updaters": [each.counters() for each in method.updaters]}
+        counters |= self._origin()
+        if self.assessor and isinstance(method, Assessed):
+            counters["verdict"] = self.assessor.begin_save()
+            chosen = method.subject.config
+            counters[SCHEDULE_COUNTER] = {
+                "num_steps": method.num_steps,
+                "num_epochs": chosen.num_epochs,
+                "learning_rate": chosen.learning_rate,
+            }
+        with (
+            self._task.doing("saving", f"the save after step {step}"),
+            self.watch.saving(step),
+            contextlib.ExitStack() as stack,
+        ):
+            for updater in method.updaters:
+                stack.enter_context(updater.evaluating())
+                updater.model.finish_update()
+            self.progress.save(self._held, step=step, consumed_tokens=0, counters=counters)

@@ -1,0 +1,238 @@
+"""``resume`` with changed options or ``--from-step``: each training gets the checkpoint that it continues.
+
+That checkpoint becomes the job's ``branched_from``, and so a part of its identity. The same command then
+finds the same job again, and continues it instead of going back once more.
+"""
+
+import shlex
+import sys
+from collections.abc import Sequence
+from dataclasses import replace
+
+from tokenmill.api.changes import find_continued_step, shorten
+from tokenmill.api.resuming.extension import build_config, describe_jump, is_extended, select_loop_options
+from tokenmill.api.resuming.obstacles import find_obstacle
+from tokenmill.checkpoint_index import NEWEST_NAME, known_steps, step_folder
+from tokenmill.errors import ConfigError, FormatError, StorageError
+from tokenmill.executors.control.trust import is_at_terminal
+from tokenmill.inputs.checkpoint_names import find_step
+from tokenmill.run_folder.files.paths import has_manifest, is_job
+from tokenmill.run_folder.graph import Node, lay_out
+from tokenmill.run_folder.history import SavedStep, TrainingHistory, compare_options
+from tokenmill.run_folder.holds import hold_for_command
+from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.jobs.ports import RESUME_INPUT
+from tokenmill.run_folder.jobs.sweep import recorded_sweep
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of, read_run
+from tokenmill.training.option_effects import find_effect
+from tokenmill.training.samples.skipping import SkippedData
+
+__all__: list[str] = []
+
+
+def branch_trainings(
+    recipe: Recipe, run_url: str, *, from_step: int | None, jobs: Sequence[str], is_dry_run: bool
+) -> Recipe:
+    """Return the recipe in which each changed training continues, and print what it does from there.
+
+    Args:
+        recipe: the run's recipe with its new values.
+        run_url: the run.
+        from_step: the step that one training goes back to; None: each continues from its newest checkpoint.
+        jobs: the trainings that ``from_step`` may mean; empty: any.
+        is_dry_run: nobody is asked, and no checkpoint is held.
+
+    Raises:
+        ConfigError: the training cannot continue from that step, or the user does not want to start again.
+    """
+    folders = folders_of(run_url)
+    sweep = recorded_sweep(read_run(run_url))
+    swept = sweep.jobs.keys() if sweep else set()
+    trainings = [
+        job.name
+        for job in recipe.in_order()
+        if job.name in folders.keys() - swept and job.kind.is_training and select_loop_options(job)
+    ]
+    going_back = "" if from_step is None else _choose_training(run_url, trainings, jobs, from_step)
+    for name in trainings:
+        brancher = _Brancher(recipe, lay_out(recipe, run_url)[name], folders[name], is_dry_run=is_dry_run)
+        if from_step is not None and name == going_back:
+            recipe = brancher.go_back(from_step)
+        else:
+            recipe = brancher.go_on()
+    return recipe
+
+
+def _choose_training(run_url: str, trainings: Sequence[str], jobs: Sequence[str], step: int) -> str:
+    """Return the job that ``--from-step`` means: the one that has that step, or else the last with any."""
+    folders = folders_of(run_url)
+    named = [name for name in trainings if name in jobs or not jobs]
+    if not named:
+        raise ConfigError(
+            "there is no training that can go back",
+            where=f"--from-step {step}",
+            expected=f"--job with one of {', '.join(trainings)}"
+            if trainings
+            else "a training outside a sweep",
+            got=", ".join(jobs),
+            fix=f"to start a new run from a checkpoint: --resume-from-checkpoint RUN:JOB@{step}",
+        )
+    steps = {name: [each.step for each in TrainingHistory(folders[name]).own_checkpoints] for name in named}
+    having = [name for name in named if step in steps[name] or _has_branched_at(folders[name], step)]
+    if len(having) > 1:
+        raise ConfigError(
+            f"several trainings have a checkpoint of step {step}",
+            where=f"--from-step {step}",
+            got=", ".join(having),
+            fix=f"choose with --job {having[-1]}",
+        )
+    begun = [name for name in named if steps[name]]
+    return (having or begun or named)[-1]
+
+
+def _has_branched_at(folder: JobFolder, step: int) -> bool:
+    return is_job(folder.url) and folder.job.branched_from.endswith(f"@{step}")
+
+
+class _Brancher:
+    """One training, as the command wants it (``node``) and as its run has it so far (``current``)."""
+
+    def __init__(self, recipe: Recipe, node: Node, current: JobFolder, *, is_dry_run: bool) -> None:
+        self._recipe = recipe
+        self._node = node
+        self._current = current
+        self._history = TrainingHistory(current)
+        self._is_dry_run = is_dry_run
+        self._name = node.job.name
+        self._run = shlex.quote(current.run_url)
+
+    def go_back(self, step: int) -> Recipe:
+        """Return the recipe with a branch from a step; raises ConfigError if that is not possible."""
+        if self._node.folder.url == self._current.url and _has_branched_at(self._current, step):
+            _print(f"job {self._name} has gone back to step {step:,} already, and stays on that branch")
+            return self._recipe
+        saved = find_step(self._history, step, f"--from-step {step}", needs_state=True)
+        if obstacle := find_obstacle(self._recipe, self._node, saved):
+            raise ConfigError(
+                f"the training cannot continue from step {step}: {obstacle}",
+                where=f"job {self._name}",
+                fix="leave that change out; or leave --from-step out, to start again from step 1",
+            )
+        later = [each.step for each in self._history.own_checkpoints if each.step > step]
+        recipe = self._branch(saved, is_going_back=True)
+        if later:
+            _print(
+                f"  The checkpoints up to step {later[-1]:,} stay: tokenmill status {self._run} --checkpoints"
+            )
+        return recipe
+
+    def go_on(self) -> Recipe:
+        """Return the recipe in which a changed training continues from its newest checkpoint, if it can."""
+        node = self._node
+        if node.folder.url == self._current.url or not is_job(self._current.url):
+            return self._recipe
+        if node.sources.get(RESUME_INPUT) not in (None, self._current.sources.get(RESUME_INPUT)):
+            return self._recipe  # the command names another checkpoint
+        if has_manifest(self._current.url) and not is_extended(node.job, self._history):
+            return self._recipe  # other options for a finished training are a second experiment
+        saved, obstacle = self._find_start()
+        if self._returns_to_earlier_job(saved, obstacle):
+            return self._recipe
+        if saved and not obstacle:
+            return self._branch(saved, is_going_back=False)
+        if obstacle:
+            self._confirm_new_start(obstacle)
+        return self._recipe
+
+    def _find_start(self) -> tuple[SavedStep | None, str]:
+        """Return the checkpoint to continue, and the reason if it cannot be; neither if nothing is saved."""
+        candidates = self._list_candidates()
+        if not candidates and has_manifest(self._current.url):
+            return None, "it has no checkpoint with an optimizer state"
+        if not candidates:
+            return None, ""
+        skipped = SkippedData.parse(self._node.job.kind.select_options(self._node.job.config))
+        for saved in reversed(candidates):
+            try:
+                state = saved.read_state()
+            except FormatError as error:
+                _print(f"warning: the checkpoint of step {saved.step:,} is damaged: {error.where}")
+                continue
+            if skipped.agrees_with(state):
+                return saved, find_obstacle(self._recipe, self._node, saved)
+        return None, "it has no intact checkpoint from before the first step that is to be skipped or redone"
+
+    def _list_candidates(self) -> list[SavedStep]:
+        root = self._current.at("progress")
+        candidates = [saved for saved in self._history.own_checkpoints if saved.has_state]
+        newest_step = candidates[-1].step if candidates else 0
+        if missing := [step for step in known_steps(root)[-1:] if step > newest_step]:
+            raise StorageError(
+                "the newest checkpoint of the training is missing",
+                where=step_folder(root, missing[0]),
+                fix=f"put it back; if it is lost for good: rm {shlex.quote(f'{root}/{NEWEST_NAME}')}",
+            )
+        # A job that `run` has given more steps or other ranks names its checkpoint only once it starts.
+        awaited = find_continued_step(self._current.job, self._current.url, self._current.sources)
+        if awaited > newest_step:
+            others = self._history.other_checkpoints
+            candidates += [saved for saved in others if saved.step == awaited and saved.has_state][:1]
+        return candidates
+
+    def _returns_to_earlier_job(self, saved: SavedStep | None, obstacle: str) -> bool:
+        """Return whether the run has had exactly these options, and that job should go on as it is."""
+        folder = self._node.folder
+        newest = TrainingHistory(folder).newest if is_job(folder.url) else None
+        if newest is None:
+            return has_manifest(folder.url)
+        is_on_the_way = any(segment.folder.url == folder.url for segment in self._history.segments)
+        return not is_on_the_way or saved is None or bool(obstacle) or newest.url == saved.url
+
+    def _branch(self, saved: SavedStep, *, is_going_back: bool) -> Recipe:
+        if not self._is_dry_run:  # the job's own hold follows when it is recorded
+            hold_for_command(saved.folder.at("progress"), saved.step)
+        self._print_changes(saved)
+        if jump := describe_jump(self._node.job, self._history, saved):
+            _print(f"warning: job {self._name}: {jump}")
+        name = f"{saved.folder.folder_name}@{saved.step}"
+
+        def with_branch(job: Job) -> Job:
+            if job.name == self._name:
+                return replace(self._node.job, branched_from=name)
+            # A sampler ends with its trainer, and a follower has scored the steps that are now made again.
+            if job.partner == self._name and (is_going_back or job.kind.role == "sampler"):
+                return replace(job, branched_from=name)
+            return job
+
+        return replace(self._recipe, jobs=tuple(map(with_branch, self._recipe.jobs)))
+
+    def _print_changes(self, saved: SavedStep) -> None:
+        changes = compare_options(saved.folder.job, self._node.job)
+        config = build_config(self._node.job)
+        end = f". From step {saved.step + 1:,} on:" if changes else ", with the same options"
+        _print(f"job {self._name}: it continues from the checkpoint of step {saved.step:,}{end}")
+        for key, (old, new) in changes.items():
+            is_harmless = key == "resources.tasks" or find_effect(config, key) in ("execution", "measurement")
+            remark = " (no effect on learning)" if is_harmless else ""
+            _print(f"  {key} was {shorten(old)}, is {shorten(new)}{remark}")
+        if any(key.rpartition(".")[2] in ("seq_len", "packing", "shuffle_len") for key in changes):
+            _print("  The text is cut into other sequences now, so some that was read may come again.")
+
+    def _confirm_new_start(self, obstacle: str) -> None:
+        text = f"job {self._name} cannot continue: {obstacle}"
+        if self._is_dry_run or not is_at_terminal():
+            _print(f"warning: {text}. It starts again from step 1, and the earlier checkpoints stay")
+            return
+        print(f"{text}.\nStart again from step 1? Earlier checkpoints stay. [y/N] ", end="", file=sys.stderr)
+        sys.stderr.flush()
+        if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+            raise ConfigError(
+                "the training was not started again, and nothing has changed",
+                where=f"job {self._name}",
+                fix=f"to continue it as it was: tokenmill resume {self._run}",
+            )
+
+
+def _print(line: str) -> None:
+    print(line, file=sys.stderr)

@@ -1,0 +1,179 @@
+"""The length and the learning rates that a training will have after a change, as far as they are known.
+
+A job may choose its steps only when it runs, from its input ``size`` or from the number of its examples. So
+the prediction begins with the values that its checkpoint records, and applies the user's changes to these.
+"""
+
+import contextlib
+import math
+import shlex
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from tokenmill import config
+from tokenmill.alignment.configs import TuningConfig
+from tokenmill.checkpoint_index import SCHEDULE_COUNTER
+from tokenmill.errors import ConfigError, FormatError
+from tokenmill.run_folder.files.paths import has_manifest
+from tokenmill.run_folder.history import NOT_SET, SavedStep, TrainingHistory, compare_options
+from tokenmill.run_folder.jobs.job import Job
+from tokenmill.training.continued import ContinuedConfig
+from tokenmill.training.planning.sizing import with_chosen
+from tokenmill.training.schedules.lr import learning_rate
+from tokenmill.training.shared_options import LoopOptions
+from tokenmill.training.trainer_config import SIZE_INPUT, TrainerConfig
+
+__all__: list[str] = []
+
+_LENGTH_FLAGS = {"num_steps": "--steps", "num_epochs": "--epochs", "budget_tokens": "--train-tokens"}
+_SCHEDULE_OPTIONS = ("num_steps", "schedule", "batch_size", "seq_len")
+_MIN_JUMP = 1.1
+"""The factor from which a rise of the learning rate is worth a warning."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Course:
+    """The schedule of a training."""
+
+    num_steps: int
+    find_rate: Callable[[int], float] | None
+    """Gives the learning rate of a step; None if the peak is not known."""
+    last_stable_step: int
+
+
+def build_config(job: Job) -> Any:
+    """Return a job's config as its entry gets it."""
+    return config.build(config.load_entry(job.entry)[1], job.config, f"job {job.name}")
+
+
+def select_loop_options(job: Job) -> LoopOptions | None:
+    """Return a job's options for one of tokenmill's training loops; None if it has a loop of its own."""
+    built = build_config(job)
+    options = getattr(built, job.kind.config_at, None) if job.kind.config_at else built
+    return options if isinstance(options, LoopOptions) else None
+
+
+def predict_num_steps(job: Job, saved: SavedStep) -> int | None:
+    """Return the last step of a job that continues a checkpoint; None if only the job can tell."""
+    course = _predict(job, saved)
+    return course.num_steps if course else None
+
+
+def is_extended(job: Job, history: TrainingHistory) -> bool:
+    """Return whether a job has more steps than the finished training that it replaces."""
+    finished = history.folder
+    changes = compare_options(finished.job, job)
+    # In reinforcement learning, num_passes counts the passes over the answers of one step.
+    names = [*_LENGTH_FLAGS, "explicit_defaults", *([] if job.kind.is_tuning else ["num_passes"])]
+    lengths = [pair for key, pair in changes.items() if key.rpartition(".")[2] in names]
+    if not lengths:
+        return False
+    course = _predict(job, history.newest) if history.newest else None
+    before = _predict(finished.job, history.newest) if history.newest else None
+    if course and before:
+        return course.num_steps > before.num_steps
+    numbers = [pair for pair in lengths if all(isinstance(value, int | float) and value for value in pair)]
+    return not numbers or any(new > old for old, new in numbers)
+
+
+def describe_jump(job: Job, history: TrainingHistory, saved: SavedStep) -> str:
+    """Return a warning if more steps take a finished training's learning rate back up; else an empty text."""
+    if not has_manifest(saved.folder.url):
+        return ""
+    before = _predict(saved.folder.job, saved)
+    after = _predict(job, saved)
+    if not (before and before.find_rate and after and after.find_rate):
+        return ""
+    last_rate = before.find_rate(saved.step)
+    next_rate = after.find_rate(saved.step + 1)
+    has_decayed = saved.step > before.last_stable_step
+    if after.num_steps <= before.num_steps or not has_decayed or next_rate <= _MIN_JUMP * last_rate:
+        return ""
+    text = f"the learning rate jumps from {last_rate:.3g} at step {saved.step:,} to {next_rate:.3g}"
+    stable = [
+        each for each in history.own_checkpoints if each.has_state and each.step <= before.last_stable_step
+    ]
+    if not stable:
+        return f"{text}; --lr RATE sets a lower peak"
+    words = ["tokenmill", "resume", history.folder.run_url, "--from-step", str(stable[-1].step)]
+    command = shlex.join([*words, *_spell_changes(history.folder.job, job)])
+    return f"{text}. To extend it from before the decay instead: {command}"
+
+
+def _spell_changes(earlier: Job, job: Job) -> list[str]:
+    words = []
+    for key, (_, value) in compare_options(earlier, job).items():
+        name = key.rpartition(".")[2]
+        if name in _LENGTH_FLAGS:
+            words += [_LENGTH_FLAGS[name], str(value), "--job", job.name]
+        elif name != "explicit_defaults" and value != NOT_SET:
+            full_key = (
+                f"jobs.{job.name}.{key}" if key == "resources.tasks" else f"jobs.{job.name}.config.{key}"
+            )
+            words += ["--set", config.Override.from_value(full_key, value)]
+    return words
+
+
+def _predict(job: Job, saved: SavedStep) -> _Course | None:
+    with contextlib.suppress(ConfigError, FormatError):  # the job reports these
+        extra = saved.read_state().extra
+        options = select_loop_options(job)
+        if isinstance(options, TrainerConfig):
+            return _predict_pretraining(job, options, extra["config"], saved.folder.job)
+        if isinstance(options, TuningConfig):
+            return _predict_tuning(options, extra, saved)
+    return None
+
+
+def _predict_pretraining(
+    job: Job, options: TrainerConfig, recorded: Mapping[str, Any], earlier: Job
+) -> _Course | None:
+    built = build_config(job)
+    chosen = {key: recorded[key] for key in _SCHEDULE_OPTIONS}
+    if isinstance(built, ContinuedConfig):
+        before = build_config(earlier)
+        if built.num_tokens and built.num_tokens != before.num_tokens:
+            chosen["num_steps"] = config.build(TrainerConfig, chosen, "").batches.num_steps(built.num_tokens)
+        elif built.num_passes != before.num_passes:
+            chosen["num_steps"] = math.ceil(chosen["num_steps"] * built.num_passes / before.num_passes)
+    if isinstance(built, ContinuedConfig) or SIZE_INPUT in job.inputs:
+        options = with_chosen(options, chosen, max(1, job.resources.tasks))
+    return _Course(
+        num_steps=options.num_steps,
+        find_rate=options.learning_rate_at,
+        last_stable_step=options.find_last_stable_step(),
+    )
+
+
+def _predict_tuning(options: TuningConfig, extra: Mapping[str, Any], saved: SavedStep) -> _Course | None:
+    recorded = extra["config"]
+    chosen = {**recorded, **extra["counters"].get(SCHEDULE_COUNTER, {})}  # earlier releases have none
+    earlier_steps = chosen["num_steps"] or (saved.folder.manifest() or {}).get("counters", {}).get(
+        "train_steps"
+    )
+    num_steps = options.num_steps
+    if not num_steps:
+        sizes = ("batch_size", "batch_tokens", "num_samples", "max_total_tokens")
+        has_same_batches = all((getattr(options, key, 0) or 0) == (recorded.get(key) or 0) for key in sizes)
+        epochs = [options.num_epochs, chosen["num_epochs"]]
+        if recorded["num_steps"] or not earlier_steps or not has_same_batches:
+            return None
+        if options.num_epochs == recorded["num_epochs"]:
+            num_steps = earlier_steps
+        elif "auto" in epochs:
+            return None
+        else:
+            num_steps = math.ceil(earlier_steps * epochs[0] / epochs[1])
+    is_rate_as_before = options.learning_rate == recorded["learning_rate"]
+    peak = chosen["learning_rate"] if is_rate_as_before else options.learning_rate
+
+    def find_rate(step: int) -> float:
+        schedule = options.build_schedule(num_steps, peak=peak)
+        return learning_rate(schedule, step - schedule.from_zero)
+
+    return _Course(
+        num_steps=num_steps,
+        find_rate=None if peak == "auto" else find_rate,
+        last_stable_step=options.find_last_stable_step(num_steps),
+    )

@@ -1,0 +1,142 @@
+"""What ``run`` and ``plan`` say about a training that does not begin with step 1, before it is queued."""
+
+import shlex
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from tokenmill.api.changes import find_continued_step, shorten
+from tokenmill.api.resuming.extension import build_config, describe_jump, select_loop_options
+from tokenmill.checkpoint_index import INDEX_NAME, State, read_index, state_of
+from tokenmill.config import Override
+from tokenmill.differences import find_differences, flatten, join_keys
+from tokenmill.errors import ConfigError, FixScope, InputError, TokenmillError
+from tokenmill.models.continued import changed_model, without_origin
+from tokenmill.models.presets import preset
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.files.paths import has_manifest, is_job, is_run
+from tokenmill.run_folder.graph import Node, lay_out
+from tokenmill.run_folder.history import NOT_SET, TrainingHistory, list_saved_steps
+from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.jobs.ports import RESUME_INPUT
+from tokenmill.run_folder.ledger import input_files
+from tokenmill.run_folder.reading import folders_of
+from tokenmill.training.checkpointing.branch import (
+    check_continuation,
+    check_optimizer_kind,
+    check_steps_left,
+    refuse_weights_alone,
+)
+from tokenmill.training.continued import ContinuedConfig
+from tokenmill.training.option_effects import list_execution_options
+from tokenmill.training.shared_options import LoopOptions
+from tokenmill.training.trainer_config import SIZE_INPUT, TrainerConfig
+from tokenmill.values import plain
+
+__all__: list[str] = []
+
+
+def describe_starts(recipe: Recipe, run_url: str) -> Iterator[str]:
+    """Yield the lines on each training that is given a checkpoint, or that ``run`` extends.
+
+    Raises:
+        ConfigError: a training cannot resume from its given checkpoint.
+    """
+    current = folders_of(run_url) if is_run(run_url) else {}
+    for name, node in lay_out(recipe, run_url).items():
+        has_begun = is_job(node.folder.url) and (
+            has_manifest(node.folder.url) or list_saved_steps(node.folder)
+        )
+        if not node.job.kind.is_training or node.job.branched_from or has_begun:
+            continue
+        if step := find_continued_step(node.job, node.folder.url, node.sources):
+            history = TrainingHistory(current[name]) if name in current else None
+            saved = history.newest if history else None
+            if history and saved and saved.step == step and (jump := describe_jump(node.job, history, saved)):
+                yield f"warning: job {name}: {jump}"
+        elif RESUME_INPUT in node.sources:
+            try:
+                yield from _describe_resumed(node)
+            except TokenmillError as error:
+                error.scope_fix(FixScope(job=name))
+                raise
+
+
+def _describe_resumed(node: Node) -> Iterator[str]:
+    options = select_loop_options(node.job)
+    source = node.sources[RESUME_INPUT]
+    if options is None or any(not has_manifest(result.folder) for result in source.results):
+        return  # a custom loop reads the input itself, or a job of this run has yet to write it
+    indices = [file.url for file in input_files(source, RESUME_INPUT) if file.name.endswith(INDEX_NAME)]
+    indices = [url for url in indices if url.rpartition("/")[2] == INDEX_NAME]
+    if len(indices) != 1:
+        raise InputError(
+            "--resume-from-checkpoint takes one checkpoint of tokenmill",
+            where=", ".join(source.urls),
+            expected=f"a folder with {INDEX_NAME}, such as step-000100; or RUN@STEP",
+            got=f"{len(indices)} checkpoints",
+            fix="to train from the weights of a Hugging Face model or checkpoint, give it as --model",
+        )
+    url = indices[0].removesuffix(f"/{INDEX_NAME}")
+    state = state_of(read_index(indices[0]))
+    refuse_weights_alone(state, url)
+    is_sized = SIZE_INPUT in node.sources or bool(node.job.kind.config_at and _is_continued(node.job))
+    differences = _compare(options, state.extra["config"], only_written=is_sized)
+    _check_fit(node, options, state, url, is_sized=is_sized)
+    end = ". The command differs from it:" if differences else ", and has its options"
+    yield f"job {node.job.name}: it resumes after step {state.step:,} of {url}{end}"
+    for key, (old, new) in differences.items():
+        yield f"  {key} was {shorten(old)}, is {shorten(new)}"
+
+
+def _is_continued(job: Job) -> bool:
+    return isinstance(build_config(job), ContinuedConfig)
+
+
+def _compare(
+    options: LoopOptions, recorded: Mapping[str, Any], *, only_written: bool
+) -> dict[str, tuple[Any, Any]]:
+    """Return the two values of each option that differs; ``only_written``: the job chooses the others."""
+    left_out = list_execution_options(type(options))
+    before = {key: value for key, value in recorded.items() if key not in left_out}
+    differences = find_differences(before, options.learned(), missing=NOT_SET)
+    if options.dtype == "auto":
+        differences.pop("dtype", None)
+    if not only_written:
+        return differences
+    defaults = {join_keys(keys): value for keys, value in flatten(TrainerConfig().learned())}
+    return {key: pair for key, pair in differences.items() if pair[1] != defaults.get(key, NOT_SET)}
+
+
+def _check_fit(node: Node, options: LoopOptions, state: State, url: str, *, is_sized: bool) -> None:
+    if not isinstance(options, TrainerConfig):
+        check_optimizer_kind(state, options.optimizer.kind, url)
+        check_steps_left(state, options.num_steps or state.step, url)
+    elif not is_sized:
+        check_continuation(state, url, options)
+        if "checkpoint" not in node.sources:
+            _check_model(node.job, options, state, url)
+
+
+def _check_model(job: Job, options: TrainerConfig, state: State, url: str) -> None:
+    saved = TransformerConfig(**state.model)
+    written = options.model or preset(options.preset, options.vocab_size or saved.vocab_size)
+    wanted = changed_model(written, plain(options))
+    differences = find_differences(without_origin(plain(saved)), without_origin(plain(wanted)))
+    if not differences:
+        return
+    recorded = state.extra["config"]
+    keys = [
+        key
+        for key in ("preset", "vocab_size", "model", "model_changes")
+        if recorded.get(key) != plain(options).get(key)
+    ]
+    prefix = f"jobs.{job.name}.{job.kind.options_key}"
+    fixes = [Override.from_value(f"{prefix}.{key}", recorded.get(key)) for key in keys]
+    raise ConfigError(
+        "the checkpoint is of another model",
+        where=url,
+        expected=", ".join(f"{key} {new}" for key, (_, new) in differences.items()),
+        got=", ".join(f"{key} {old}" for key, (old, _) in differences.items()),
+        fix=shlex.join(word for fix in fixes for word in ("--set", fix))
+        or "use the recipe that has trained it",
+    )

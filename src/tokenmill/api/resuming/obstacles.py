@@ -1,0 +1,91 @@
+"""The reasons for which a training with new options or inputs cannot continue one of its checkpoints."""
+
+from tokenmill import moved
+from tokenmill.api.changes import shorten
+from tokenmill.api.resuming.extension import build_config, predict_num_steps
+from tokenmill.errors import TokenmillError
+from tokenmill.run_folder.files.paths import is_job
+from tokenmill.run_folder.graph import Node, content_key, lay_out
+from tokenmill.run_folder.history import SavedStep, compare_options
+from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.jobs.sources import Source
+from tokenmill.run_folder.ledger import JobFolder, input_files
+from tokenmill.run_folder.reading import read_run
+from tokenmill.training.option_effects import find_effect
+
+__all__: list[str] = []
+
+_MODEL_INPUTS = ("checkpoint", "tokenizer", "size")
+"""The inputs from which the model of a training follows."""
+
+
+def find_obstacle(recipe: Recipe, node: Node, saved: SavedStep) -> str:
+    """Return why a job cannot continue from a checkpoint of its training; empty if it can."""
+    earlier = saved.folder.job
+    if moved.first_name(earlier.entry) != moved.first_name(node.job.entry):
+        return f"its entry was {earlier.entry}"
+    built = build_config(node.job)
+    order_options = getattr(built, "order_options", ())
+    fixed = [
+        f"{key} was {shorten(old)} and is {shorten(new)}"
+        for key, (old, new) in compare_options(earlier, node.job).items()
+        if key in order_options or find_effect(built, key) == "fixed"
+    ]
+    if fixed:
+        return f"{', '.join(fixed)}, and its model, its optimizer or the order of its data depends on that"
+    if name := _find_changed_input(recipe, node, saved):
+        return f"its input {name} has changed"
+    num_steps = predict_num_steps(node.job, saved)
+    if num_steps is not None and num_steps < saved.step:
+        return f"it would have {num_steps:,} steps, and the checkpoint is of step {saved.step:,}"
+    return ""
+
+
+def _find_changed_input(recipe: Recipe, node: Node, saved: SavedStep) -> str:
+    """Return an input that decides the model or the data, and is another one now; empty if there is none.
+
+    Held-out text, a reward model or a further source of a mixture may change at any step.
+    """
+    earlier = saved.folder
+    data = ["examples"]
+    if not earlier.job.kind.is_tuning:
+        mixture = saved.read_state().extra["config"]["mixture"]
+        names = [*mixture, *(name.partition("/")[0] for name in mixture), "documents"]
+        data = [name for name in names if name in node.sources]
+    edits = read_run(earlier.run_url)["recipe"].get("edits", {})
+    for name in (*_MODEL_INPUTS, *data):
+        before = earlier.sources.get(name)
+        now = node.sources.get(name)
+        if now and edits.get(content_key(now.paths)) != recipe.edits.get(content_key(now.paths)):
+            return name
+        if before == now:
+            continue
+        if before is None or now is None or name not in data:
+            return name
+        is_same = (
+            _is_scored_again(before, now, recipe) if name == "examples" else _is_moved(earlier, name, now)
+        )
+        if not is_same:
+            return name
+    return ""
+
+
+def _is_scored_again(before: Source, now: Source, recipe: Recipe) -> bool:
+    """Return whether DPO's reference scores the same examples with other options, as on more GPUs."""
+    if not (before.folder and now.folder and is_job(before.folder)):
+        return False
+    scorer = JobFolder(before.folder)
+    nodes = lay_out(recipe, scorer.run_url).values()
+    again = next((node for node in nodes if node.folder.url == now.folder), None)
+    if again is None or not again.job.kind.role == scorer.job.kind.role == "reference":
+        return False
+    return again.sources.get("examples") == scorer.sources.get("examples")
+
+
+def _is_moved(earlier: JobFolder, name: str, now: Source) -> bool:
+    """Return whether token shards at another path have the sizes, and so the samples, of the earlier ones."""
+    try:
+        sizes = [file.num_bytes for file in input_files(now, name)]
+    except TokenmillError:  # a job has yet to write them
+        return False
+    return sizes == [piece.num_bytes for piece in earlier.list_planned_pieces(name)]

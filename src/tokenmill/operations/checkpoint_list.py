@@ -1,0 +1,108 @@
+"""The checkpoints of a run's trainings and the changes of their options, for ``status --checkpoints``."""
+
+import shlex
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.checkpoint_index import INDEX_NAME
+from tokenmill.html.units import moment, size
+from tokenmill.operations.tables import print_heading, print_table
+from tokenmill.run_folder.history import SavedStep, TrainingHistory
+from tokenmill.run_folder.lineage import is_training
+from tokenmill.run_folder.reading import folders_of
+from tokenmill.run_folder.secrets.declared import build_redactor
+
+__all__: list[str] = []
+
+_MAX_VALUE_CHARACTERS = 80
+
+
+def list_histories(run_dir: str, job: str = "") -> list[dict[str, Any]]:
+    """Return the history of each of a run's trainings, or of one, as plain values."""
+    trainings = [name for name, folder in folders_of(run_dir).items() if is_training(folder)]
+    rows = []
+    for name, folder in folders_of(run_dir, job).items():
+        if name not in trainings:
+            continue
+        history = TrainingHistory(folder)
+        prefix = run_dir.rstrip("/") if len(trainings) == 1 else f"{run_dir.rstrip('/')}:{name}"
+        own = [_describe(saved) | {"name": f"{prefix}@{saved.step}"} for saved in history.own_checkpoints]
+        others = [_describe(saved) | {"name": saved.url} for saved in history.other_checkpoints]
+        rows.append(
+            {"job": name, "checkpoints": own, "changes": _list_changes(history), "other_branches": others}
+        )
+    return rows
+
+
+def list_changes_of_run(run_dir: str, job: str = "") -> dict[str, list[dict[str, Any]]]:
+    """Return the changes of each training that has any, by its job."""
+    folders = folders_of(run_dir, job)
+    histories = {name: TrainingHistory(each) for name, each in folders.items() if each.job.kind.is_training}
+    return {name: _list_changes(history) for name, history in histories.items() if history.changes}
+
+
+def _list_changes(history: TrainingHistory) -> list[dict[str, Any]]:
+    # The run no longer declares a secret that was replaced.
+    redactor = build_redactor([segment.folder.job.config for segment in history.segments], {}, ())
+
+    def hide(value: Any) -> Any:
+        shown = redactor.text(str(value))
+        return value if shown == str(value) else shown
+
+    return [asdict(each) | {"old": hide(each.old), "new": hide(each.new)} for each in history.changes]
+
+
+def _describe(saved: SavedStep) -> dict[str, Any]:
+    return {
+        "step": saved.step,
+        "folder": saved.url,
+        "has_state": saved.has_state,
+        "kept_as": saved.kept_as,
+        "bytes": sum(file.num_bytes for file in storage.list_files(saved.url)),
+        "time": storage.written_at(storage.join(saved.url, INDEX_NAME)),
+    }
+
+
+def print_histories(histories: Sequence[Mapping[str, Any]], run_dir: str) -> None:
+    """Print the result of ``list_histories``."""
+    if not histories:
+        print("the run has no training")
+    for history in histories:
+        print_heading(f"Checkpoints of {history['job']}")
+        _print_checkpoints(history["checkpoints"])
+        print_changes(history["job"], history["changes"])
+        if history["other_branches"]:
+            print_heading(f"Other branches of {history['job']}")
+            _print_checkpoints(history["other_branches"])
+    steps = [row["step"] for history in histories for row in history["checkpoints"] if row["has_state"]]
+    if steps:
+        print(f"\nTo go back: tokenmill resume {shlex.quote(run_dir)} --from-step STEP")
+
+
+def _print_checkpoints(checkpoints: Sequence[Mapping[str, Any]]) -> None:
+    if not checkpoints:
+        print("  none yet")
+        return
+    rows = [
+        (
+            f"{row['step']:,}",
+            moment(row["time"]) if row["time"] else "",
+            size(row["bytes"]),
+            "full state" if row["has_state"] else "weights",
+            row["kept_as"],
+            row["name"],
+        )
+        for row in checkpoints
+    ]
+    print_table(["step", "saved", "size", "content", "kept", "name"], rows)
+
+
+def print_changes(job: str, changes: Sequence[Mapping[str, Any]]) -> None:
+    """Print the changes of a training's options, if it has any."""
+    if changes:
+        print_heading(f"Changes of {job}")
+    for change in changes:
+        old, new = (f"{change[key]!s:.{_MAX_VALUE_CHARACTERS}}" for key in ("old", "new"))
+        print(f"  from step {change['step'] + 1:,}: {change['key']} was {old}, is {new}")

@@ -1,0 +1,77 @@
+"""The checkpoint of itself that a training is told to continue, with whatever options it has now.
+
+    resume RUN --lr 1e-4, --from-step 20      the job's ``branched_from``, in another folder of this job
+    --resume-from-checkpoint FOLDER           the job's input ``resume_from``
+
+Either counts only until the job has a checkpoint of its own. Pretraining and fine-tuning both use this.
+"""
+
+import contextlib
+from typing import Any
+
+from tokenmill import checkpoint
+from tokenmill.checkpoint import Checkpoint, State
+from tokenmill.checkpoint_index import has_index, read_metrics
+from tokenmill.errors import FormatError, InputError, StorageError
+from tokenmill.run_folder.files.paths import locate_branch_point
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import RESUME_INPUT
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.lineage import find_job
+from tokenmill.training.checkpointing.branch import refuse_weights_alone
+from tokenmill.training.monitoring.status import inherit_curves
+from tokenmill.training.samples.cuts import refuse_changed_data
+
+__all__: list[str] = []
+
+
+def open_resumed(task: Task) -> Checkpoint | None:
+    """Return the checkpoint that a job is told to continue; None if there is none.
+
+    Raises:
+        InputError: it is gone.
+        ConfigError: it has only weights.
+        IdentityError: a removal has cut the data that it was trained on.
+    """
+    if task.job.branched_from:
+        opened = _open_branch_point(task)
+    elif pieces := task.inputs(RESUME_INPUT):
+        opened = checkpoint.open_pieces(pieces)
+    else:
+        return None
+    refuse_weights_alone(opened.state, opened.url)
+    if task.rank == 0 and (writer := find_job(opened.url, JobFolder(task.job_url))):
+        refuse_changed_data(writer)
+    return opened
+
+
+def _open_branch_point(task: Task) -> Checkpoint:
+    url = locate_branch_point(task.run_url, task.job.branched_from)
+    if not has_index(url):
+        raise InputError(
+            "the checkpoint that this training continues is gone",
+            where=url,
+            fix="put it back; or choose one that `tokenmill status RUN --checkpoints` lists: "
+            "tokenmill resume RUN --from-step STEP",
+        )
+    return checkpoint.open_folder(url)
+
+
+def read_own_state(task: Task) -> State | None:
+    """Return the metadata of the job's own newest checkpoint that can be read; None if it has none."""
+    for step in reversed(checkpoint.list_steps(task.progress_url, complete=False)):
+        with contextlib.suppress(FormatError, InputError, StorageError):  # the checkpointer judges it
+            return checkpoint.open_folder(checkpoint.step_folder(task.progress_url, step)).state
+    return None
+
+
+def inherit_records(task: Task, checkpoint_url: str, step: int) -> list[dict[str, Any]]:
+    """Take over the curves of the job that has written a checkpoint, and return its logged steps so far.
+
+    A copy of a checkpoint has neither.
+    """
+    writer = find_job(checkpoint_url, JobFolder(task.job_url))
+    if writer is None:
+        return []
+    inherit_curves(task, writer.url)
+    return read_metrics(writer.at("progress"), last_step=step)
