@@ -12,6 +12,7 @@ from torch import Tensor
 
 from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Box, Checkpoint, State, open_folder, open_pieces, write_index, write_shard
+from tokenmill.checkpoint_index import read_index
 from tokenmill.errors import FormatError, InputError, StorageError, VersionError
 from tokenmill.run_folder.jobs.job import Piece
 
@@ -257,6 +258,79 @@ def test_an_index_is_published_once(tmp_path: Path) -> None:
     save(tmp_path)  # equal bytes: another attempt of the same step
     with pytest.raises(StorageError, match="another checkpoint is already there"):
         save(tmp_path, {"model.weight": torch.ones(1)})
+
+
+def describe_rows(starts: dict[str, list[int]]) -> list[dict[str, Any]]:
+    """Shard entries for tensors of four rows, in which each of four ranks has the row at its start."""
+    shards = []
+    for rank in range(4):
+        file = f"shard-{rank:05d}.safetensors"
+        boxes = {name: {"offset": [rows[rank]], "shape": [1], "file": file} for name, rows in starts.items()}
+        tensors = {name: {"dtype": "float32", "shape": [4], "box": box} for name, box in boxes.items()}
+        shards.append({"file": file, "sha256": "00", "tensors": tensors})
+    return shards
+
+
+ROWS = {
+    "a": [0, 1, 2, 3],
+    'ä": {"boxes": \n, ': [0, 1, 2, 3],
+    "swapped": [0, 2, 1, 3],
+    "tensors": [0, 1, 2, 3],
+}
+
+
+@pytest.mark.parametrize("sources", [{}, {"model.safetensors": "11"}])
+@pytest.mark.parametrize("starts", [ROWS, {}])
+def test_an_index_is_read_by_the_rule_of_earlier_releases(tmp_path: Path, starts: Any, sources: Any) -> None:
+    state = State(step=1, consumed_tokens=2, model={}, extra={"tensors": {}, "text": "ß\n}}", "rate": 1e-05})
+    shards = [*describe_rows(starts), {"file": "tokenizer.json", "sha256": "22", "tensors": {}}]
+    write_index(str(tmp_path), state, shards, sources=sources)
+    index = json.loads((tmp_path / "index.json").read_bytes())
+    digest = index.pop("sha256")
+    hashed = json.dumps(index, sort_keys=True, ensure_ascii=False) + "\n"
+    assert digest == hashlib.sha256(hashed.encode()).hexdigest()
+    assert index["format_version"] == (3 if sources else 2)
+    assert index["files"]["tokenizer.json"] == "22"
+    offsets = {name: [box["offset"][0] for box in each["boxes"]] for name, each in index["tensors"].items()}
+    assert offsets == starts
+    assert read_index(str(tmp_path / "index.json")) == index
+
+
+def test_an_index_of_an_earlier_release_is_read_and_stays(tmp_path: Path) -> None:
+    path = Path(save(tmp_path)) / "index.json"
+    index = read_index(str(path))
+    earlier = json.dumps(json.loads(path.read_bytes()), sort_keys=True, indent=1) + "\n"
+    path.write_text(earlier)
+    assert read_index(str(path)) == index
+    save(tmp_path)  # another attempt of the same step, after an upgrade
+    assert path.read_text() == earlier
+    path.write_text(earlier[:-9])
+    with pytest.raises(StorageError, match="another checkpoint is already there"):
+        save(tmp_path)
+
+
+def test_the_lines_of_an_index_have_no_meaning(tmp_path: Path) -> None:
+    path = Path(save(tmp_path)) / "index.json"
+    index = read_index(str(path))
+    lines = path.read_bytes().splitlines(keepends=True)
+    for first, end in itertools.combinations(range(len(lines) + 1), 2):
+        joined = b"".join(line.removesuffix(b"\n") for line in lines[first:end])
+        path.write_bytes(b"".join([*lines[:first], joined, *lines[end:]]))
+        assert read_index(str(path)) == index, (first, end)
+
+
+def test_equal_boxes_are_checked_and_parsed_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    checked = []
+    monkeypatch.setattr(checkpoint, "_check_cover", lambda name, entry: checked.append(name))
+    write_index(str(tmp_path), STATE, describe_rows({name: [0, 1, 2, 3] for name in "abc"}))
+    assert checked == ["a"]
+    tensors = read_index(str(tmp_path / "index.json"))["tensors"]
+    assert tensors["a"] is tensors["b"] is tensors["c"]
+
+
+def test_an_overlap_is_found_beside_a_tensor_that_is_almost_equal(tmp_path: Path) -> None:
+    with pytest.raises(FormatError, match=r"overlap(.|\n)*wrong"):
+        write_index(str(tmp_path), STATE, describe_rows({"right": [0, 1, 2, 3], "wrong": [0, 1, 1, 3]}))
 
 
 def test_a_dtype_that_is_not_held(tmp_path: Path) -> None:

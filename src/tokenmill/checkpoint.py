@@ -17,6 +17,7 @@ Tensors are named ``model.<parameter>`` and ``optimizer.<state>.<parameter>``; t
 
 import json
 import math
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, cast
@@ -32,7 +33,7 @@ from tokenmill.checkpoint_index import (
     INDEX_NAME,
     STORED_DTYPES,
     State,
-    index_digest,
+    dump_index,
     list_steps,
     read_index,
     state_of,
@@ -157,18 +158,10 @@ def write_index(
         FormatError: the boxes of a tensor disagree, overlap or do not cover it.
         StorageError: the index could not be written, or another one is already there.
     """
-    tensors = dict(in_place or {})
-    for shard in shards:
-        for name, entry in shard["tensors"].items():
-            head = {"dtype": entry["dtype"], "shape": entry["shape"]}
-            known = tensors.setdefault(name, {**head, "boxes": []})
-            if {key: known[key] for key in head} != head:
-                raise FormatError(
-                    "ranks disagree on a tensor", where=name, expected=str(known), got=str(head)
-                )
-            known["boxes"].append(entry["box"])
-    for name, entry in tensors.items():
+    for name, entry in (in_place or {}).items():
         _check_cover(name, entry)
+    tensors = _join_shards(shards)
+    assert tensors.keys().isdisjoint(in_place or ())
     index = {
         "format_version": FORMAT_VERSION,
         "step": state.step,
@@ -176,14 +169,52 @@ def write_index(
         "model": dict(state.model),
         "extra": dict(state.extra),
         "files": {shard["file"]: shard["sha256"] for shard in shards},
-        "tensors": tensors,
+        "tensors": {**tensors, **(in_place or {})},
     }
     if sources:
         index |= {"format_version": IN_PLACE_VERSION, "sources": dict(sources)}
     url = storage.join(folder_url, INDEX_NAME)
-    data = storage.dump_json(index | {"sha256": index_digest(index)}, indent=1)
-    if not storage.publish_once(url, data) and storage.read_bytes(url) != data:
+    data = dump_index(index)
+    if not storage.publish_once(url, data) and not _is_same_json(storage.read_bytes(url), data):
         raise StorageError("another checkpoint is already there", where=url, fix="remove it, then run again")
+
+
+def _is_same_json(first: bytes, second: bytes) -> bool:
+    """Return whether two files differ in layout at most, as the indexes of two releases do."""
+    try:
+        return first == second or bool(json.loads(first) == json.loads(second))
+    except ValueError:
+        return False
+
+
+def _join_shards(shards: Sequence[Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
+    """Return the checked index entry of each tensor; tensors with equal boxes share one entry.
+
+    The layers of a model are divided alike, so thousands of tensors have a few dozen patterns of boxes.
+    """
+    parts_by_name = defaultdict(list)
+    for shard in shards:
+        for name, part in shard["tensors"].items():
+            parts_by_name[name].append(part)
+    patterns: dict[str, tuple[list[Any], dict[str, Any]]] = {}
+    tensors = {}
+    for name, parts in parts_by_name.items():
+        key = repr((parts[0], parts[-1]))
+        if key not in patterns or patterns[key][0] != parts:
+            patterns[key] = (parts, _join_parts(name, parts))
+        tensors[name] = patterns[key][1]
+    return tensors
+
+
+def _join_parts(name: str, parts: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the checked index entry of a tensor, from its entries in the shards."""
+    first, *others = ({"dtype": part["dtype"], "shape": part["shape"]} for part in parts)
+    for other in others:
+        if other != first:
+            raise FormatError("ranks disagree on a tensor", where=name, expected=str(first), got=str(other))
+    entry = {**first, "boxes": [part["box"] for part in parts]}
+    _check_cover(name, entry)
+    return entry
 
 
 def _dtype_name(dtype: torch.dtype, where: str) -> str:

@@ -1,10 +1,11 @@
 """The index of a checkpoint, read without torch, as plans do; ``checkpoint`` describes the format."""
 
 import contextlib
+import functools
 import hashlib
 import json
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, cast
 
@@ -155,8 +156,57 @@ def index_digest(index: Mapping[str, Any]) -> str:
     return hashlib.sha256(storage.dump_json(dict(index))).hexdigest()
 
 
+def dump_index(index: Mapping[str, Any]) -> bytes:
+    """Return the file of an index: its digest, then the bytes that ``index_digest`` hashes, cut into lines.
+
+        {"sha256": "9c33…",
+        "consumed_tokens": 700, "extra": {…}, …, "step": 7, "tensors": {
+        "model.weight":
+        {"boxes": […], "dtype": "float32", "shape": [2]}
+        }}
+
+    With a million boxes, each pass of the JSON module takes seconds and holds the GIL. So an entry that
+    tensors share is serialized once, and the lines let a reader parse it once.
+    """
+    assert max(index) == "tensors"
+    lines = [storage.dump_json({**index, "tensors": {}}).removeprefix(b"{").removesuffix(b"}}\n")]
+    dumped: dict[int, bytes] = {}
+    for name, entry in sorted(index["tensors"].items()):
+        if id(entry) not in dumped:
+            dumped[id(entry)] = storage.dump_json(entry).rstrip() + b", "
+        lines += [storage.dump_json(name).rstrip() + b": ", dumped[id(entry)]]
+    lines[-1] = lines[-1].removesuffix(b", ")
+    lines.append(b"}}")
+    return b"\n".join([_digest_line(lines), *lines, b""])
+
+
+def _digest_line(lines: Iterable[bytes]) -> bytes:
+    """Return the first line of an index, given the others."""
+    digest = hashlib.sha256(b"{")
+    for line in (*lines, b"\n"):
+        digest.update(line)
+    return f'{{"sha256": "{digest.hexdigest()}", '.encode()
+
+
+def _parse_lines(data: bytes) -> dict[str, Any] | None:
+    """Return the index in an intact file of ``dump_index``, without its digest; None for any other file."""
+    if not data.startswith(b'{"sha256": '):
+        return None
+    first, *lines = data.removesuffix(b"\n").split(b"\n")
+    if lines[-1:] != [b"}}"] or first != _digest_line(lines):
+        return None
+    parse_entry = functools.cache(json.loads)
+    try:
+        index: dict[str, Any] = json.loads(b"{" + lines[0] + b"}}")
+        for name, entry in zip(lines[1:-1:2], lines[2:-1:2], strict=True):
+            index["tensors"][json.loads(name.removesuffix(b": "))] = parse_entry(entry.removesuffix(b", "))
+    except ValueError:  # the digest does not depend on where lines end
+        return None
+    return index
+
+
 def read_index(url: str) -> dict[str, Any]:
-    """Content of an index.
+    """Content of an index. Tensors may share an entry, so the caller must not change one.
 
     Raises:
         InputError: there is none.
@@ -165,7 +215,9 @@ def read_index(url: str) -> dict[str, Any]:
         VersionError: another version of tokenmill wrote it.
     """
     try:
-        index = json.loads(storage.read_bytes(url))
+        data = storage.read_bytes(url)
+        verified = _parse_lines(data)
+        index = verified or json.loads(data)
         version = int(index["format_version"])
     except (InputError, OSError) as error:
         if isinstance(error, OSError) or isinstance(error.__cause__, PermissionError):
@@ -185,7 +237,8 @@ def read_index(url: str) -> dict[str, Any]:
         raise FormatError(
             "the index of a checkpoint is damaged", where=url, expected=", ".join(sorted(missing))
         )
-    if (got := index_digest(index)) != expected:
+    got = expected if verified else index_digest(index)
+    if got != expected:
         raise FormatError(
             "the index of a checkpoint is damaged",
             where=url,

@@ -313,14 +313,30 @@ def test_a_save_under_way_may_end_after_an_error_of_the_training(tmp_path: Path)
 
 def test_marks_of_another_save_do_not_count(tmp_path: Path) -> None:
     folder = str(tmp_path)
-    ShardMarkers(folder, 1, 2).put(0, {"file": "old"})
+    ShardMarkers(folder, 1, 2).put(0, {"file": "old", "tensors": {}})
     marks = ShardMarkers(folder, 2, 2)
-    marks.put(1, {"file": "b"})
+    marks.put(1, {"file": "b", "tensors": {}})
     with pytest.raises(StorageError, match=r"not all ranks(.|\n)*within 0\.05 s\n  got: missing: rank 0\n"):
         marks.collect(timeout_seconds=0.05)
-    marks.put(0, {"file": "a"})
-    assert marks.collect(timeout_seconds=5) == [{"file": "a"}, {"file": "b"}]
+    marks.put(0, {"file": "a", "tensors": {}})
+    assert marks.collect(timeout_seconds=5) == [{"file": "a", "tensors": {}}, {"file": "b", "tensors": {}}]
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_marker_has_each_distinct_entry_once(tmp_path: Path) -> None:
+    box = checkpoint.Box(values=torch.ones(2), offset=(0,), global_shape=(4,))
+    boxes = {
+        "a": box,
+        "other offset": replace(box, offset=(2,)),
+        "other dtype": replace(box, values=box.values.double()),
+        "other shape": replace(box, global_shape=(6,)),
+        "b": box,
+    }
+    entry = checkpoint.write_shard(str(tmp_path), 0, boxes)
+    markers = ShardMarkers(str(tmp_path), 1, 1)
+    markers.put(0, entry)
+    assert next(tmp_path.glob("written-*")).read_text().count('"box"') == 4
+    assert markers.collect(timeout_seconds=5) == [entry]
 
 
 def test_which_checkpoints_stay(tmp_path: Path) -> None:

@@ -186,7 +186,8 @@ class BackgroundWriter:
 class ShardMarkers:
     """Marker files through which each rank's writer thread reports its shard to rank 0.
 
-    The threads cannot use collectives, because the training is using them.
+    The threads cannot use collectives, because the training is using them. A marker has each distinct entry
+    once, with the names of its tensors, since rank 0 would otherwise parse every box of the checkpoint.
 
     Args:
         folder_url: the checkpoint's folder.
@@ -199,7 +200,11 @@ class ShardMarkers:
 
     def put(self, rank: int, entry: Mapping[str, Any]) -> None:
         """Mark a rank's shard as written; raises StorageError on failure."""
-        storage.write_atomic(self._url(rank), storage.dump_json(entry), durable=False)
+        groups: dict[str, tuple[Any, list[str]]] = {}
+        for name, part in entry["tensors"].items():
+            groups.setdefault(repr(part), (part, []))[1].append(name)
+        marker = {**entry, "tensors": list(groups.values())}
+        storage.write_atomic(self._url(rank), storage.dump_json(marker), durable=False)
 
     def collect(self, *, timeout_seconds: float) -> list[dict[str, Any]]:
         """Wait for the markers of all ranks, remove them, and return their entries in rank order.
@@ -219,10 +224,14 @@ class ShardMarkers:
                 )
             time.sleep(pause)
             pause = min(1.0, 1.5 * pause)
-        entries = [dict(storage.read_json(self._url(rank))) for rank in range(self._world_size)]
+        entries = [self._read(rank) for rank in range(self._world_size)]
         markers = [name for name in storage.list_names(self._folder) if name.startswith("written-")]
         Remover(self._folder, CHECKPOINT_FILE, is_state=True).remove_all(markers)
         return entries
+
+    def _read(self, rank: int) -> dict[str, Any]:
+        marker = storage.read_json(self._url(rank))
+        return {**marker, "tensors": {name: part for part, names in marker["tensors"] for name in names}}
 
     def _missing(self) -> list[int]:
         present = set(storage.list_names(self._folder))
