@@ -191,6 +191,18 @@ ANSWERED = [
     ("dedup my-texts", "run dedup --data my-texts"),
     ("cache", "gc runs --dry-run"),
     ("site --probe", "site mine --probe"),
+    ("export runs/sft out --step 20", "export runs/sft@20 out"),
+    ("export runs/sft/ out --checkpoint 20", "export runs/sft@20 out"),
+    ("export runs/sft out --checkpoint=step-000020", "export runs/sft@20 out"),
+    ("evaluate a b@10 --step=20 --tasks piqa", "evaluate a@20 b@20 --tasks piqa"),
+    ("evaluate a --checkpoint 20", "evaluate a@20"),
+    ("evaluate a --steps 10,20", "evaluate a@STEP"),
+    ("generate --checkpoint 0 a Hello", "generate a@0 Hello"),
+    ("chat --model a --ckpt_step 20", "chat --model a@20"),
+    ("chat a --step 20 --prompt Hello", "generate --chat a@20 --prompt Hello"),
+    ("serve a --load-step 20 --port 1", "serve a@20 --port 1"),
+    ("serve a --num-scheduler-steps 8", "serve a"),
+    ("generate a/b Hello --revision step1000", "generate a/b@step1000 Hello"),
 ]
 OTHER_NAMES = [
     ("tokens a --offset 2 --limit 5", "tokens a --first 2 --documents 5"),
@@ -326,6 +338,11 @@ def test_a_name_means_a_run_only_where_it_can_mean_nothing_else():
     assert parse("export sft sft").items() >= {"model": "runs/sft", "folder": "sft"}.items()
     Path("sft").mkdir()
     assert parse("gc sft")["run_dir"] == "sft"
+
+
+def test_a_checkpoint_whose_folder_has_the_name_of_a_step_is_a_model():
+    Path("20").mkdir()
+    assert parse("generate --checkpoint 20 Hello") == parse("generate 20 Hello")
 
 
 def test_a_second_value_is_not_dropped_in_silence():

@@ -19,6 +19,9 @@ from tokenmill.evaluation.tasks.items import whole_file
 from tokenmill.recipes import load_recipe
 from tokenmill.recipes.conversion.datasets import Dataset
 from tokenmill.recipes.conversion.trl_policy import OPEN_R1_DEFAULTS
+from tokenmill.recipes.flags.resources import NodeFacts
+from tokenmill.recipes.flags.translation import translate_flags
+from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.tokens.shards import open_shards
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -54,6 +57,13 @@ def test_a_pretraining_has_the_stages_and_defaults_of_nanotron():
     assert own["mixture"] == {"data_train": "0:1.0 1152:3.0", "data_train_2": "0:0 1152:1.0"}
     assert [own["model"][key] for key in ("vocab_size", "tied_embeddings", "norm_eps")] == [384, False, 1e-6]
     assert (own["batch_size"], own["schedule"]["decay_end_step"], own["packing"]) == (12, 9, "chunks")
+
+
+def test_the_flag_of_the_vocabulary_reaches_the_written_model():
+    convert(NANOTRON)
+    values = config.load_yaml(str(RECIPE))
+    overrides = translate_flags(values, [TypedFlag("vocab-size", ("512",))], NodeFacts())
+    assert overrides == ["jobs.train.config.model.vocab_size=512"]
 
 
 def test_a_fine_tuning_has_the_defaults_of_trl():

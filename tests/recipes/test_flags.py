@@ -128,6 +128,12 @@ SAME = {
     "sft -lr 1e-4 -tp=2 -n2": "sft.learning_rate=1e-4 parallel.tp=2 sft.tasks=2",
     "dpo --loss-type kto": "dpo.loss=kto examples.kind=labelled",
     "shakespeare --vocab-size 512": "tokenizer.vocab_size=512 train.config.model.vocab_size=512",
+    "llama-135m --vocab-size 512": "jobs.train.config.vocab_size=512",
+    "llama-8b --pp 2 --pp-schedule afab": "parallel.pp=2 parallel.pipeline=afab",
+    "sft --pipeline_parallel_schedule GPipe": "parallel.pipeline=afab",
+    "llama-70b --pp-schedule 1f1b": "parallel.pipeline=1f1b parallel.chunks_per_rank=1",
+    "llama-70b --pp-schedule breadth-first": "parallel.pipeline=breadth-first",
+    "llama-70b --chunks-per-rank 2 --pp-schedule 1f1b": "parallel.pipeline=1f1b parallel.chunks_per_rank=2",
     "chat-model --gpus 0 --ntasks 37": "budget.cpus=37",
     "continue-pretraining --trainer.model-changes.experts.balance_loss 0.001": (
         "jobs.train.config.trainer.model_changes.experts.balance_loss=0.001"
@@ -206,6 +212,7 @@ REFUSED = {
     "rlhf --grad-accum 2": "--job sft",
     "sft --colour red --gpus many --no-packing": "(?s)3 flags.*--colour.*--no-packing.*not a count",
     "sft --epoch 2": r"did you mean --epochs 2\?",
+    "sft --wd-schedule linear": "similar name",
     "sft --detatch": r"did you mean --detach\?",
     "sft --name mine": "--run-dir runs/NAME",
     "sft --dataset_text_field body": "--prompt-column NAME",

@@ -175,6 +175,12 @@ def test_the_plan_warns_of_options_of_attention_in_a_model_without_it(tmp_path, 
     assert "have no effect: sliding_window;" in " ".join(result.output.split())
 
 
+def test_the_plan_warns_of_a_vocabulary_size_beside_a_model(tmp_path, inputs):
+    result = plan(tmp_path, inputs, {"model": plain(MODEL), "vocab_size": 512})
+    assert result.exit_code == 0, result.output
+    assert "--set jobs.train.config.model.vocab_size=512" in " ".join(result.output.split())
+
+
 @pytest.mark.parametrize(("family", "warns"), [("mistral", False), ("qwen3", True)])
 def test_the_plan_warns_of_a_family_that_cannot_express_the_model(family, warns, tmp_path, inputs):
     result = plan(tmp_path, inputs, {"model_changes": {"model_type": family}})

@@ -36,7 +36,9 @@ def _format_flags(options: Mapping[str, StandardOption]) -> str:
     rows = []
     for name, option in options.items():
         aliases = [format_code(TypedFlag(alias).option) for alias in option.aliases.split()]
-        keys = [key for each in option.keys.split() for key in each.rpartition(":")[2].split(",")]
+        keys = [
+            key for each in option.keys.split() for key in each.rpartition(":")[2].replace("?", "").split(",")
+        ]
         meaning = format_text(option.help)
         if keys:
             meaning += f" Sets {' or '.join(map(format_code, dict.fromkeys(keys)))}."

@@ -168,6 +168,9 @@ OPTION_ADVICE = {
     ("gc cancel", "--force -f"): Advice("This command asks for no confirmation.", is_flag=True),
 }
 """The answer to options that some commands lack, by those commands and options."""
+STEP_OPTION = r"--((\w+-)?step|steps|(ckpt|checkpoint)(-\w+)?|iter|iteration)"
+"""Matches the options by which other programs choose a checkpoint, such as --ckpt-step."""
+STEP_ADVICE = Advice("A checkpoint is named by its run and its step, as in RUN@STEP.")
 OTHER_COMMAND = {
     "chat --prompt": Advice("`generate` answers a single prompt.", "generate --chat"),
     "generate --interactive": Advice("`chat` holds a conversation.", "chat", True),

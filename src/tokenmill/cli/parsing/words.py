@@ -5,17 +5,19 @@ import os
 import re
 import shlex
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from tokenmill.cli.parsing.equivalents import CONTRADICTIONS, DTYPE_NAMES, FILE_NAME, find_equivalents
-from tokenmill.cli.parsing.path_values import resolve_value
+from tokenmill.cli.parsing.path_values import find_run, resolve_value
 from tokenmill.cli.parsing.vocabulary import (
     ARGUMENT_NAMES,
     EXAMPLES,
     OPTION_ADVICE,
     OPTION_NAMES,
     OTHER_COMMAND,
+    STEP_ADVICE,
+    STEP_OPTION,
     Advice,
 )
 from tokenmill.errors import ConfigError
@@ -31,6 +33,7 @@ _SECRET_SETTING = re.compile(rf"((?:^|[,=]){_KEY_NAME}=)[^,]*")
 """A key within lm-eval's --model_args."""
 _BACKENDS = ("hf", "huggingface", "vllm", "sglang")
 """Values of lm-eval's --model, beside which --model_args names the model."""
+_STEP = re.compile(r"(?:step|checkpoint)?[-_]?0*(\d+)")
 _CONFIG_KEYS = {"context": "seq_len"}
 """The parameters that have another name in the config that checks them."""
 
@@ -121,6 +124,7 @@ class CommandLine:
         self._notes: dict[str, str] = {}
         self._items = list(self._read(list(words)))
         self._drop_backend()
+        self._separate_steps()
         self._assign_arguments()
 
     def _read(self, words: list[str]) -> Iterator[_Item]:
@@ -169,6 +173,13 @@ class CommandLine:
             if item.name in ("--model", "-m") and item.value in _BACKENDS:
                 self._items.remove(item)
                 self._notes[f"{item.name} {item.value}"] = "The model runs in tokenmill's own engine."
+
+    def _separate_steps(self) -> None:
+        """Take ``--checkpoint 20`` for a step, which is refused with advice, unless a model has that name."""
+        for item in self._items:
+            is_step = item.name == "--checkpoint" and _STEP.fullmatch(item.value or "")
+            if is_step and _is_model(item.parameter) and not os.path.lexists(find_run(item.value or "")):
+                item.parameter = None
 
     def _read_option(self, word: str, rest: list[str]) -> _Item:
         """Return an option, and take its value from the words that follow."""
@@ -314,7 +325,11 @@ class CommandLine:
         command = self._command
         lines = []
         words: list[str] = []
+        suffix = self._find_model_suffix()
         for item in self._items:
+            if suffix and _is_model(item.parameter) and item.value:
+                words += replace(item, value=re.sub(r"@\d+$", "", item.value).rstrip("/") + suffix).words()
+                continue
             if item.parameter is not None or not item.name:
                 words += item.words()
                 continue
@@ -330,6 +345,16 @@ class CommandLine:
         if not words and any(each.required for each in self._arguments):
             return "\n".join([*lines, f"For example: `tokenmill {EXAMPLES[self._command]}`."])
         return "\n".join([*lines, suggest([*command.split(), *words])])
+
+    def _find_model_suffix(self) -> str:
+        """Return ``@STEP`` or ``@REVISION`` for an unknown option; the bare name is another model."""
+        for item in self._find_items(None):
+            if item.name == "--revision":
+                return f"@{item.value or 'REVISION'}"
+            if self._find_advice(item.name.replace("_", "-")) == STEP_ADVICE:
+                step = _STEP.fullmatch(item.value or "")
+                return f"@{step[1] if step else 'STEP'}"
+        return ""
 
     def _advise(self, item: _Item) -> Advice:
         name = item.name.replace("_", "-")
@@ -350,7 +375,13 @@ class CommandLine:
         for (commands, names), advice in OPTION_ADVICE.items():
             if self._command in commands.split() and name in names.split():
                 return advice
+        if re.fullmatch(STEP_OPTION, name) and any(map(_is_model, self._arguments)):
+            return STEP_ADVICE
         return OTHER_COMMAND.get(f"{self._command} {name}")
+
+
+def _is_model(parameter: Any) -> bool:
+    return is_argument(parameter) and parameter.name in ("model", "models")
 
 
 def _is_option(word: str) -> bool:

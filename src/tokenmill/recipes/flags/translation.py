@@ -58,6 +58,8 @@ _OWN_VALUES = {
     ("optimizer", "adamw_torch_fused"): "adamw",
     ("optimizer", "adamw_bnb_8bit"): "adamw_8bit",
     ("schedule", "constant_with_warmup"): "constant",
+    ("pp-schedule", "1F1B"): "1f1b",
+    ("pp-schedule", "GPipe"): "afab",
 }
 PEFT_LAYERS = {
     "q_proj": "query",
@@ -397,9 +399,19 @@ class _Translator:
                 got=", ".join(path[1] for path in targets),
                 fix=f"choose with --job {targets[0][1]}, or give each job its value: {overrides[0].option}",
             )
+        if name == "pp-schedule" and overrides[0].value in ("1f1b", "afab"):
+            overrides += self._drop_chunks(targets[0])
         if option.implies and flag.read_switch():
             overrides += self.translate(option.implies, TypedFlag(option.implies), jobs)
         return overrides
+
+    def _drop_chunks(self, schedule: config.Path) -> list[Override]:
+        """Return the override for a schedule that is not interleaved, in a recipe whose own schedule is."""
+        path = (*schedule[:-1], "chunks_per_rank")
+        is_typed = any(name.endswith("chunks-per-rank") for name in self.flags)
+        return (
+            [Override.from_value(".".join(path), 1)] if self.outline.is_written(path) and not is_typed else []
+        )
 
     def _expand(self, key: str, flag: TypedFlag) -> config.Path:
         """Return the full form of a key; an error quotes the flag's value with it."""
@@ -428,7 +440,9 @@ class _Translator:
             if self.outline.find_targets(option) or is_computed(self.outline, standard, ()):
                 known += [f"--{each}" for each in (standard, *option.aliases.split())]
         known += [f"--{path[-1].replace('_', '-')}" for path in self.outline.keys if len(path) > 3]
-        # Only a slip of the finger is corrected. A name that is merely similar has another meaning.
+        # Only a slip of the finger is corrected. A name that is merely similar has another meaning,
+        # and so has one with a further word: --wd-schedule is not --schedule.
+        known = [each for each in known if not set(each[2:].split("-")) < set(name.split("-"))]
         near = difflib.get_close_matches(f"--{name}", set(known) - {f"--{name}"}, 1, 0.85)
         fix = find_advice(name, " ".join(flag.words))
         if name == "dependency":

@@ -89,10 +89,16 @@ class RecipeOutline:
                 return found
         return []
 
+    def is_written(self, path: config.Path) -> bool:
+        """Return whether the recipe has a value for a key."""
+        return path[-1] in functools.reduce(read_mapping, path[:-1], self.values.mapping)
+
     def _find_in_job(self, job: str, names: Sequence[str]) -> config.Path:
         for name in names:
             for start in ("config", self.kinds[job].options_key):
-                path = ("jobs", job, *f"{start}.{name}".split("."))
+                path = ("jobs", job, *f"{start}.{name}".removesuffix("?").split("."))
+                if name.endswith("?") and not self.is_written(path):
+                    continue
                 parent = self.keys.get(path[:-1])
                 if path in self.keys or (parent and parent.is_open):
                     return path

@@ -20,7 +20,8 @@ class StandardOption:
     keys: str = ""
     """Candidates, of which the first that the recipe has is taken. ``ROLE:KEY`` is a key in the config of the
     jobs with that role, where ``training`` is any training, ``reader`` a job that reads the recipe's data,
-    ``last`` one whose outputs no job reads, and ``*`` any job. Without a colon it is a full key."""
+    ``last`` one whose outputs no job reads, and ``*`` any job. Without a colon it is a full key.
+    ``KEY?`` counts only if the recipe writes that key."""
     aliases: str = ""
     on: Any = True
     """The value that a switch sets."""
@@ -240,6 +241,12 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
         "training:parallel.pp",
         "pipeline-parallel pipeline-parallel-size pipeline-model-parallel-size",
     ),
+    "pp-schedule": StandardOption(
+        "NAME",
+        "Pipeline schedule: 1f1b, afab, interleaved or breadth-first.",
+        "training:parallel.pipeline",
+        "pipeline-schedule pipeline-parallel-schedule pp-engine",
+    ),
     "cp": StandardOption(
         "N", "Context parallel size.", "training:parallel.cp", "context-parallel context-parallel-size"
     ),
@@ -303,7 +310,11 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
         "examples:reader.encoding reader:reader.encoding",
         is_for_all=True,
     ),
-    "vocab-size": StandardOption("N", "Size of the vocabulary.", "tokenizer:vocab_size training:vocab_size"),
+    "vocab-size": StandardOption(
+        "N",
+        "Size of the vocabulary.",
+        "tokenizer:vocab_size training:model_changes.vocab_size?,model.vocab_size?,vocab_size",
+    ),
     "language": StandardOption(
         "CODE", "Languages to keep, such as de or de,fr.", "language", "lang languages"
     ),

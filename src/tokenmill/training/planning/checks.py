@@ -122,8 +122,7 @@ def check_training(
     warnings += describe_stated_names(found) + _describe_chunks(config, found, prefix)
     warnings += _check_classes(config, found[0][1].size if found else 0, request.job)
     warnings += _describe_order(config, origins.get("checkpoint"), prefix)
-    if config.pad_vocab and not (config.model or config.vocab_size or "checkpoint" in origins):
-        warnings += (f"pad_vocab has no effect without a size to pad to: --set {prefix}.vocab_size=SIZE",)
+    warnings += _describe_idle_vocabulary(config, prefix, has_checkpoint="checkpoint" in origins)
     warnings += describe_unused_budget(request, config.device)
     if found:
         _check_vocabulary(config, found[0][1], start, prefix)
@@ -322,6 +321,18 @@ def _check_tokenizer(
         f"the input {name} is of another tokenizer than the model that the training starts from: {ours}, "
         f"not {start.tokenizer}; to tokenize with the model's: tokenmill run tokens --tokenizer …",
     )
+
+
+def _describe_idle_vocabulary(config: TrainerConfig, prefix: str, *, has_checkpoint: bool) -> tuple[str, ...]:
+    """Return a warning for an option of the vocabulary that has no effect."""
+    if config.pad_vocab and not (config.model or config.vocab_size or has_checkpoint):
+        return (f"pad_vocab has no effect without a size to pad to: --set {prefix}.vocab_size=SIZE",)
+    if config.model and config.vocab_size not in (0, config.model.vocab_size):
+        return (
+            f"vocab_size has no effect beside model, which has {config.model.vocab_size:,} ids: "
+            f"--set {prefix}.model.vocab_size={config.vocab_size}, or --set {prefix}.vocab_size=0",
+        )
+    return ()
 
 
 def _check_vocabulary(config: TrainerConfig, ours: Vocabulary, start: KnownModel | None, prefix: str) -> None:
