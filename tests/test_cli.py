@@ -191,7 +191,7 @@ def test_plan_shows_the_batch_scripts(world, tmp_path, monkeypatch):
         "partition: short\nmax_array_size: 4\nmax_tasks: 100\ncore_hour_cost: 0.5\n"
     )
     words = (str(RECIPES / "words.yaml"), "--run-dir", "run ü", "--set", "inputs.lines=lines ü.jsonl")
-    result = invoke("plan", *words, "--executor", "slurm", "--site", "kleiner")
+    result = invoke("plan", *words, "--executor", "slurm", "--site", "kleiner", "--details")
     assert result.exit_code == 0, result.output
     assert result.stdout.count("#SBATCH --array=0-3") == 1
     assert result.stdout.count("#SBATCH --array=0-0") == 2  # the rest of split; count

@@ -33,6 +33,7 @@ from tokenmill.recipes import find_recipe, load_recipe
 from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.training.planning.checkpoint_disk import checkpoint_bytes
 from tokenmill.training.planning.estimate import estimate_training
+from tokenmill.training.planning.fitting import MAX_SHARE
 from tokenmill.training.planning.job_start import GpuLimits, MemoryBudget
 from tokenmill.training.trainer_config import TrainerConfig
 
@@ -156,6 +157,7 @@ def test_every_fix_of_a_refusal_fits(plan, recipe, model, overrides, advice):
         fixed = plan(recipe, model, *overrides, *shlex.split(words)[1::2])[1][job]
         assert not fixed.problem
         assert fixed.values["total_bytes"] / 2**30 == pytest.approx(float(size), abs=0.051)
+        assert fixed.values["total_bytes"] <= MAX_SHARE * fixed.values["limit_bytes"]
 
 
 @pytest.mark.not_quick
@@ -169,6 +171,21 @@ def test_a_task_that_samples_must_hold_the_whole_policy(plan):
         ConfigError, match=r"(?s)job rollouts: sampling.*jobs.policy.config.rollouts.num_parts=0"
     ):
         check_estimates(plan("rlhf", "70b", *array)[1])
+
+
+def test_checkpoints_and_their_files_by_hand(plan):
+    options = "num_steps: 40, keep_checkpoints_every_steps: 10, checkpoint_every_seconds: 0"
+
+    def estimate(more):
+        return plan("sft", "8b", *gpus("sft", 8), f"jobs.sft.config+={{{options}, {more}}}")[1]["sft"]
+
+    # A folder has eight shards, the index and five files of the tokenizer; five folders hold models.
+    # The rest are eight markers, and a file of metrics for each save.
+    once = estimate("checkpoint_every_steps: 100")
+    assert once.num_files == (1 + 5) * 14 + 8 + 1
+    often = estimate("checkpoint_every_steps: 5, schedule: wsd")
+    assert often.num_files == (4 + 5) * 14 + 8 + 8
+    assert often.disk_bytes - once.disk_bytes == 3 * once.values["checkpoints"]["num_bytes"]
 
 
 def test_jobs_of_earlier_releases_are_recognised():

@@ -31,7 +31,7 @@ from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.control.partners import find_partner_refusal
 from tokenmill.executors.control.preview import JobPreview, preview_recipe
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.planning.estimate import problem_text
+from tokenmill.executors.planning.estimate import JobEstimate, problem_text
 from tokenmill.executors.planning.shortages import describe_shortages, describe_unchecked_scratch
 from tokenmill.executors.sites.fabric_settings import warn_of_sockets
 from tokenmill.html import units
@@ -40,7 +40,7 @@ from tokenmill.inputs.task_limit import describe_reading_times, describe_task_li
 from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.planning.summary import PlanSummary, summarize_plan
 from tokenmill.operations.planning.summary_text import print_summary
-from tokenmill.operations.tables import print_one_script, print_plan
+from tokenmill.operations.tables import print_first_scripts, print_one_script, print_plan
 from tokenmill.recipes.keys.short import describe_short_keys
 from tokenmill.recipes.loading import describe_conflicts
 from tokenmill.recipes.upgrades import load_for_run
@@ -71,6 +71,8 @@ class PlanView:
 
     has_details: bool = True
     """Whether tables and scripts follow the summary. If not, warnings appear only in the summary."""
+    has_all_scripts: bool = True
+    """Whether the details begin with every script. If not, they end with the first script of each job."""
     has_one_script: bool = False
     """Whether to print only one batch script, before the summary, so that the summary stays on screen."""
     has_pilot: bool = True
@@ -191,9 +193,7 @@ def show_plan(
         view.print_summary(summary, recipe)
         if view.has_details:
             totals = _describe_totals(hours, cost, value["typical_core_hours"], site.core_hour_cost, view)
-            print_plan(previews, "\n".join([*limits, *totals, "nothing was written or submitted"]))
-            print_estimates(predicted)
-            _print_sweep_and_budget(recipe)
+            _print_details(recipe, previews, predicted, [*limits, *totals], view)
 
     output.show(value, show, "\n".join(f"{preview.name} {preview.state}" for preview in previews))
     check_estimates(predicted)
@@ -227,11 +227,22 @@ def _plain_budget_and_sweep(recipe: Recipe) -> dict[str, Any]:
     return budget | ({"sweep": asdict(recipe.sweep)} if recipe.sweep else {})
 
 
-def _print_sweep_and_budget(recipe: Recipe) -> None:
+def _print_details(
+    recipe: Recipe,
+    previews: Sequence[JobPreview],
+    predicted: Mapping[str, JobEstimate],
+    totals: Sequence[str],
+    view: PlanView,
+) -> None:
+    last = "\n".join([*totals, "nothing was written or submitted"])
+    print_plan(previews, last, has_scripts=view.has_all_scripts)
+    print_estimates(predicted)
     if recipe.sweep:
         print(f"\n{recipe.sweep.describe([job.name for job in recipe.jobs])}")
     if recipe.budget:
         print_budget(asdict(recipe.budget))
+    if not view.has_all_scripts:
+        print_first_scripts(previews)
 
 
 def _check_settings(recipe: Recipe, run_dir: str, executor: Executor, view: PlanView, output: Output) -> None:

@@ -44,7 +44,8 @@ class PlanOptions(EstimateOptions):
     details: Annotated[
         bool,
         typer.Option(
-            "--details", help="Show tables and scripts after the summary; the default into a pipe or file."
+            "--details",
+            help="Show all scripts and tables. A pipe or file gets the tables, and a script a job.",
         ),
     ] = False
     check: Annotated[
@@ -82,7 +83,7 @@ def plan(
         _show_layouts(output, placement.assume_hardware(load_for_estimate(recipe, overrides)), foresight)
         return
     is_brief = output.is_brief(details=foresight.details or has_pilot)
-    view = PlanView(has_details=not is_brief)
+    view = PlanView(has_details=not is_brief, has_all_scripts=foresight.details)
     with view.keeping_log():
         loaded = load_for_plan(recipe, run_dir, overrides, foresight.hardware, output, view, placement)
         in_force = recipes.full_overrides(recipe, overrides) if of_flags and later else ()

@@ -199,19 +199,44 @@ def print_one_script(previews: Sequence[JobPreview], preferred: str) -> None:
         return
     own = (one for one in scripted if preferred in (one.group.jobs if one.group else (one.name,)))
     shown = next(own, scripted[0])
-    names = ", ".join(shown.group.jobs) if shown.group else shown.name
-    note = f": its shards are known later; shown for {counted(shown.tasks, 'task')}"
-    print(
-        f"--- {names}{note if shown.shards is None and shown.arrays else ''}\n{shown.scripts[0].rstrip()}\n"
-    )
+    print(f"--- {_name_jobs(shown)}{_note_shards(shown)}\n{shown.scripts[0].rstrip()}\n")
     if num_others := sum(len(one.scripts) for one in scripted) - 1:
-        others = [one.name for one in scripted if one is not shown or one.scripts[1:]]
-        listed = ", ".join(others[:_MAX_NAMED_JOBS]) + (", ..." if others[_MAX_NAMED_JOBS:] else "")
-        print_wrapped(f"--details shows {counted(num_others, 'more script')}: {listed}")
+        _name_other_scripts(num_others, [one.name for one in scripted if one is not shown or one.scripts[1:]])
         print()
 
 
-def print_plan(previews: Sequence[JobPreview], last: str) -> None:
+def print_first_scripts(previews: Sequence[JobPreview]) -> None:
+    """Print the first batch script of each job; its other submissions and arrays have almost the same."""
+    for preview in previews:
+        if preview.scripts:
+            print(f"\n{_format_script(preview, 0)}")
+    repeated = [preview for preview in previews if preview.scripts[1:]]
+    if repeated:
+        print()
+        _name_other_scripts(sum(len(one.scripts) - 1 for one in repeated), [one.name for one in repeated])
+
+
+def _name_other_scripts(num_scripts: int, jobs: Sequence[str]) -> None:
+    listed = ", ".join(jobs[:_MAX_NAMED_JOBS]) + (", ..." if jobs[_MAX_NAMED_JOBS:] else "")
+    print_wrapped(f"--details shows {counted(num_scripts, 'more script')}: {listed}")
+
+
+def _format_script(preview: JobPreview, index: int) -> str:
+    of = f", {index + 1} of {len(preview.scripts)}" if len(preview.scripts) > 1 else ""
+    return f"--- {_name_jobs(preview)}{of}{_note_shards(preview)}\n{preview.scripts[index].rstrip()}"
+
+
+def _name_jobs(preview: JobPreview) -> str:
+    return ", ".join(preview.group.jobs) if preview.group else preview.name
+
+
+def _note_shards(preview: JobPreview) -> str:
+    if preview.shards is None and preview.arrays:
+        return f": its shards are known later; shown for {counted(preview.tasks, 'task')}"
+    return ""
+
+
+def print_plan(previews: Sequence[JobPreview], last: str, *, has_scripts: bool = True) -> None:
     """Print the scripts and the table of planned jobs, then ``last``."""
     has_arrays = any(preview.arrays for preview in previews)
     rows = [
@@ -228,13 +253,10 @@ def print_plan(previews: Sequence[JobPreview], last: str) -> None:
         )
         for preview in previews
     ]
-    for preview in previews:
-        shown = f": its shards are known later; shown for {counted(preview.tasks, 'task')}"
-        note = shown if preview.shards is None and preview.arrays else ""
-        for number, script in enumerate(preview.scripts, 1):
-            of = f", {number} of {len(preview.scripts)}" if len(preview.scripts) > 1 else ""
-            names = ", ".join(preview.group.jobs) if preview.group else preview.name
-            print(f"--- {names}{of}{note}\n{script.rstrip()}\n")
+    if has_scripts:
+        for preview in previews:
+            for index in range(len(preview.scripts)):
+                print(f"{_format_script(preview, index)}\n")
     columns = ["job", "state", "after", "shards", "tasks", "shards a task", *["arrays"] * has_arrays]
     print_table([*columns, "core-hours asked", "identity"], rows)
     for group in dict.fromkeys(preview.group for preview in previews if preview.group):

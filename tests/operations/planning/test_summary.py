@@ -112,6 +112,16 @@ def test_a_dry_run_at_a_terminal_shows_one_script_and_names_the_others() -> None
     assert piped("run", "--dry-run", *DATA, *SLURM).count("\n#!") == 3
 
 
+def test_a_file_gets_the_tables_and_then_one_script_of_each_job() -> None:
+    write_recipe(["clean", "second"])
+    Path("site.yaml").write_text("{name: mine, max_array_size: 1}")
+    text = piped("plan", *DATA, *SLURM)
+    assert re.findall("(?m)^--- (.*)", text) == ["clean, 1 of 4", "second, 1 of 4"]
+    assert text.index("core-hours asked") < text.index("#SBATCH")
+    assert text.endswith("--details shows 6 more scripts: clean, second\n")
+    assert piped("plan", *DATA, *SLURM, "--details").count("\n#!") == 8
+
+
 def test_a_run_at_a_terminal_ends_with_its_last_results() -> None:
     write_recipe(["clean"], sharding={"mode": "whole"})
     recipe = json.loads(Path("data.yaml").read_text())
@@ -348,6 +358,13 @@ def test_the_table_of_checkpoints_has_the_disk_that_the_summary_counts() -> None
     estimate = with_checkpoints(JobEstimate(tables=(), values={}), plan, expected_bytes=100)
     assert estimate.disk_bytes == 100
     assert ("disk, counted in the summary", "100 B") in estimate.tables[0].rows
+
+
+def test_the_files_of_a_run_include_its_checkpoints() -> None:
+    command = (*OWN, "--steps=1000", "--save-steps=10", "--set=jobs.train.resources.tasks=2")
+    few = summary(*command)["file_load"]["num_files"]
+    many = summary(*command, "--set=jobs.train.config.keep_checkpoints_every_steps=10")["file_load"]
+    assert many["num_files"] - few == 100 * (2 + 1 + 5)
 
 
 @pytest.mark.usefixtures("fake_slurm")

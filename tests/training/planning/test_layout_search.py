@@ -9,6 +9,7 @@ from compare.plan_measure import Setting, compare
 from lib.parity_runs import MODELS, TWO_RANKS
 from lib.ranks import pool, succeeded
 
+from tokenmill.executors.planning.estimate import EstimateRequest, JobEstimate
 from tokenmill.inputs.named_files import load_hardware
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
@@ -17,8 +18,11 @@ from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.schedule import make, simulate
 from tokenmill.training.monitoring.metrics import PEAK_FLOPS
-from tokenmill.training.parallel_config import ParallelConfig, Recompute
+from tokenmill.training.optimization.guard import GuardConfig
+from tokenmill.training.parallel_config import ParallelConfig, Recompute, ShardingKind
 from tokenmill.training.planning.activations import LocalMicrobatch, block_bytes
+from tokenmill.training.planning.estimate import estimate_training
+from tokenmill.training.planning.fitting import MAX_SHARE
 from tokenmill.training.planning.layout_search import (
     Pipeline,
     estimate_layout,
@@ -28,7 +32,9 @@ from tokenmill.training.planning.layout_search import (
 )
 from tokenmill.training.planning.memory import TrainingLayout, memory_of, worst
 from tokenmill.training.planning.model_states import chunk_states
-from tokenmill.training.planning.speed import speed_of
+from tokenmill.training.planning.speed import speed_of, strides
+from tokenmill.training.schedules.lr import ScheduleConfig, Shape
+from tokenmill.training.trainer_config import TrainerConfig
 
 LLAMA_8B = preset("llama-8b", 128_256)
 ASKED = TrainingLayout(
@@ -221,6 +227,85 @@ def test_sharded_states_and_messages_by_hand() -> None:
     division = replace(ASKED, parallel=ParallelConfig(sharding="gradients"))
     assert division.states(0).total == 2 * numbers + 16 * numbers / 8
     assert speed_of(division, load_hardware("h100")).sent_bytes["dp"] == (16 * 4 + 2) * numbers * 7 / 8
+
+
+MOE = replace(
+    ASKED, model=replace(preset("qwen3-30b-a3b", 151_936), num_layers=2), world_size=32, batch_size=32
+)
+EXPERT_VALUES = 2 * 128 * 3 * 2048 * 768
+"""Layers, experts, matrices of an expert, and their shape."""
+
+
+@pytest.mark.parametrize(("tp", "ep", "size"), [(1, 8, 0), (2, 4, 0), (1, 4, 8), (1, 8, 8), (1, 8, 4)])
+def test_the_groups_of_experts_are_those_of_the_mesh(tp: int, ep: int, size: int) -> None:
+    layout = replace(MOE, parallel=ParallelConfig(tp=tp, ep=ep, sharding="parameters", shard_group_size=size))
+    ranks = layout.mesh.expert_data_groups()[0]
+    sharding = [rank for rank in ranks if rank < (size or 32) * tp]
+    groups = strides(layout)
+    for axis, wanted in (("expert_dp", sharding), ("expert_replicas", ranks[:: len(sharding)])):
+        count, stride = groups.get(axis, (1, 1))
+        assert list(range(0, count * stride, stride)) == list(wanted)
+
+
+@pytest.mark.parametrize(("sharding", "num_bytes"), [("none", 8), ("optimizer", 6), ("parameters", 8)])
+def test_the_gradients_of_experts_travel_among_their_replicas(sharding: ShardingKind, num_bytes: int) -> None:
+    """A rank has an eighth of the experts, and so has one rank on each of the three other nodes."""
+    layout = replace(MOE, parallel=ParallelConfig(ep=8, sharding=sharding))
+    sent = speed_of(layout, load_hardware("h100")).sent_bytes
+    assert sent["expert_dp"] == num_bytes * EXPERT_VALUES / 8 * 3 / 4
+    others = MOE.model.num_parameters - EXPERT_VALUES
+    assert sent["dp"] == pytest.approx(num_bytes * others * 31 / 32, rel=1e-3)  # routers are in float32
+
+
+def test_the_replicas_of_an_expert_have_one_link_each() -> None:
+    """In plain mode nothing overlaps. The ranks of a node pool their links only for the other weights."""
+    hardware = replace(load_hardware("h100"), latency_seconds=0.0)
+    speed = speed_of(replace(MOE, parallel=ParallelConfig(ep=8, sharding="none"), is_plain=True), hardware)
+    sent = speed.sent_bytes
+    assert speed.parts["sum of gradients"] == pytest.approx(sent["expert_dp"] / 40e9 + sent["dp"] / 320e9)
+
+
+def test_proposals_leave_the_memory_that_auto_leaves() -> None:
+    parallel = ParallelConfig(recompute="none")
+    config = TrainerConfig(
+        model=replace(LLAMA_8B, num_layers=2),
+        seq_len=8192,
+        batch_size=2,
+        microbatch_size=2,
+        parallel=parallel,
+    )
+
+    def estimate(limit_bytes: float) -> JobEstimate:
+        hardware = replace(load_hardware("h100"), memory_bytes=2**40, reserved_bytes=2**40 - limit_bytes)
+        return estimate_training(config, EstimateRequest(num_tasks=1, gpus=1, hardware=hardware))
+
+    roomy = estimate(CARD).values
+    for peak in (roomy["proposed"][0]["total_bytes"], roomy["asked"]["total_bytes"] - 2):
+        values = estimate(peak + 1).values
+        assert all(each["total_bytes"] <= MAX_SHARE * (peak + 1) for each in values["proposed"])
+        assert all(each["total_bytes"] <= MAX_SHARE * (peak + 1) for each in values["changes"])
+    full = estimate(roomy["asked"]["total_bytes"])
+    assert not full.problem, "the user's own layout may take all"
+
+
+@pytest.mark.parametrize(("shape", "num_permanent"), [("cosine", 4), ("wsd", 5)])
+def test_checkpoints_and_their_files_by_hand(shape: Shape, num_permanent: int) -> None:
+    config = TrainerConfig(
+        vocab_size=256,
+        num_steps=450,
+        keep_checkpoints_every_steps=100,
+        checkpoint_every_seconds=0,
+        keep_initial=True,
+        schedule=ScheduleConfig(shape=shape),
+        guard=GuardConfig(spike_factor=0),
+    )
+    estimate = estimate_training(
+        config, EstimateRequest(num_tasks=2, hardware=load_hardware("cpu"), memory_bytes=1e9)
+    )
+    num_checkpoints = 2 + num_permanent + 1
+    assert estimate.disk_bytes == num_checkpoints * estimate.values["checkpoints"]["num_bytes"]
+    # A folder has two shards, the index and five files of the tokenizer. Then two markers, and the metrics.
+    assert estimate.num_files == (num_checkpoints + 1) * 8 + 2 + 5
 
 
 def test_sharded_parameters_are_proposed_and_cost_time_on_a_slow_network() -> None:

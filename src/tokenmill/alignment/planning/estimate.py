@@ -20,7 +20,6 @@ from tokenmill.alignment.planning.origins import importer_of, max_tokens_at, siz
 from tokenmill.checkpoint_index import NUM_KEPT_CHECKPOINTS
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.planning.estimate import (
-    Duration,
     EstimateRequest,
     EstimateTable,
     JobEstimate,
@@ -78,31 +77,34 @@ def _estimate_job(
     )
     if not (isinstance(config, TuningConfig) and estimate.tables):
         return estimate
-    num_moments = entry_of(asked.optimizer).max_moments
+    return _add_checkpoints(estimate, config, asked)
+
+
+def _add_checkpoints(estimate: JobEstimate, config: TuningConfig, setup: Setup) -> JobEstimate:
+    """Return the estimate with the disk space and the files of checkpoints, kept models and the result."""
+    num_moments = entry_of(setup.optimizer).max_moments
     plan = CheckpointPlan(
-        num_bytes=checkpoint_bytes(num_learning(asked), asked.dtype, num_moments=num_moments),
+        num_bytes=checkpoint_bytes(num_learning(setup), setup.dtype, num_moments=num_moments),
         num_recent=NUM_KEPT_CHECKPOINTS,
+        num_permanent=int(config.schedule == "wsd"),
+        num_ranks=setup.world_size,
         every_steps=config.checkpoint_every_steps,
         every_seconds=config.checkpoint_every_seconds,
     )
+    duration = estimate.duration
+    num_steps = duration.num_steps if duration else config.num_steps
+    num_saves = plan.count_saves(num_steps, duration.seconds if duration else 0.0)
+    # A short job ends before it has saved as many checkpoints as it keeps.
+    expected_bytes = min(plan.peak_bytes, num_saves * plan.num_bytes) if duration else None
+    num_kept = len(config.list_kept_steps(num_steps))
+    estimate = with_checkpoints(
+        estimate, plan, expected_bytes=expected_bytes, num_saves=num_saves, num_models=num_kept + 1
+    )
+    num_parameters = setup.sizes["checkpoint"].num_parameters
     is_whole = config.lora is None or config.lora.merge
-    written = weight_bytes(
-        sizes["checkpoint"].num_parameters if is_whole else num_learning(asked), asked.dtype
-    )
-    estimate = with_checkpoints(estimate, plan, expected_bytes=_saved_bytes(plan, estimate.duration))
-    num_steps = estimate.duration.num_steps if estimate.duration else config.num_steps
-    kept = weight_bytes(sizes["checkpoint"].num_parameters, "float32") * len(
-        config.list_kept_steps(num_steps)
-    )
+    written = weight_bytes(num_parameters if is_whole else num_learning(setup), setup.dtype)
+    kept = num_kept * weight_bytes(num_parameters, "float32")
     return replace(estimate, model_bytes=written, disk_bytes=written + kept + estimate.disk_bytes)
-
-
-def _saved_bytes(plan: CheckpointPlan, duration: Duration | None) -> int:
-    """Return the most bytes of checkpoints at one time; a short job ends before it has saved that many."""
-    if duration is None:
-        return plan.peak_bytes
-    by_clock = int(duration.seconds / plan.every_seconds) if plan.every_seconds else 0
-    return min(plan.peak_bytes, plan.num_bytes * (duration.num_steps // plan.every_steps + by_clock))
 
 
 def _estimate_setup(asked: Setup, request: EstimateRequest, max_tokens_key: str) -> JobEstimate:

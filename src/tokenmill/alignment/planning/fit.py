@@ -202,7 +202,7 @@ def refusal(asked: Setup, fit: Fit, *, is_gang: bool, max_tokens_key: str = "") 
                 found = choose(setup, fit.limit_bytes)
             except ConfigError:
                 continue
-            if found.fits:
+            if found.peak.total <= MAX_SHARE * fit.limit_bytes:
                 fixes.append(
                     f"{' '.join(f'--set {each}' for each in overrides)} ({gib(found.peak.total)} GiB)"
                 )

@@ -175,6 +175,8 @@ class JobEstimate:
     """None if it is unknown."""
     disk_bytes: int = 0
     """Most bytes in the job's folder at one time; 0: unknown."""
+    num_files: int = 0
+    """Most files of checkpoints and models in the job's folder at one time; 0: unknown."""
     model_bytes: int = 0
     """Bytes of the weights that it writes; 0: none, or unknown."""
     hardware: str = ""

@@ -28,7 +28,7 @@ class FileLoad:
     """The key ``file_load`` of a plan's summary."""
 
     num_files: int = 0
-    """The most files at one time, if a shard writes one for each port, and none is released."""
+    """The most files at one time, with checkpoints, if a shard writes one a port and none is released."""
     busiest_job: str = ""
     calls_per_second: float = 0.0
     """Calls of the busiest job beside its input and output, once it has started."""
@@ -70,6 +70,8 @@ def check_file_load(load: FileLoad) -> list[str]:
 
 
 def _count_outputs(needs: JobNeeds) -> int:
+    if needs.num_files:
+        return needs.num_files
     num_writers = needs.preview.tasks if needs.job.layout == "gang" else needs.preview.size.num_shards
     return num_writers * max(1, len(needs.job.kind.contents))
 

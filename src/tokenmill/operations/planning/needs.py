@@ -48,6 +48,8 @@ class JobNeeds:
     """Time of the work that is left; None if it is unknown."""
     disk_bytes: float
     """Most bytes that it adds to the run folder, as far as they are known."""
+    num_files: int = 0
+    """Most files that it holds at one time, by its own estimate; 0: it has none."""
 
     @property
     def seconds(self) -> float:
@@ -107,7 +109,7 @@ def estimate_needs(
         duration = _find_duration(job, preview, estimate)
         duration = duration and _on_machine(duration, job, preview.tasks, machine)
         whole = JobNeeds(job=job, preview=preview, duration=duration, disk_bytes=disk_bytes + _RECORD_BYTES)
-        needs[job.name] = _without_progress(whole)
+        needs[job.name] = replace(_without_progress(whole), num_files=estimate.num_files)
     return needs | _from_budget(recipe, needs)
 
 

@@ -1,4 +1,4 @@
-"""Disk space and interval of a training's checkpoints, for ``tokenmill plan``."""
+"""Disk space, files and interval of a training's checkpoints, for ``tokenmill plan``."""
 
 import math
 from dataclasses import asdict, dataclass, replace
@@ -9,6 +9,7 @@ from tokenmill.html import units
 __all__ = ["CheckpointPlan", "checkpoint_bytes", "weight_bytes", "with_checkpoints"]
 
 _ITEM_BYTES = {"bfloat16": 2, "float32": 4, "float64": 8}
+_MAX_TOKENIZER_FILES = 5
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -20,6 +21,8 @@ class CheckpointPlan:
     num_recent: int
     """Those that are kept for resuming and for a rollback."""
     num_permanent: int = 0
+    """Those that are kept by their step, and the last one before the decay of a wsd schedule."""
+    num_ranks: int = 1
     every_steps: int
     every_seconds: float
     """Limit of the interval by the clock; 0: none."""
@@ -30,6 +33,16 @@ class CheckpointPlan:
     def peak_bytes(self) -> int:
         """Most disk space at a time: an old checkpoint is removed only when the new one is complete."""
         return self.num_bytes * (self.num_recent + self.num_permanent + 1)
+
+    @property
+    def files_per_checkpoint(self) -> int:
+        """Most files of one checkpoint or model: a shard for each rank, the index and the tokenizer."""
+        return self.num_ranks + 1 + _MAX_TOKENIZER_FILES
+
+    def count_saves(self, num_steps: int, seconds: float) -> int:
+        """Return the most saves in so many steps and seconds; the last step is always saved."""
+        by_clock = int(seconds / self.every_seconds) if self.every_seconds else 0
+        return math.ceil(num_steps / self.every_steps) + by_clock
 
     @property
     def interval_seconds(self) -> float | None:
@@ -58,16 +71,29 @@ def weight_bytes(num_parameters: int, dtype: str) -> int:
 
 
 def with_checkpoints(
-    estimate: JobEstimate, plan: CheckpointPlan, *, expected_bytes: int | None = None
+    estimate: JobEstimate,
+    plan: CheckpointPlan,
+    *,
+    expected_bytes: int | None = None,
+    num_saves: int = 0,
+    num_models: int = 0,
 ) -> JobEstimate:
-    """Return an estimate with the table and the values of its checkpoints.
+    """Return an estimate with the table, the values, the disk space and the files of its checkpoints.
 
-    ``expected_bytes`` is their peak in a job that may end before it has saved as many as it keeps.
+    Args:
+        estimate: the job's estimate so far.
+        plan: its checkpoints.
+        expected_bytes: their peak in a job that may end before it has saved as many as it keeps.
+        num_saves: saves of the whole job, each of which leaves a file of metrics.
+        num_models: outputs with weights alone; their files are counted here, but not their bytes.
     """
     disk_bytes = plan.peak_bytes if expected_bytes is None else expected_bytes
     disk = {"disk, at most": plan.peak_bytes}
     if disk_bytes < plan.peak_bytes:
         disk = {"disk, counted in the summary": disk_bytes, "disk, if it trains for longer": plan.peak_bytes}
+    num_folders = disk_bytes // max(1, plan.num_bytes) + num_models
+    num_markers = plan.num_ranks  # in the checkpoint that is being written
+    num_files = num_folders * plan.files_per_checkpoint + num_markers + num_saves
     seconds = plan.interval_seconds
     rows = (
         ("size of one, at most", units.size(plan.num_bytes)),
@@ -85,4 +111,5 @@ def with_checkpoints(
         tables=tables,
         values={**estimate.values, "checkpoints": values},
         disk_bytes=disk_bytes,
+        num_files=num_files,
     )

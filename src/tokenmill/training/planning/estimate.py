@@ -29,7 +29,7 @@ from tokenmill.training.planning.checkpoint_disk import (
 )
 from tokenmill.training.planning.duration import estimate_duration
 from tokenmill.training.planning.epochs import with_epochs
-from tokenmill.training.planning.fitting import fitted, usable_bytes
+from tokenmill.training.planning.fitting import MAX_SHARE, fitted, usable_bytes
 from tokenmill.training.planning.layout_search import (
     LayoutChange,
     LayoutEstimate,
@@ -86,8 +86,7 @@ def estimate_training(
         estimate = replace(estimate, duration=estimate_duration(spec, request, run["tokens"], run["seconds"]))
         estimate = _with_time_of_budget(estimate, request.num_tasks)
     if isinstance(config, TrainerConfig):
-        step_seconds = estimate.values.get("asked", {}).get("step_seconds")
-        estimate = with_checkpoints(estimate, _checkpoint_plan(config, spec, step_seconds))
+        estimate = _add_checkpoints(estimate, config, spec, request.num_tasks)
         estimate = with_epochs(estimate, config, request.origins)
         if config.fp8 and request.gpus and _WITHOUT_FP8.search(request.hardware.device_name):
             refusal = ConfigError(
@@ -120,17 +119,25 @@ def _with_time_of_budget(estimate: JobEstimate, num_ranks: int) -> JobEstimate:
     return replace(estimate, tables=tables, values={**estimate.values, "run": totals})
 
 
-def _checkpoint_plan(config: TrainerConfig, spec: TrainingSpec, step_seconds: float | None) -> CheckpointPlan:
+def _add_checkpoints(
+    estimate: JobEstimate, config: TrainerConfig, spec: TrainingSpec, num_ranks: int
+) -> JobEstimate:
     every = math.lcm(config.keep_checkpoints_every_steps, config.checkpoint_every_steps)
+    num_by_step = spec.num_steps // every - spec.first_step // every if every else 0
     num_moments = entry_of(spec.optimizer).max_moments
-    return CheckpointPlan(
+    plan = CheckpointPlan(
         num_bytes=checkpoint_bytes(spec.model.num_parameters, spec.dtype, num_moments=num_moments),
         num_recent=config.keep_checkpoints + bool(config.guard.spike_factor),
-        num_permanent=spec.num_steps // every - spec.first_step // every if every else 0,
+        num_permanent=num_by_step + (config.schedule.shape == "wsd"),
+        num_ranks=num_ranks,
         every_steps=config.checkpoint_every_steps,
         every_seconds=config.checkpoint_every_seconds,
-        step_seconds=step_seconds,
+        step_seconds=estimate.values.get("asked", {}).get("step_seconds"),
     )
+    seconds = estimate.duration.seconds if estimate.duration else 0.0
+    num_saves = plan.count_saves(spec.num_steps - spec.first_step, seconds)
+    num_models = config.keep_initial + bool(config.ema_decay)
+    return with_checkpoints(estimate, plan, num_saves=num_saves, num_models=num_models)
 
 
 def _first_step(config: TrainerConfig, start: InputOrigin | None) -> int:
@@ -165,6 +172,8 @@ class _Estimator:
         self._spec = spec
         self._hardware = hardware
         self._limit = limit
+        # A user's own layout may take all that is available. Ours leave what ``auto`` leaves.
+        self._max_proposed_bytes = MAX_SHARE * limit if is_gpu else limit
         self._requested = spec.layout(world_size, is_gpu=is_gpu)
         if layout_error(self._requested) is None:
             self._requested = fitted(self._requested, limit)
@@ -173,10 +182,10 @@ class _Estimator:
     def build(self) -> JobEstimate:
         error = next(filter(None, map(layout_error, self._batch_stages())), None)
         asked = estimate_layout(self._requested, self._hardware) if error is None else None
-        proposals = propose(self._requested, self._hardware, self._limit)
+        proposals = propose(self._requested, self._hardware, self._max_proposed_bytes)
         changes: list[LayoutChange] = []
         if asked is not None and asked.total_bytes > self._limit:
-            changes = remedies(self._requested, self._hardware, self._limit)
+            changes = remedies(self._requested, self._hardware, self._max_proposed_bytes)
         tables = [self._model_table()]
         values: dict[str, Any] = {"model": self._model_values(), "hardware": asdict(self._hardware)}
         if asked is not None:
@@ -335,7 +344,7 @@ class _Estimator:
                 continue
             is_in_node = size * stride <= self._hardware.devices_per_node
             bandwidth = link_bandwidth(self._hardware, size, stride)
-            name = "dp x cp" if axis == "dp" and asked.division.mesh.cp > 1 else axis
+            name = "dp x cp" if axis == "dp" and asked.division.mesh.cp > 1 else axis.replace("_", " ")
             link = "node" if is_in_node else "network"
             rate = f"{bandwidth / 1e9:.4g}" if bandwidth else "unknown"
             rows.append((name, str(size), _gib(sent), link, rate))
@@ -365,6 +374,7 @@ class _Estimator:
         title = f"layouts of {counted(self._requested.world_size, 'rank')} that fit, the fastest first"
         if not proposals:
             title = f"no layout of {counted(self._requested.world_size, 'rank')} fits"
+            title += f" into {MAX_SHARE:.0%} of the available memory" if self._requested.is_gpu else ""
         return EstimateTable(title=title, columns=(*columns, "tokens/s of a rank", "MFU"), rows=tuple(rows))
 
     def _layout_row(self, label: str, estimate: LayoutEstimate) -> tuple[str, ...]:

@@ -107,10 +107,7 @@ def count_states(config: TransformerConfig, chunk: Chunk, mesh: Mesh, options: S
     Raises:
         ConfigError: heads, channels, groups, experts or vocabulary cannot be sharded this way.
     """
-    size = 1 if options.sharding == "none" else options.group_size or mesh.dp * mesh.cp
-    expert_size = size // math.gcd(size, mesh.ep)
-    rank = options.data_rank
-    ranks = (RankOf(size, rank % size), RankOf(expert_size, rank // mesh.ep % expert_size))
+    ranks = _shard_ranks(mesh, options)
     ends = tuple(end_pieces(config, tp=mesh.tp, has_embedding=chunk.has_embedding, has_head=chunk.has_head))
     total = _count_pieces(ends, options, ranks)
     if config.is_whole and chunk.has_embedding:
@@ -119,6 +116,25 @@ def count_states(config: TransformerConfig, chunk: Chunk, mesh: Mesh, options: S
     for pieces, count in _blocks(config, chunk, mesh):
         total += count * _count_pieces(pieces, options, ranks)
     return total
+
+
+def count_expert_states(
+    config: TransformerConfig, chunk: Chunk, mesh: Mesh, options: StateOptions
+) -> ModelStates:
+    """Return the part of ``count_states`` that belongs to experts."""
+    total = ModelStates(parameters=0, gradients=0, optimizer=0)
+    for pieces, count in _blocks(config, chunk, mesh):
+        experts = tuple(piece for piece in pieces if piece.is_expert)
+        total += count * _count_pieces(experts, options, _shard_ranks(mesh, options))
+    return total
+
+
+def _shard_ranks(mesh: Mesh, options: StateOptions) -> tuple[RankOf, RankOf]:
+    """Return a rank's place in the sharding group of non-experts, then in that of experts."""
+    size = 1 if options.sharding == "none" else options.group_size or mesh.dp * mesh.cp
+    expert_size = size // math.gcd(size, mesh.ep)
+    rank = options.data_rank
+    return RankOf(size, rank % size), RankOf(expert_size, rank // mesh.ep % expert_size)
 
 
 def muon_update_bytes(config: TransformerConfig, chunk: Chunk, mesh: Mesh, dtype: Dtype) -> int:

@@ -12,18 +12,25 @@ For n bytes over g ranks, a ring sends n (g - 1) / g to gather or scatter, and t
 
 import functools
 import itertools
+import math
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from tokenmill.models.dtypes import dtype_name
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.schedule import ideal_bubble, simulate
 from tokenmill.run_folder.jobs.hardware import Hardware
-from tokenmill.training.parallel_config import Recompute
+from tokenmill.training.parallel_config import Recompute, ShardingKind
 from tokenmill.training.planning.memory import TrainingLayout
-from tokenmill.training.planning.model_states import chunk_states, sharded_states
+from tokenmill.training.planning.model_states import (
+    ModelStates,
+    StateOptions,
+    count_expert_states,
+    count_states,
+)
 
 __all__ = ["Speed", "speed_of"]
 
@@ -36,6 +43,8 @@ _FAST_ATTENTION = 0.8  # by cuDNN, or in a ring by FlashAttention
 _EXPOSED_TP = 0.75  # the sum of the inputs' gradient overlaps with the matmuls of the weights' gradients
 _EXPOSED_EP = 0.6  # one half of the tokens travels while the other is computed, which slows that a little
 _BUCKET_BYTES = 200_000_000
+_REPLICA_AXES = {"dp": "replicas", "expert_dp": "expert_replicas"}
+"""The axis of a sharding group -> that of the groups that hold the same shards (HSDP)."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -72,18 +81,49 @@ def link_bandwidth(hardware: Hardware, size: int, stride: int) -> float:
 
 
 def strides(division: TrainingLayout) -> dict[str, tuple[int, int]]:
-    """Return each axis's group size and the stride of its ranks; ``dp`` is one sharding group."""
+    """Return each axis's group size and the stride of its ranks; ``dp`` is one sharding group.
+
+    With expert parallelism, only every ``ep``-th data parallel rank has the same experts. Their gradients
+    travel on the axis ``expert_dp``, which leaves a node sooner than ``dp`` does, and pools fewer links.
+    """
     mesh = division.mesh
     data = mesh.dp * mesh.cp
     size = division.parallel.shard_group_size or data
-    return {
-        "tp": (mesh.tp, 1),
-        "cp": (mesh.cp, mesh.tp),
-        "ep": (mesh.ep, mesh.tp),
-        "dp": (size, mesh.tp),
-        **({"replicas": (data // size, mesh.tp * size)} if size < data else {}),
-        "pp": (mesh.pp, mesh.tp * mesh.cp * mesh.dp),
-    }
+    groups = {"tp": (mesh.tp, 1), "cp": (mesh.cp, mesh.tp), "ep": (mesh.ep, mesh.tp)}
+    groups |= _sharding_groups("dp", data, size, mesh.tp)
+    if mesh.ep > 1:
+        expert_size = size // math.gcd(size, mesh.ep)
+        groups |= _sharding_groups("expert_dp", data // mesh.ep, expert_size, mesh.tp * mesh.ep)
+    return {**groups, "pp": (mesh.pp, mesh.tp * data)}
+
+
+def _sharding_groups(axis: str, num_ranks: int, size: int, stride: int) -> dict[str, tuple[int, int]]:
+    """Return the ``strides`` of so many ranks with the same parameters, which shard in groups of ``size``."""
+    groups = {axis: (size, stride)}
+    if size < num_ranks:
+        groups[_REPLICA_AXES[axis]] = (num_ranks // size, stride * size)
+    return groups
+
+
+def _data_axes(layout: TrainingLayout) -> tuple[str, ...]:
+    """Return the axes over which gradients are reduced."""
+    return ("dp", "expert_dp") if layout.mesh.ep > 1 else ("dp",)
+
+
+def _states_on(layout: TrainingLayout, chunk: Chunk, axis: str, sharding: ShardingKind) -> ModelStates:
+    """Return the model states of those parameters of a chunk whose gradients an axis reduces."""
+    options = StateOptions(dtype=layout.dtype, sharding=sharding, group_size=layout.parallel.shard_group_size)
+    if layout.mesh.ep == 1:
+        return count_states(layout.model, chunk, layout.mesh, options)
+    return _states_by_axis(layout.model, chunk, layout.mesh, options)[axis]
+
+
+@functools.lru_cache(maxsize=4096)  # a search of layouts asks again for every schedule and microbatch size
+def _states_by_axis(
+    model: TransformerConfig, chunk: Chunk, mesh: Mesh, options: StateOptions
+) -> Mapping[str, ModelStates]:
+    experts = count_expert_states(model, chunk, mesh, options)
+    return {"dp": count_states(model, chunk, mesh, options) + -1 * experts, "expert_dp": experts}
 
 
 def _traffic(layout: TrainingLayout, layer: int) -> dict[str, float]:
@@ -101,15 +141,12 @@ def _traffic(layout: TrainingLayout, layer: int) -> dict[str, float]:
     return {"tp": tp, "cp": cp, "ep": ep}
 
 
-def _unit_traffic(layout: TrainingLayout, chunk: Chunk) -> tuple[float, float]:
-    """Return the bytes that a rank sends to gather a chunk's parameters, and to reduce its gradients."""
+def _unit_traffic(layout: TrainingLayout, chunk: Chunk, axis: str) -> tuple[float, float]:
+    """Return a rank's bytes on an axis to gather a chunk's parameters, and to reduce its gradients."""
     if layout.sharding in ("none", "optimizer"):
         return 0.0, 0.0
-    size = layout.parallel.shard_group_size
-    whole, own = (
-        sharded_states(layout.model, chunk, layout.mesh, layout.dtype, sharding=kind, group_size=size)
-        for kind in ("none", layout.sharding)
-    )
+    whole = _states_on(layout, chunk, axis, "none")
+    own = _states_on(layout, chunk, axis, layout.sharding)
     return max(0.0, whole.parameters - own.parameters), max(0.0, whole.gradients - own.gradients)
 
 
@@ -243,9 +280,13 @@ class _CostModel:
     def _exposed(self, chunk: Chunk, computing: float) -> float:
         """Return the seconds that a microbatch waits for sharded units; nothing hides the embedding's."""
         num_blocks = chunk.end_layer - chunk.first_layer
-        gathered, reduced = _unit_traffic(self.layout, replace(chunk, has_embedding=False))
-        forward = self.send("dp", gathered, num_blocks)
-        backward = forward + self.send("dp", reduced, num_blocks)
+        forward = 0.0
+        reducing = 0.0
+        for axis in _data_axes(self.layout):
+            gathered, reduced = _unit_traffic(self.layout, replace(chunk, has_embedding=False), axis)
+            forward += self.send(axis, gathered, num_blocks)
+            reducing += self.send(axis, reduced, num_blocks)
+        backward = forward + reducing
         first = replace(chunk, end_layer=chunk.first_layer, has_head=False)
         share = 1 / (1 + _BACKWARD_RATIO)
         hidden = min(forward, share * computing) + min(backward, (1 - share) * computing)
@@ -253,7 +294,7 @@ class _CostModel:
             forward
             + backward
             - self.hiding(hidden)
-            + self.send("dp", sum(_unit_traffic(self.layout, first)), 2)
+            + self.send("dp", sum(_unit_traffic(self.layout, first, "dp")), 2)
         )
 
     def stages(self) -> list[dict[str, float]]:
@@ -337,16 +378,21 @@ def _after_passes(cost: _CostModel, shortest: float) -> dict[str, float]:
     """Return the seconds of exposed gradient reduction, parameter all-gather and optimizer update."""
     layout = cost.layout
     hardware = cost.hardware
-    gradients, updated, numel = max(_state_sizes(layout, rank) for rank in range(layout.parallel.pp))
     exact = layout.load.exact
-    axis, sum_bytes, gather_bytes = _step_traffic(layout, gradients, numel)
-    summed = cost.send(axis, sum_bytes, max(1, gradients / _BUCKET_BYTES))
-    last = cost.send(axis, min(sum_bytes, _BUCKET_BYTES))
-    gathered = cost.send("dp", gather_bytes)
+    by_axis = _gradient_bytes(layout)
+    updated = 0.0
+    summed = 0.0
+    last = 0.0
+    gathered = 0.0
+    for axis, num_bytes in by_axis.items():
+        sum_axis, sum_bytes, gather_bytes = _step_traffic(layout, axis, num_bytes)
+        summed += cost.send(sum_axis, sum_bytes, max(1, num_bytes / _BUCKET_BYTES))
+        last = max(last, cost.send(sum_axis, min(sum_bytes, _BUCKET_BYTES)))
+        gathered += cost.send(axis, gather_bytes)
+        updated += num_bytes / exact / (1 if layout.sharding == "none" else strides(layout)[axis][0])
     if layout.is_gpu:  # the next forward pass hides all but the first unit
         gathered = max(gathered - shortest / 3, min(gathered, cost.send("dp", _BUCKET_BYTES)))
-    if layout.sharding in ("gradients", "parameters"):
-        gradients = updated * exact
+    gradients = updated * exact if layout.sharding in ("gradients", "parameters") else sum(by_axis.values())
     # reads the gradient, both moments and the master weight; writes the last three and the parameter
     moved = updated * (7 * exact + layout.load.short) + 2 * gradients
     return {
@@ -356,28 +402,31 @@ def _after_passes(cost: _CostModel, shortest: float) -> dict[str, float]:
     }
 
 
-def _step_traffic(layout: TrainingLayout, gradients: float, numel: float) -> tuple[str, float, float]:
+def _step_traffic(layout: TrainingLayout, axis: str, gradients: float) -> tuple[str, float, float]:
     """Return the axis of a step's gradient sum, the bytes sent for it, and those sent to share updates."""
     groups = strides(layout)
-    size, _ = groups["dp"]
-    replicas, _ = groups.get("replicas", (1, 1))
+    size, _ = groups[axis]
+    replicas, _ = groups.get(_REPLICA_AXES[axis], (1, 1))
     others = (size - 1) / size
+    numel = gradients / layout.load.exact
     gathered = numel * layout.load.short * others if layout.sharding in ("optimizer", "gradients") else 0.0
     if replicas > 1:
-        return "replicas", 2 * gradients / size * (replicas - 1) / replicas, gathered
-    return "dp", {"none": 2, "optimizer": 1}.get(layout.sharding, 0) * gradients * others, gathered
+        return _REPLICA_AXES[axis], 2 * gradients / size * (replicas - 1) / replicas, gathered
+    return axis, {"none": 2, "optimizer": 1}.get(layout.sharding, 0) * gradients * others, gathered
 
 
-def _state_sizes(layout: TrainingLayout, rank: int) -> tuple[float, float, float]:
-    """Return a rank's gradient bytes, the number of parameters it updates, and the number it holds."""
-    exact = layout.load.exact
-    whole = [
-        chunk_states(layout.model, chunk, layout.mesh, layout.dtype, shard=False)
-        for chunk in layout.chunks(rank)
+def _gradient_bytes(layout: TrainingLayout) -> dict[str, float]:
+    """Return the bytes of the fullest pipeline rank's whole gradients, by the axis that reduces them."""
+    by_rank = [
+        {
+            axis: float(
+                sum(_states_on(layout, chunk, axis, "none").gradients for chunk in layout.chunks(rank))
+            )
+            for axis in _data_axes(layout)
+        }
+        for rank in range(layout.parallel.pp)
     ]
-    gradients = float(sum(part.gradients for part in whole))
-    numel = gradients / exact
-    return gradients, numel / layout.parallel.shard_size(layout.mesh), numel
+    return max(by_rank, key=lambda by_axis: sum(by_axis.values()))
 
 
 def sent_bytes(division: TrainingLayout) -> dict[str, float]:
@@ -397,9 +446,14 @@ def sent_bytes(division: TrainingLayout) -> dict[str, float]:
         }
     boundary = load.stream * model.boundary_size * load.short
     result["pp"] = 2.0 * count * boundary * division.parallel.chunks_per_rank if mesh.pp > 1 else 0.0
-    gradients, _, numel = max(_state_sizes(division, rank) for rank in range(mesh.pp))
-    axis, summed, result["dp"] = _step_traffic(division, gradients, numel)
-    result[axis] = result.get(axis, 0.0) + summed
-    units = [[_unit_traffic(division, chunk) for chunk in division.chunks(rank)] for rank in range(mesh.pp)]
-    result["dp"] += count * max(sum(2 * gathered + reduced for gathered, reduced in each) for each in units)
+    for axis, gradients in _gradient_bytes(division).items():
+        sum_axis, summed, result[axis] = _step_traffic(division, axis, gradients)
+        result[sum_axis] = result.get(sum_axis, 0.0) + summed
+        by_rank = [
+            [_unit_traffic(division, chunk, axis) for chunk in division.chunks(rank)]
+            for rank in range(mesh.pp)
+        ]
+        result[axis] += count * max(
+            sum(2 * gathered + reduced for gathered, reduced in units) for units in by_rank
+        )
     return result
