@@ -7,6 +7,7 @@
 
 DPO and reward models: ``preferences``; PPO and GRPO: ``reinforcement``. Every method trains one kind of
 model (``model``, ``microbatches``, ``lora``) in one loop (``loop``), on the ranks of ``training``.
+``method`` is what that loop calls, and ``saver`` and ``positions`` keep its state and place in the data.
 ``offline`` has the steps on stored answers, and ``packed_batches`` their examples with TRL's packing.
 ``result`` collects the master weights. ``new_tokens`` supports adapters of a model with added tokens.
 ``heldout`` chooses the rows on which ``verdict`` says whether a training has helped.

@@ -310,7 +310,7 @@ def _show_dry_run(
     if not run.is_recorded:
         check_targets(run.run_dir, telling, executor, worker.redactor() | recipe_redactor(run.recipe))
     is_brief = output.is_brief(details=manner.details)
-    view = PlanView(has_details=not is_brief, has_one_script=is_brief)
+    view = PlanView(has_details=not is_brief, has_one_script=is_brief, has_all_scripts=manner.details)
     show_plan(output, run.recipe, run.run_dir, executor, manner.hardware, view)
     preview_controller(run.recipe, run.run_dir, executor, manner.controller)
 

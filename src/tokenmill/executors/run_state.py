@@ -151,6 +151,9 @@ def _read_refusal(folder: JobFolder) -> str:
 
 def _cancelled_state(activity: Activity, stopped_step: int) -> tuple[State, str]:
     """State and message of a job that a user has cancelled; it runs until its tasks have stopped."""
+    if stopped_step:
+        state: State = "running" if activity.kind == "running" else "cancelled"
+        return state, f"stopped after step {stopped_step:,}, as --stop-at-step asked"
     if activity.kind == "running":
         return "running", BEING_CANCELLED
     if activity.kind == "queued":

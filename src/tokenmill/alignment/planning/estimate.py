@@ -17,7 +17,6 @@ from tokenmill.alignment.planning.memory import (
     num_learning,
 )
 from tokenmill.alignment.planning.origins import importer_of, max_tokens_at, sizes_at
-from tokenmill.checkpoint_index import NUM_KEPT_CHECKPOINTS
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.planning.estimate import (
     EstimateRequest,
@@ -85,7 +84,7 @@ def _add_checkpoints(estimate: JobEstimate, config: TuningConfig, setup: Setup) 
     num_moments = entry_of(setup.optimizer).max_moments
     plan = CheckpointPlan(
         num_bytes=checkpoint_bytes(num_learning(setup), setup.dtype, num_moments=num_moments),
-        num_recent=NUM_KEPT_CHECKPOINTS,
+        num_recent=config.keep_checkpoints,
         num_permanent=int(config.schedule == "wsd"),
         num_ranks=setup.world_size,
         every_steps=config.checkpoint_every_steps,
