@@ -14,15 +14,11 @@ from tokenmill.inference.loading import folder_of
 from tokenmill.inference.resolving import resolve_model
 
 
-@pytest.mark.parametrize(
-    ("find", "takes_it"),
-    [
-        (lambda run: folder_of(run, "checkpoint"), True),
-        (lambda run: folder_of(f"{run}:train.checkpoint", "checkpoint"), True),
-        (lambda run: resolve_model(run, must_stay=True), False),
-    ],
-)
-def test_the_newest_complete_checkpoint_is_named(find, takes_it, tmp_path):
+@pytest.mark.parametrize("suffix", ["", ":train.checkpoint"])
+def test_the_newest_complete_checkpoint_is_named(suffix, tmp_path):
+    def find(run):
+        return folder_of(run + suffix, "checkpoint")
+
     folder = make_training(tmp_path)
     with pytest.raises(InputError, match="the run has no checkpoint"):
         find(str(tmp_path))
@@ -30,7 +26,7 @@ def test_the_newest_complete_checkpoint_is_named(find, takes_it, tmp_path):
         ledgers.write(folder, f"progress/{name}")
     for ranks in (2, 4):  # with other ranks the job has another folder
         make_training(tmp_path, ranks)
-        if ranks == 2 and takes_it:
+        if ranks == 2:
             assert find(str(tmp_path)) == f"{folder.url}/progress/step-000100"
             continue
         with pytest.raises(InputError, match="the training train is not complete") as caught:
@@ -72,8 +68,7 @@ def test_the_model_that_was_finished_with_earlier_options_is_named(tmp_path, mon
 def test_a_detached_training_needs_no_resume_while_it_is_in_the_queue(state, command, tmp_path, monkeypatch):
     jobs = [QueuedJob("n", "7", "ada", state, "gpu", "")] if state else []
     monkeypatch.setattr(QueueView, "jobs", lambda self, token: jobs)
-    folder = make_training(tmp_path)
-    ledgers.launch(folder, "aa", "slurm")
-    ledgers.write(folder, "progress/step-000100/index.json")
+    ledgers.write(make_training(tmp_path, 4), "progress/step-000100/index.json")
+    ledgers.launch(make_training(tmp_path), "aa", "slurm")
     with pytest.raises(InputError, match=f"or tokenmill {command} "):
-        resolve_model(str(tmp_path), must_stay=True)
+        resolve_model(str(tmp_path))
