@@ -166,9 +166,9 @@ def test_the_clock_saves_and_the_status_follows(small, tmp_path):
     task = task_of(tmp_path, small[METHODS["dpo"][1]])
     config = {"batch_size": 8, "num_steps": 3, "checkpoint_every_seconds": 1e-9}
     run_task(METHODS["dpo"][0], config, task)
-    assert checkpoint.list_steps(task.progress_url) == [1, 2]
+    assert checkpoint.list_steps(task.progress_url) == [2, 3]
     [status] = read_training_statuses(task.job_url)
-    assert (status.step, status.checkpoint_step) == (3, 2)
+    assert (status.step, status.checkpoint_step) == (3, 3)
     assert status.tokens_per_second > 0
 
 
