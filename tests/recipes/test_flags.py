@@ -188,7 +188,7 @@ REFUSED = {
     "sft --gpus many": "not a count",
     "sft --mem 0": "give an amount",
     "sft --mem 1G --mem-per-cpu 1G": "two ways",
-    "sft --lr 1e-4 --learning-rate 1e-5": "takes one value",
+    "sft --lr 1e-4 1e-5": "takes one value",
     "sft --model ''": "needs a value",
     "sft --lora 16": "is a switch",
     "sft --per_device_train_batch_size 4 --grad-accum 2 --batch-size 32": "contradict",
@@ -563,6 +563,7 @@ ANSWERS = {
     "own.yaml -p cpu --dependency afterok:1": ":1 -p cpu --wrap 'tokenmill run own.yaml -p cpu --detach'",
     "own.yaml --colour red": "`tokenmill fields own.yaml read`",
     "own.yaml -o x.jsonl -o y.jsonl": "--output is given more than once",
+    "sft --lr 1e-4 --learning-rate 1e-5": "--lr is given more than once",
     "own.yaml --gres gpu:a100:1 --gpu-type h100": "--gpu-type is given more than once",
     "own.yaml -o x.jsonl --output-format parquet": "Leave --output-format out",
     "dedup --help": "--output FILE",
@@ -583,6 +584,11 @@ def test_a_guess_is_answered_once(line):
     [
         ("--data a b --dry_run true -N2 lr=1e-4", "--dry-run", ["--data a b", "-N 2", "--lr 1e-4"]),
         ("--exclusive false --detach False --lr 1", "--no-exclusive", ["--lr 1"]),
+        (
+            "--lr 1 -N2 --data a --max_lr 2 --nodes=3 --data b",
+            "",
+            ["--data a", "--max_lr 2", "--nodes 3", "--data b"],
+        ),
         ("-json -qos low -pa_b --set a=b account=c", "--json --qos low -p a_b --set a=b --account c", []),
     ],
 )

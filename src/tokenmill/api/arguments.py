@@ -19,6 +19,8 @@ from tokenmill.values import check_range
 
 __all__: list[str] = []
 
+DRY_RUN = "dry-run"
+"""The value of ``--executor`` that asks for a dry run. It names no executor, so no placement has it."""
 T = TypeVar("T")
 PathLike = str | os.PathLike[str]
 Overrides = Mapping[str, Any] | Sequence[str]
@@ -69,9 +71,13 @@ def check_keywords(given: Collection[str], keywords: type[Any], where: str) -> N
 def build_options(cls: type[T], given: Mapping[str, Any], where: str) -> T:
     """Build a dataclass of options from those keywords that are its fields; one text stands for a list.
 
+    ``executor="dry-run"`` stands for the option that asks for a dry run, which a pass calls ``plan``.
+
     Raises:
         ConfigError: a value has the wrong type, or is outside the range of its flag.
     """
+    if given.get("executor") == DRY_RUN:
+        given = {**given, "executor": "", "dry_run": True, "plan": True}
     values = {}
     for item in dataclasses.fields(typing.cast("Any", cls)):
         if item.name not in given:

@@ -11,6 +11,7 @@ import typer
 import yaml
 
 from tokenmill import config, recipes, storage, system
+from tokenmill.api.arguments import DRY_RUN
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.backends.mpi.executor import MpiExecutor
 from tokenmill.backends.processes import ProcessesExecutor
@@ -142,7 +143,7 @@ class PlacementOptions(SbatchOptions):
             "--executor",
             metavar="NAME",
             help=f"Where tasks run: {', '.join(_EXECUTORS)}, or your own class's dotted name. "
-            "Default: slurm with --site or an option of SLURM, else processes.",
+            f"{DRY_RUN} runs nothing. Default: slurm with --site or an option of SLURM, else processes.",
         ),
     ] = ""
     site: Annotated[
@@ -153,6 +154,17 @@ class PlacementOptions(SbatchOptions):
         int,
         typer.Option("--workers", min=0, help="Maximum processes or MPI ranks; 0: one per core."),
     ] = 0
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        # The parser and build_options replace this name. A caller that did not would run the jobs.
+        if self.executor == DRY_RUN:
+            raise ConfigError(
+                "a dry run is no placement",
+                where=f"executor={DRY_RUN!r}",
+                expected=", ".join(_EXECUTORS),
+                fix="call tokenmill.plan(...), which runs nothing",
+            )
 
     @property
     def is_given(self) -> bool:
@@ -175,7 +187,7 @@ def executor_class(name: str) -> Any:
     if "." in name:
         return import_custom(name, "class", "--executor")
     if name not in _EXECUTORS:
-        raise config.unknown("executor", name, list(_EXECUTORS), "--executor")
+        raise config.unknown("executor", name, [*_EXECUTORS, DRY_RUN], "--executor")
     return _EXECUTORS[name]
 
 

@@ -1,10 +1,11 @@
 """``tokenmill.run`` and ``tokenmill.plan``."""
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Literal, overload
 
 from tokenmill import recipes
 from tokenmill.api.arguments import (
+    DRY_RUN,
     Overrides,
     PathLike,
     PlacementKeywords,
@@ -52,6 +53,18 @@ class RunKeywords(DriverKeywords, PlanKeywords, total=False):
     details: bool
 
 
+@overload
+def run(  # type: ignore[overload-overlap]
+    recipe: PathLike,
+    run_dir: PathLike,
+    overrides: Overrides | None = None,
+    *,
+    executor: Literal["dry-run"],
+    sweep: Mapping[str, Any] | None = None,
+    quiet: bool = False,
+    **options: Any,
+) -> RunPlan: ...
+@overload
 def run(
     recipe: PathLike,
     run_dir: PathLike,
@@ -60,7 +73,16 @@ def run(
     sweep: Mapping[str, Any] | None = None,
     quiet: bool = False,
     **options: Any,
-) -> Run:
+) -> Run: ...
+def run(
+    recipe: PathLike,
+    run_dir: PathLike,
+    overrides: Overrides | None = None,
+    *,
+    sweep: Mapping[str, Any] | None = None,
+    quiet: bool = False,
+    **options: Any,
+) -> Run | RunPlan:
     """Run a recipe, or continue a run, as ``tokenmill run`` does; complete jobs are left as they are.
 
     Args:
@@ -70,12 +92,17 @@ def run(
         sweep: the values to try, by their dotted keys.
         quiet: show neither progress nor results.
         options: the flags of the command and of its recipe, such as ``lr=1e-4, site="mine", gpus=8``.
+            With ``executor="dry-run"``, nothing runs, and the result is that of ``plan``.
 
     Raises:
         ConfigError: the recipe, an override or an option is wrong.
         InputError: an input is missing or empty.
         JobError: a job has failed.
     """
+    if options.get("executor") == DRY_RUN:
+        only_of_run = RunKeywords.__annotations__.keys() - PlanKeywords.__annotations__.keys()
+        of_plan = {name: value for name, value in options.items() if name not in only_of_run}
+        return plan(recipe, run_dir, overrides, sweep=sweep, quiet=quiet, **of_plan)
     where = "tokenmill.run"
     manner = build_options(RunMode, options, where)
     placement = build_placement(options, where)

@@ -109,7 +109,7 @@ class TokenmillCommand(TyperCommand):
         ctx.meta[WANTS_JSON] = line.has("--json")
         if line.has_unknown_options():
             refuse_usage(ctx, line.explain_options())
-        if problem := line.explain_conflicts() or line.explain_arguments():
+        if problem := line.explain_dry_run() or line.explain_conflicts() or line.explain_arguments():
             refuse_usage(ctx, problem)
         with filtered_streams(), _exit_on_error(_TrackedOutput(json=line.has("--json"))):
             line.resolve_paths()

@@ -34,6 +34,8 @@ _ASSIGNMENT = re.compile(r"([A-Za-z][\w.-]*)=(.*)", re.DOTALL)
 _RUN_DIR_NAMES = ("--output-dir", "--output", "--out-dir", "--out", "--save-dir", "-o")
 _FILE_ENDING = re.compile(r"[^/]\.([A-Za-z]{2,}|bz2|lz4)$")
 """Other endings with digits do not count, since a folder may be called llama-1.2b or model.v2."""
+_SINGLE_VALUES = ("N", "RATE", "SIZE", "SHARE", "NORM", "BETA", "RANGE", "SCORE", "T", "HH:MM:SS")
+"""Placeholders of the standard flags that take one number. Others may take a list, which repeats extend."""
 _LOG_FILE = re.compile(r"%[jJx]|\.(out|log)$")
 
 
@@ -135,7 +137,18 @@ class SplitLine:
         if "--gpu-type" in self.own_options:
             flag, gpu_type = split_gpu_type(flag)
             rest[:0] = ["--gpu-type", gpu_type] if gpu_type else []
+        self._drop_earlier(flag)
         self.flags.append(flag)
+
+    def _drop_earlier(self, flag: TypedFlag) -> None:
+        """Let a flag that takes one number replace an earlier one, as scripts append flags to override."""
+        name = find_standard_name(flag.name)
+        if not name or ALL_OPTIONS[name].metavar not in _SINGLE_VALUES:
+            return
+        for earlier in [each for each in self.flags if find_standard_name(each.name) == name]:
+            self.flags.remove(earlier)
+            if earlier.words != flag.words:
+                print_warning(f"warning: --{name} is given more than once, and only its last value is used")
 
     def resolve(
         self, values: config.Values, placement: PlacementOptions, later: Sequence[str], *, is_plan: bool
@@ -212,6 +225,7 @@ class RecipeCommand(TokenmillCommand):
         takes_value = {name: not each.is_flag for each in options for name in each.opts + each.secondary_opts}
         for name, each in find_other_names(self.full_name, self.params).items():
             takes_value[name] = is_argument(each) or not each.is_flag
+        takes_value.setdefault("--dry-run", False)  # for plan, it has an equivalent, and is no recipe's flag
         switches = tuple(name for name in takes_value if not takes_value[name])
         line = ctx.meta["line"] = SplitLine(own_options=tuple(takes_value), switches=switches)
         own = CommandLine(self.full_name, self.get_params(ctx), args, line.take)

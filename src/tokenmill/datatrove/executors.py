@@ -16,6 +16,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.api.arguments import (
+    DRY_RUN,
     PathLike,
     PlacementKeywords,
     build_options,
@@ -236,7 +237,8 @@ def _run(executor: Any) -> Any:
     given = _given.get(executor, {})
     if _of_command:
         _refuse_other_datatrove()
-        if given.get("dry_run") and not _of_command[-1].options.manner.dry_run:
+        asks_for_dry_run = given.get("dry_run") or given.get("executor") == DRY_RUN
+        if asks_for_dry_run and not _of_command[-1].options.manner.dry_run:
             raise ConfigError("the script asks for a dry run", where=_WHERE, fix="add --dry-run")
         if given:
             warn_once(f"{_WHERE} has no effect, since the options of the command apply")

@@ -9,6 +9,7 @@ from typing import Any
 from lib.reference.markdown import format_code, format_table, format_text, join_blocks
 from typer.main import get_command
 
+from tokenmill.api.arguments import DRY_RUN
 from tokenmill.api.placement import _EXECUTORS
 from tokenmill.backends.controllers import KINDS
 from tokenmill.cli import COMMANDS, app
@@ -35,7 +36,7 @@ _SOURCES: dict[str, str | list[str]] = {
     "site name": "site",
     "hardware": "hardware",
     "simulate": "scenario",
-    "executor": list(_EXECUTORS),
+    "executor": [*_EXECUTORS, DRY_RUN],
     "served_model_name": [],
     "suite": list(SUITES),
     "controller": list(KINDS),

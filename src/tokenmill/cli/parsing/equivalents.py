@@ -3,6 +3,7 @@
 import re
 from typing import NamedTuple
 
+from tokenmill.api.arguments import DRY_RUN
 from tokenmill.cli.parsing.vocabulary import OUTPUT_NAMES
 
 __all__: list[str] = []
@@ -38,7 +39,14 @@ class Equivalent(NamedTuple):
 _LOADING = "generate chat serve"
 _MODELS = f"{_LOADING} evaluate"
 _ENGINE = "--set benchmarks.engine"
+_WITH_DRY_RUN = "run resume repeat map datatrove evaluate gc remove verify inspect training-summary"
+_ONLY_PLANS = "This command only shows the plan."
 EQUIVALENTS = {
+    # An earlier --executor stays, so that a batch script's command is planned as it would run.
+    (_WITH_DRY_RUN, "--executor"): Equivalent("--dry-run", DRY_RUN),
+    ("serve", "--executor"): Equivalent("--executor slurm --dry-run", DRY_RUN),
+    ("plan", "--executor"): Equivalent(value=DRY_RUN, note=_ONLY_PLANS),
+    ("plan", "--dry-run"): Equivalent(note=_ONLY_PLANS),
     (_MODELS, "--batch-size --max-batch-size"): Equivalent(
         value=r"\d+|auto(:\d+)?", note="Batches are formed automatically."
     ),
@@ -110,7 +118,10 @@ EQUIVALENTS = {
     ("gc", "-n"): Equivalent("--dry-run"),
 }
 """By commands and options. The first that fits the value applies, before any other reading of the name."""
-CONTRADICTIONS = [("--private", "--public")]
+CONTRADICTIONS = [
+    ("--private", "--public"),
+    *((noted, pilot) for noted in ("--executor", "--dry-run") for pilot in ("--pilot", "--pilot-share")),
+]
 """An option that is only noted, and the one that would make it untrue."""
 
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from tokenmill.api.arguments import DRY_RUN
 from tokenmill.cli.parsing.equivalents import CONTRADICTIONS, DTYPE_NAMES, FILE_NAME, find_equivalents
 from tokenmill.cli.parsing.path_values import resolve_value
 from tokenmill.cli.parsing.vocabulary import (
@@ -222,6 +223,16 @@ class CommandLine:
             path = item.value or ""
             if is_folder and re.fullmatch(FILE_NAME, path) and not os.path.isdir(path):
                 yield item
+
+    def explain_dry_run(self) -> str:
+        """Return why ``--executor dry-run`` is refused, if so."""
+        # A command that has a dry run has rewritten this value by now.
+        if any((item.name, item.value) == ("--executor", DRY_RUN) for item in self._items):
+            return (
+                f"`{self._command}` has no dry run, so nothing was done. "
+                f"To run the command, leave out --executor {DRY_RUN}."
+            )
+        return ""
 
     def explain_conflicts(self) -> str:
         """Return why options that the command knows cannot do what was meant, if so."""
