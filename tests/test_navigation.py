@@ -41,8 +41,8 @@ def test_the_first_page_lists_the_guide_and_leads_to_each_section() -> None:
 
 
 def test_pages_of_use_name_no_program_of_the_checkout() -> None:
-    """An installed tokenmill has neither folder."""
+    """An installed tokenmill has no tools/."""
     [development] = [section for section in PROJECT["nav"] if "Development" in section]
     pages = sorted(PAGES.keys() - {"reference/performance.md", *pages_below(development)})
-    pattern = re.compile(r"\b(?:tools|launchers)/[\w/.-]*")
+    pattern = re.compile(r"\btools/[\w/.-]*")
     assert [f"{page}: {name}" for page in pages for name in pattern.findall(PAGES[page])] == []

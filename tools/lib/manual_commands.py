@@ -85,6 +85,8 @@ def shrink(command: str, source: str) -> tuple[str, list[str]]:
     """Return a command as it is run, and each change with its reason; ``source`` is the package's URL."""
     if match := re.fullmatch(r'pip install "(?:\.|tokenmill)(\[[\w,]+\])(?: @ \S+)?"', command):
         return f'pip install "tokenmill{match[1]} @ {source}"', ["the package under test"]
+    if match := re.match(r"sbatch (?:\S+ )*?(launchers/\S+)", command):
+        return f"bash {match[1]} --dry-run", ["a dry run without inputs: it needs several nodes with GPUs"]
     changes = []
     for pattern, options, reason in _SHRINKING:
         if re.search(pattern, command):

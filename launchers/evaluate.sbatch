@@ -1,0 +1,33 @@
+#!/bin/bash
+# Score a model or the checkpoints of a training on benchmarks, sharded over 8 GPUs.
+#
+#   sbatch evaluate.sbatch --model runs/pretrain --items high-signal [FLAG...]
+#   bash evaluate.sbatch --dry-run
+#
+#SBATCH --job-name=evaluate
+#SBATCH --nodes=1
+#SBATCH --gpus-per-node=8
+#SBATCH --exclusive
+#SBATCH --mem=400G
+#SBATCH --time=4:00:00
+# After a preemption or a node failure, SLURM starts this script again, and finished shards are kept.
+#SBATCH --requeue
+#SBATCH --open-mode=append
+set -e
+
+# Load your modules and activate your environment here, unless you have done so before sbatch.
+
+# A dry run without a model or benchmarks plans for a small model and the sample.
+if [[ $* == *dry-run* && $* != *--model* ]]; then set -- --model HuggingFaceTB/SmolLM2-135M "$@"; fi
+if [[ $* == *dry-run* && $* != *--items* ]]; then set -- --items sample://items "$@"; fi
+
+flags=(
+    --executor allocation  # start one worker per GPU of these nodes, with srun
+    --run-dir runs/evaluate
+    --nodes "${SLURM_JOB_NUM_NODES:-1}" --gpus-per-node "${SLURM_GPUS_ON_NODE:-8}"
+    --mem "${SLURM_MEM_PER_NODE:-400G}"
+    # Divide the items into 16 shards for each checkpoint. A worker loads the whole model, and takes shards.
+    --set jobs.evaluate.sharding.mode=count --set jobs.evaluate.sharding.count=16
+)
+# With exec, SLURM's SIGTERM reaches tokenmill, and the job has its exit code. Your flags come last, and win.
+exec tokenmill run evaluate "${flags[@]}" "$@"

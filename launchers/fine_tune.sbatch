@@ -1,0 +1,34 @@
+#!/bin/bash
+# Supervised fine-tuning of all weights on 8 GPUs. Add --lora to train adapters instead.
+#
+#   sbatch fine_tune.sbatch --model OWNER/NAME --data conversations.jsonl [FLAG...]
+#   bash fine_tune.sbatch --dry-run
+#
+#SBATCH --job-name=fine-tune
+#SBATCH --nodes=1
+#SBATCH --gpus-per-node=8
+#SBATCH --exclusive
+#SBATCH --mem=400G
+#SBATCH --time=8:00:00
+# After a preemption or a node failure, SLURM starts this script again, from the newest checkpoint.
+#SBATCH --requeue
+#SBATCH --open-mode=append
+set -e
+
+# Load your modules and activate your environment here, unless you have done so before sbatch.
+
+# A dry run without a model or data plans for a small model and the sample.
+if [[ $* == *dry-run* && $* != *--model* ]]; then set -- --model HuggingFaceTB/SmolLM2-135M-Instruct "$@"; fi
+if [[ $* == *dry-run* && $* != *--data* ]]; then set -- --data sample://chat "$@"; fi
+
+# Epochs, batch size and learning rate follow from the model and the data, unless you add their flags.
+flags=(
+    --executor allocation  # start one rank per GPU of these nodes, with srun
+    --run-dir runs/fine-tune
+    --nodes "${SLURM_JOB_NUM_NODES:-1}" --gpus-per-node "${SLURM_GPUS_ON_NODE:-8}"
+    --mem "${SLURM_MEM_PER_NODE:-400G}"
+    --max-length 2048      # longer conversations are dropped
+    --save-steps 100
+)
+# With exec, SLURM's SIGTERM reaches tokenmill, and the job has its exit code. Your flags come last, and win.
+exec tokenmill run sft "${flags[@]}" "$@"

@@ -1,0 +1,30 @@
+#!/bin/bash
+# From a web crawl to token shards: extract, filter, deduplicate with MinHash, tokenize.
+#
+#   sbatch process_crawl.sbatch --data "CRAWL/*.warc.gz" [FLAG...]
+#   bash process_crawl.sbatch --dry-run
+#
+#SBATCH --job-name=process-crawl
+#SBATCH --nodes=4
+#SBATCH --exclusive
+#SBATCH --mem=200G
+#SBATCH --time=12:00:00
+# After a preemption or a node failure, SLURM starts this script again, and finished shards are kept.
+#SBATCH --requeue
+#SBATCH --open-mode=append
+set -e
+
+# Load your modules and activate your environment here, unless you have done so before sbatch.
+
+# A dry run without a crawl plans for the sample.
+if [[ $* == *dry-run* && $* != *--data* ]]; then set -- --data sample://pages "$@"; fi
+
+flags=(
+    --executor allocation  # start workers on the cores of these nodes, with srun
+    --run-dir runs/web
+    # MinHash as in FineWeb, for documents that are about 75 % similar
+    --ngram-size 5 --num-bands 14 --hashes-per-bucket 8
+    --vocab-size 32768     # of a new tokenizer; --tokenizer OWNER/NAME takes an existing one
+)
+# With exec, SLURM's SIGTERM reaches tokenmill, and the job has its exit code. Your flags come last, and win.
+exec tokenmill run web "${flags[@]}" "$@"

@@ -1,0 +1,34 @@
+#!/bin/bash
+# Continue a run with the options that it had, from its newest checkpoint or from an earlier one.
+#
+#   sbatch resume.sbatch runs/pretrain [FLAG...]
+#   sbatch resume.sbatch runs/pretrain --from-step 20000 --lr 1e-4
+#   bash resume.sbatch runs/pretrain --dry-run
+#
+# `tokenmill status runs/pretrain --checkpoints` lists the steps.
+# Ask for the nodes that the run had, or give their new number to both sbatch and this script, as --nodes.
+#SBATCH --job-name=resume
+#SBATCH --nodes=4
+#SBATCH --gpus-per-node=8
+#SBATCH --exclusive
+#SBATCH --mem=400G
+#SBATCH --time=24:00:00
+# A requeue repeats the command. With --from-step, that continues the new branch, and does not go back again.
+#SBATCH --requeue
+#SBATCH --open-mode=append
+set -e
+
+# Load your modules and activate your environment here, unless you have done so before sbatch.
+
+# Without a run's name first, this is the run of pretrain_4d.sbatch.
+if [[ $# == 0 || $1 == -* ]]; then
+    # Before that run has started, all of its plan is left. (Under sbatch, $0 is a copy in SLURM's spool.)
+    if [[ $* == *dry-run* && ! -e runs/pretrain && -z $SLURM_JOB_ID ]]; then
+        echo "runs/pretrain has not started, so this is the plan of pretrain_4d.sbatch" >&2
+        exec bash "$(dirname "$0")/pretrain_4d.sbatch" "$@"
+    fi
+    set -- runs/pretrain "$@"
+fi
+
+# With exec, SLURM's SIGTERM reaches tokenmill, and the job has its exit code. Your flags come last, and win.
+exec tokenmill resume --executor allocation "$@"

@@ -1,0 +1,95 @@
+"""The scripts launchers/*.sbatch without SLURM; tests/slurm/test_sbatch_launchers.py submits them."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from tokenmill.cli import app
+
+ROOT = Path(__file__).parents[1]
+LAUNCHERS = sorted(path.stem for path in ROOT.glob("launchers/*.sbatch"))
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("tokenmill").write_text('#!/bin/sh\nprintf "%s\\n" "$@"\n')
+    Path("tokenmill").chmod(0o755)
+
+
+def launch(name, *flags, programs=".", **variables):
+    """Return the output of a launcher. By default, its tokenmill prints each argument on a line."""
+    environment = {key: value for key, value in os.environ.items() if not key.startswith("SLURM")}
+    environment |= {"PATH": f"{programs}:{os.environ['PATH']}", **variables}
+    command = ["bash", str(ROOT / f"launchers/{name}.sbatch"), *flags]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+@pytest.mark.parametrize("name", LAUNCHERS)
+def test_sbatch_reads_every_directive(name):
+    """It stops at the first line that is neither empty nor a comment."""
+    header, commands = re.split(
+        r"(?m)^(?=[^#\n])", (ROOT / f"launchers/{name}.sbatch").read_text(), maxsplit=1
+    )
+    assert {"#SBATCH --requeue", "#SBATCH --open-mode=append"} <= set(header.splitlines())
+    assert "#SBATCH" not in commands
+    assert f"{name}.sbatch" in (ROOT / "launchers/README.md").read_text()
+
+
+@pytest.mark.parametrize("name", LAUNCHERS)
+def test_a_job_passes_flags_on_and_reads_no_sample(name):
+    words = launch(name, "--set", "a=b c", SLURM_JOB_ID="1").splitlines()
+    assert words[0] in ("run", "resume")
+    assert words[-2:] == ["--set", "a=b c"]
+    assert not {"--data", "--model", "--items"} & set(words)
+
+
+@pytest.mark.parametrize("name", ["pretrain_4d", "evaluate", "fine_tune"])
+def test_a_job_uses_the_nodes_that_it_got(name):
+    output = launch(name, SLURM_JOB_NUM_NODES="3", SLURM_GPUS_ON_NODE="4", SLURM_MEM_PER_NODE="1024")
+    assert "--nodes 3 --gpus-per-node 4 --mem 1024 " in " ".join(output.splitlines())
+
+
+@pytest.mark.parametrize("name", ["process_crawl", "pretrain_4d", "evaluate", "fine_tune"])
+def test_a_dry_run_adds_no_sample_to_given_inputs(name):
+    given = ["--data=mine", "--model", "mine", "--items", "mine", "--dry-run"]
+    assert launch(name, *given).splitlines() == [*launch(name).splitlines(), *given]
+
+
+def test_resume_plans_the_pretraining_until_there_is_a_run():
+    assert launch("resume", "--dry-run") == launch("pretrain_4d", "--dry-run")
+    assert launch("resume", "runs/a", "--dry-run").split()[-2:] == ["runs/a", "--dry-run"]
+    Path("runs/pretrain").mkdir(parents=True)
+    assert launch("resume", "--dry-run").split()[-2:] == ["runs/pretrain", "--dry-run"]
+
+
+@pytest.mark.not_quick
+def test_the_pretraining_shows_its_four_axes():
+    output = launch("pretrain_4d", "--dry-run", programs=Path(sys.executable).parent)
+    assert re.search(r"^asked +4 +2 sp +2 +2 +1 +1f1b ", output, re.MULTILINE)
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("name", ["process_crawl", "evaluate", "fine_tune"])
+def test_a_dry_run_shows_a_plan(name, trained_model):
+    """Local inputs stand in for those that are downloaded."""
+    Path("rows.jsonl").write_text(
+        '{"task": "t", "id": "1", "query": "a", "choices": ["b", "c"], "gold": 1}\n'
+    )
+    model = ["--model", str(Path(trained_model.checkpoint[0].url).parent)]
+    model += ["--tokenizer", trained_model.tokenizer[0].url]
+    flags = {
+        "process_crawl": ["--data", "sample://chat"],
+        "evaluate": [*model, "--items", "rows.jsonl"],
+        "fine_tune": [*model, "--chat-template", "plain"],
+    }
+    result = CliRunner().invoke(app, launch(name, "--dry-run", *flags[name]).splitlines())
+    assert "nothing was written or submitted" in result.output
+    assert not Path("runs").exists()
