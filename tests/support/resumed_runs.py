@@ -49,12 +49,12 @@ KINDS = {
 """The module, the kind of examples and the options of each kind of training."""
 
 
-def tokenmill(line, code=0):
+def tokenmill(line, code=0, typed=""):
     """Give a command, and return all that it prints, on one line. A ``code`` of None allows any."""
     words = shlex.split(line)
     if words[0] in ("run", "resume", "evaluate", "repeat") and "--executor" not in words:
         words += ["--executor", "local"]
-    done = CliRunner().invoke(app, words, env={"COLUMNS": "1000"})
+    done = CliRunner().invoke(app, words, input=typed, env={"COLUMNS": "1000"})
     assert code in (done.exit_code, None), done.output
     assert "unexpected" not in done.output
     return " ".join(done.output.split())

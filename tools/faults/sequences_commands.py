@@ -10,7 +10,7 @@ import sys
 import tempfile
 import threading
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -48,6 +48,7 @@ class Terminal:
         self.history: list[str] = []
         self.fixes = Counter[str]()
         self._interrupts = False
+        self._actions: dict[str, Callable[[], None]] = {}
         sys.addaudithook(self._on_event)
 
     @contextlib.contextmanager
@@ -71,7 +72,7 @@ class Terminal:
         """Give a command once."""
         self.history.append(f"tokenmill {line}")
         words = shlex.split(line)
-        if words[0] in ("run", "resume", "repeat"):
+        if words[0] in ("run", "resume", "repeat", "evaluate"):
             words += ["--executor", "local"]
         if words[0] == "remove":
             words += ["--processes", "1"]
@@ -138,7 +139,17 @@ class Terminal:
         finally:
             self._interrupts = before
 
+    @contextlib.contextmanager
+    def before_folder(self, path: str, action: Callable[[], None]) -> Iterator[None]:
+        """Call an action just before the block makes a folder whose path contains ``path``."""
+        self._actions[path] = action
+        yield
+        require(self._actions.pop(path, None) is None, f"no folder {path} was made")
+
     def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "os.mkdir":
+            for path in [path for path in self._actions if path in str(arguments[0])]:
+                self._actions.pop(path)()
         if self._interrupts and event == "os.mkdir" and "/progress/step-" in str(arguments[0]):
             self._interrupts = False
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)

@@ -1,4 +1,4 @@
-"""Each option of each training is changed at ``resume``. They come from the dataclasses, so none is forgotten.
+"""Each option of each training is changed at ``resume``. The dataclasses list them, so none is missed.
 
 The mark of an option says what must happen, and the weights of an undisturbed run say whether it has.
 """
@@ -24,13 +24,14 @@ from resumed_runs import (
 )
 
 from tokenmill import values
+from tokenmill.models.presets import preset
+from tokenmill.training.optimization.guard import GuardConfig
 from tokenmill.training.option_effects import find_effect
 from tokenmill.training.shared_options import LoopOptions
 
 pytestmark = pytest.mark.not_quick
 
 STOP = 2
-_SIZES = dict(vocab_size=312, hidden_size=16, intermediate_size=16, num_layers=1, num_heads=2, num_kv_heads=2)
 VALUES = {
     "batch_size": 8,
     "batch_tokens": 40,
@@ -49,17 +50,17 @@ VALUES = {
     "lora.layers": ["query"],
     "lora.modules_to_save": ["embed"],
     "loss": "ipo",
-    "loss_type": "dr_grpo",
+    "loss_type": "cispo",
     "losses": [{"kind": "small_ideas.SmallStates"}],
     "max_total_tokens": 400,
     "microbatch_size": 1,
     "microbatch_tokens": 16,
     "mixture": {"tokens": 0.5, "heldout": 0.5},
-    "model": _SIZES,
+    "model": values.plain(preset("micro", 312)),
     "model_changes": {"num_layers": 1},
     "num_epochs": 0.75,
     "num_samples": 4,
-    "num_warmup_steps": 3,
+    "num_warmup_steps": 4,
     "offload": True,
     "optimizer.group_options": {"nesterov": False},
     "optimizer.kind": "muon",
@@ -73,7 +74,7 @@ VALUES = {
     "schedule": "cosine",
     "schedule.decay_end_step": 5,
     "schedule.shape": "cosine",
-    "schedule.warmup_steps": 3,
+    "schedule.warmup_steps": 4,
     "seq_len": 8,
     "shuffle_len": 32,
     "skip_samples": "13",
@@ -81,28 +82,37 @@ VALUES = {
     "trackers": ["tensorboard"],
     "value_clip": 0.0001,
     "vocab_size": 312,
-    "warmup_share": 0.5,
+    "warmup_share": 0.7,
 }
 """New values, where halving a number, adding one, or taking another choice does not give a good one."""
 _SGD = {"optimizer.kind": "torch.optim.SGD", "optimizer.options": {"momentum": 0.9}}
+_BNPO = {"loss_type": "bnpo", "bnpo_set_size": 3}
 _MUON = {"optimizer.kind": "muon"}
 _PPO = {"method": "ppo", "value_learning_rate": 0.02}
 SETTINGS = {
     **dict.fromkeys(["optimizer.options", "optimizer.group_options", "optimizer.applies_to"], _SGD),
     **dict.fromkeys(["optimizer.muon_momentum", "optimizer.muon_scaling"], _MUON),
     **dict.fromkeys(["gamma", "gae_lambda", "value_clip", "value_learning_rate"], _PPO),
-    **dict.fromkeys(["bnpo_set_size", "bnpo_shuffled_sets"], {"loss_type": "bnpo", "bnpo_set_size": 3}),
+    **dict.fromkeys(["bnpo_set_size", "bnpo_shuffled_sets"], _BNPO),
     "cross_entropy_weight": {"losses": VALUES["losses"]},
     "heldout_input": {"compared_heldout": ["heldout"]},
     "min_ratio": {"schedule": "cosine"},
     "nf4": {"lora": {"rank": 2}},
+    "max_total_tokens": {"num_steps": 0},
     "num_epochs": {"num_steps": 0},
     "parallel.recompute_layers": {"parallel.recompute": "full"},
     "schedule.min_ratio": {"schedule.shape": "cosine"},
     "simpo_gamma": {"loss": "simpo"},
 }
 """Options of the whole run, without which an option has no effect or is refused."""
-WITHOUT_EFFECT = set()
+WITHOUT_EFFECT = {
+    *(f"guard.{field.name}" for field in dataclasses.fields(GuardConfig)),
+    *("bnpo_set_size", "bnpo_shuffled_sets"),  # all answers are equally long
+    *("desirable_weight", "exact_shares", "explicit_defaults"),
+    *("max_sampling_rounds", "max_kl"),
+    *("early_stopping_patience", "keep_best"),
+    *("rollouts.max_staleness", "rollouts.timeout_seconds"),
+}
 """Options that affect learning only in cases that six steps on a CPU do not meet."""
 _TWO_RANKS = "--set=jobs.train.resources.tasks=2"
 _VLLM = "--set=jobs.train.config.rollouts.sampler=vllm"

@@ -47,6 +47,17 @@ def compare_outputs(run: Path, right_run: Path, changed_formats: tuple[str, ...]
     return faults
 
 
+def compare_models(run: Path, job: str, right_job: str) -> list[str]:
+    """Return where the weights that one job folder of a run hands over differ from those of another."""
+    outputs = list_outputs(run)
+    faults = []
+    names = [name for name in outputs if name.startswith(f"{right_job}/") and name.endswith(".safetensors")]
+    for name in names:
+        own = outputs[name.replace(right_job, job)]
+        faults += find_differences(_read(name, own), _read(name, outputs[name]), name)[:3]
+    return faults if names else [f"{right_job} has no weights to compare with"]
+
+
 def find_differences(value: Any, right: Any, where: str) -> list[str]:
     """Return where a value differs from the right one; it may have more keys, and other rounding."""
     faults = []

@@ -1,4 +1,4 @@
-"""A release writes a run, and this checkout opens it and resumes it from the middle of every job.
+"""A release writes a run, and this checkout opens it, resumes it in every job, and takes its trainings back.
 
     run/             where every run takes place, since records hold its path
     complete/        the release's undisturbed run, whose outputs are the right results
@@ -18,7 +18,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from lib.releases.outputs import compare_outputs, list_outputs
+from lib.releases.outputs import compare_models, compare_outputs, list_outputs
 from lib.releases.routes import list_routes
 from lib.releases.side import CheckError, compile_in_process, run_command
 
@@ -27,6 +27,7 @@ COMPLETE = Path("complete")
 STOPPED = Path("stopped")
 _START = ("run", "recipe.yaml", "--run-dir", "run", "--executor", "local", "--quiet")
 _RESUME = ("resume", "run", "--executor", "local", "--quiet")
+_TRAININGS = ("train", "sft", "dpo")
 _RECORD = re.compile(r"run/jobs/([^/]+)/(done/(?:\d+/)?\d+\.json|progress/step-\d+/index\.json)$")
 
 
@@ -60,7 +61,23 @@ def check() -> dict[str, list[str]]:
         run_command(*_RESUME)
         repeated = [f"{record} was made again" for record in written if (STOPPED / job / record).exists()]
         faults[f"resumed in {job}"] = repeated + compare_outputs(RUN, COMPLETE, changed_formats)
+    for job in _list_jobs(COMPLETE):
+        if job.rpartition("-")[0] in _TRAININGS:
+            faults[f"taken back in {job}"] = _go_back(job, written)
     return faults
+
+
+def _go_back(job: str, written: list[str]) -> list[str]:
+    """Take a training of the complete run back to its oldest checkpoint; it must end with the same model."""
+    _restore(COMPLETE)
+    name = job.rpartition("-")[0]
+    step = min(int(path.name.removeprefix("step-")) for path in RUN.glob(f"jobs/{job}/progress/step-*"))
+    written.clear()
+    run_command(*_RESUME, "--from-step", str(step), "--job", name)
+    [branch] = [each for each in _list_jobs(RUN) if each.rpartition("-")[0] == name and each != job]
+    saved = [match for path in written if (match := re.match(rf"jobs/{branch}/progress/step-(\d+)", path))]
+    faults = [f"step {match[1]} was made again" for match in saved if int(match[1]) <= step]
+    return faults + compare_models(RUN, branch, job)
 
 
 def _expect_refusal() -> list[str]:
