@@ -20,7 +20,7 @@ _SHRINKING = (
     (_REAL_RUN + "own-model", ["--minutes 0.02", "--max-heldout-documents 2"], "a shorter training and test"),
     (_REAL_RUN + "own-model .*sample://pages.* -o ", ["--data my-texts"], "an earlier run reads the sample"),
     (_REAL_RUN + "own-model .*sample://pages", ["--extractor fast"], "trafilatura takes a minute"),
-    (_REAL_RUN + "(sft|dpo)", ["--steps 2"], "a shorter training"),
+    (_REAL_RUN + "(sft|dpo) (?!.*--stop-at-step)", ["--steps 2"], "a shorter training"),
     (
         _REAL_RUN + "llama-10m .*--steps",
         ["--steps 3", "--warmup-steps 1", "--seq-len 16"],

@@ -12,7 +12,10 @@ _HEAD = """# Flags of recipes
 
 `run`, `plan` and `resume` take these flags for every recipe that has a job to which they apply.
 `tokenmill run RECIPE --help` shows the usual ones, and [Configure a run](../guide/configure.md) has examples.
-You can write underscores in place of dashes."""
+You can write underscores in place of dashes.
+
+Every training also takes `--stop-at-step N` and `--resume-from-checkpoint FOLDER`: see
+[Checkpoints and resuming](resuming.md)."""
 
 
 def format_flags_page() -> str:
