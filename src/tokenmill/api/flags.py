@@ -19,6 +19,7 @@ from tokenmill.recipes.keys.outline import read_mapping
 from tokenmill.recipes.keys.short import preview_overrides
 from tokenmill.recipes.keys.standard import RESOURCE_OPTIONS, find_standard_name
 from tokenmill.run_folder.jobs.job import Resources
+from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 
 __all__: list[str] = []
 
@@ -101,7 +102,8 @@ def print_flag_values(overrides: Sequence[config.Override], output: Output, full
     for index, override in enumerate(overrides):
         later = [path for paths in replaced[index + 1 :] for path in paths]
         for keys, value in list(flatten(override.value, override.path)) or [(override.path, {})]:
-            if keys[0] == "inputs" or any(keys[: len(path)] == path for path in later):
+            is_input = keys[0] == "inputs" or keys[2:] == ("inputs", RESUME_INPUT)
+            if is_input or any(keys[: len(path)] == path for path in later):
                 continue
             job, path = (keys[1], keys[3:] or keys[2:]) if keys[0] == "jobs" else ("recipe", keys)
             text = "on" if value == {} else config.format_value(value, override.key)

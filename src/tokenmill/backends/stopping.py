@@ -68,7 +68,8 @@ def _wait(launch: Launch, is_working: Callable[[], bool], deadline: float) -> No
         if not is_extended and _has_steps(launch.folder, launch.token):
             is_extended = True
             deadline = time.monotonic() + SAVE_SECONDS
-            _log.warning("%s", _describe_wait(launch.folder))
+            if not launch.folder.read_stopped_step():  # or it has saved already, and only exits
+                _log.warning("%s", _describe_wait(launch.folder))
         if time.monotonic() > deadline:
             return
         time.sleep(_POLL_SECONDS)

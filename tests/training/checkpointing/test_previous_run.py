@@ -197,7 +197,7 @@ def test_a_training_that_begins_from_nothing_says_so(
     second = runs.train(**values)
     assert steps_of(second)[0] == 1
     assert f"starting from scratch: an earlier training has done 4 steps, but {reason}. To" in log_of(second)
-    assert f"add earlier: {first}/progress/step-000004 to the inputs" in log_of(second)
+    assert f"add --resume-from-checkpoint {first}/progress/step-000004" in log_of(second)
 
 
 def test_other_inputs_are_no_reason_to_continue(tmp_path: Path, inputs: Inputs) -> None:

@@ -160,6 +160,7 @@ def estimate_seconds(
 def _without_progress(needs: JobNeeds) -> JobNeeds:
     """Take off the shards that are done, or the steps up to a training's last checkpoint."""
     folder = JobFolder(needs.preview.folder)
+    needs = _without_inherited_steps(needs)
     if not is_job(folder.url) or folder.manifest() is not None:
         return needs  # one with a manifest is due again, for outputs that were released
     attempts = AttemptHistory(folder).poll()
@@ -175,6 +176,15 @@ def _without_progress(needs: JobNeeds) -> JobNeeds:
     left = max(0.0, 1 - len(folder.done()) / max(1, needs.preview.size.num_shards))
     rest = needs.duration and replace(needs.duration, seconds=left * needs.duration.seconds)
     return replace(needs, duration=rest, disk_bytes=left * needs.disk_bytes)
+
+
+def _without_inherited_steps(needs: JobNeeds) -> JobNeeds:
+    """Take off the steps up to the checkpoint that a training with changed options continues."""
+    duration = needs.duration
+    if not (needs.job.branched_from and duration and duration.num_steps):
+        return needs
+    left = max(0.0, 1 - int(needs.job.branched_from.rpartition("@")[2]) / duration.num_steps)
+    return replace(needs, duration=replace(duration, seconds=left * duration.seconds))
 
 
 def _list_checkpoints(folder: JobFolder) -> list[storage.FileInfo]:
