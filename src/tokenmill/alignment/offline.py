@@ -24,10 +24,12 @@ from tokenmill.alignment.verdict.scores import (
     number_questions,
 )
 from tokenmill.alignment.weights import Role
+from tokenmill.checkpoint_index import SCHEDULE_COUNTER, State
 from tokenmill.errors import ConfigError
 from tokenmill.parallel.collectives import gather_objects
 from tokenmill.parallel.devices import takes_gpu_paths
 from tokenmill.training.parallel_model import evaluation_mode
+from tokenmill.values import plain
 
 __all__: list[str] = []
 
@@ -73,9 +75,9 @@ class Offline:
             lengths = self._read_lengths(of_all=is_by_length)
             limited = config.within_tokens(len(self._train), sum(lengths) / len(lengths), max_tokens)
         self._config = limited.chosen(len(self._train), self._model.config.hidden_size)
-        self.origin = find_origin(
-            config, session.read_start(), len(self._train), lambda: self._read_lengths(of_all=True)
-        )
+        start = session.read_start()
+        self._config = _with_earlier_choices(self._config, config, start)
+        self.origin = find_origin(config, start, len(self._train), lambda: self._read_lengths(of_all=True))
         self.num_steps = self._count_steps()
         if isinstance(config, OfflineConfig) and (is_by_length or config.last_batch_multiple):
             if config.batch_tokens:
@@ -244,3 +246,17 @@ class Offline:
 def measure_work(batch: Sequence[Example]) -> int:
     """Return the size of a batch for the hang watchdog; attention grows with the square of a length."""
     return sum(example.num_tokens**2 for example in batch)
+
+
+def _with_earlier_choices(chosen: TuningConfig, written: TuningConfig, start: State | None) -> TuningConfig:
+    """Return a config whose ``auto`` values stay those of its checkpoint, whatever else has changed."""
+    if start is None:
+        return chosen
+    before = start.extra["config"]
+    now = plain(written)
+    keys = ["learning_rate"]
+    if before.get("max_total_tokens") == now.get("max_total_tokens"):
+        keys.append("num_epochs")
+    earlier = start.extra["counters"].get(SCHEDULE_COUNTER, {})  # earlier releases have none
+    kept = {key: earlier[key] for key in keys if key in earlier and before.get(key) == now[key] == "auto"}
+    return replace(chosen, **kept)

@@ -1,8 +1,10 @@
 """The checkpoints of a fine-tuning: its own, and the one of an earlier job that it continues."""
 
 import contextlib
+from dataclasses import asdict
 from typing import Any
 
+from tokenmill.alignment.adapter_base import compare_fingerprints, take_fingerprint
 from tokenmill.alignment.configs import TuningConfig
 from tokenmill.alignment.method import Method
 from tokenmill.alignment.positions import BatchOrigin
@@ -10,7 +12,8 @@ from tokenmill.alignment.session import Session
 from tokenmill.alignment.verdict.assessor import Assessed, Assessor
 from tokenmill.checkpoint import Checkpoint, State
 from tokenmill.checkpoint_index import SCHEDULE_COUNTER
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, IdentityError
+from tokenmill.models.tuning import Fingerprint
 from tokenmill.run_folder.starts import TrainingStart, record_start
 from tokenmill.training.checkpointing.branch import check_optimizer_kind, check_steps_left
 from tokenmill.training.checkpointing.checkpointer import Checkpointer, RunIdentity, SavePolicy
@@ -20,6 +23,8 @@ from tokenmill.training.optimization.update import with_current_rules
 from tokenmill.training.option_effects import list_execution_options
 
 __all__: list[str] = []
+
+_BASE_COUNTER = "base_fingerprint"
 
 
 class Saver:
@@ -46,6 +51,8 @@ class Saver:
         task = self._task = session.task
         self._held = [item for updater in method.updaters for item in updater.held()]
         model = method.updaters[0].model
+        # A checkpoint has only the adapters, and must not be continued on another model of the same sizes.
+        self._base = session.on_first(lambda: take_fingerprint(model.source)) if config.lora else None
         self._identity = RunIdentity(
             model=model.state.model,
             config=config.learned(),
@@ -120,6 +127,14 @@ class Saver:
                 where=opened.url,
                 fix="to start a new training from its weights, give it as --model",
             )
+        if _BASE_COUNTER in counters and self._base:
+            trained_on = Fingerprint(**counters[_BASE_COUNTER])
+            if compare_fingerprints(trained_on, self._base) == "other":
+                raise IdentityError(
+                    "the adapters of this checkpoint were trained on other weights",
+                    where=opened.url,
+                    fix="give the --model that its training was given",
+                )
         check_steps_left(opened.state, self._method.num_steps, opened.url)
         check_optimizer_kind(opened.state, self._config.optimizer.kind, opened.url)
 
@@ -135,6 +150,8 @@ class Saver:
         self.saved_step = step
         counters = {"method": method.state, "updaters": [each.counters() for each in method.updaters]}
         counters |= self._origin()
+        if self._base:
+            counters[_BASE_COUNTER] = asdict(self._base)
         if self.assessor and isinstance(method, Assessed):
             counters["verdict"] = self.assessor.begin_save()
             chosen = method.subject.config

@@ -40,6 +40,7 @@ def changed_jobs(recipe: Recipe, run_dir: str) -> list[str]:
             continue
         changes = find_differences(before[name]["config"], node.job.config, missing=_NOT_SET)
         changes |= find_differences(before[name]["inputs"], node.job.inputs, "inputs", missing=_NOT_SET)
+        changes.pop(f"inputs.{RESUME_INPUT}", None)  # ``resuming.given`` describes that checkpoint
         changes |= find_differences(
             {"sample": {}} | before[name]["sharding"], vars(node.job.sharding), "sharding", missing=_NOT_SET
         )
@@ -90,7 +91,7 @@ def _sentence(node: Node, changes: Mapping[str, tuple[Any, Any]], *, is_same_job
     elif is_job(node.folder.url):
         then = "it had these values earlier, and continues from there"
     elif RESUME_INPUT in node.sources:
-        then = f"it starts from its input {RESUME_INPUT}, and its earlier results stay"
+        then = "it starts from the checkpoint that it was given, and its earlier results stay"
     elif _has_only_more_steps(changes) and not node.job.kind.is_built_in:  # it may call the trainer
         then = "it continues after the steps that are done, if it is a training with the same inputs"
     else:

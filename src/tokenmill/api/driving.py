@@ -44,7 +44,7 @@ from tokenmill.api.placement import PlacementOptions, make_executor, save_placem
 from tokenmill.api.plan_view import PlanView, show_plan
 from tokenmill.api.preparing import prepare_run
 from tokenmill.api.removal.starting import refuse_changed_runs
-from tokenmill.api.resuming.starts import describe_training_starts
+from tokenmill.api.resuming.starts import describe_branches, describe_training_starts
 from tokenmill.api.saved_command import (
     SavedCommand,
     describe_command,
@@ -131,6 +131,8 @@ class Resumption:
     """The step that a training goes back to; None: each takes its newest checkpoint."""
     jobs: tuple[str, ...] = ()
     """The trainings that this step may mean; empty: any."""
+    given: tuple[str, ...] = ()
+    """The trainings that the command gives a checkpoint to resume from."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -255,7 +257,12 @@ def _continue_trainings(run: RecipeRun, manner: RunMode) -> RecipeRun:
 
     run_url = storage.absolute(run.run_dir)
     recipe = branch_trainings(
-        run.recipe, run_url, from_step=wish.from_step, jobs=wish.jobs, is_dry_run=manner.dry_run
+        run.recipe,
+        run_url,
+        from_step=wish.from_step,
+        jobs=wish.jobs,
+        given=wish.given,
+        is_dry_run=manner.dry_run,
     )
     return replace(run, recipe=recipe)
 
@@ -274,6 +281,8 @@ def _print_changes(run: RecipeRun) -> list[str]:
         return []
     changes = [] if run.is_recorded else changed_jobs(run.recipe, run.run_dir)
     starts = [] if run.is_recorded else describe_training_starts(run.recipe, run.run_dir)
+    if run.resumption is None and not run.is_recorded:
+        starts += describe_branches(run.recipe, run.run_dir)
     sys.stderr.writelines(f"{line}\n" for line in (*changes, *starts))
     warn_of_stale_modules(run.recipe)
     return changes

@@ -1,5 +1,6 @@
 """``tokenmill resume``."""
 
+import shlex
 import sys
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
@@ -35,6 +36,7 @@ from tokenmill.config import Override, parse_overrides
 from tokenmill.errors import ConfigError
 from tokenmill.executors.control.trust import confirm_remote_modules, confirm_run
 from tokenmill.executors.frozen.snapshot import lacks_module
+from tokenmill.inputs.checkpoint_names import parse_step_name
 from tokenmill.object_store.names import PICKLES
 from tokenmill.operations.repeating import use_repeated_modules
 from tokenmill.run_folder import history
@@ -90,6 +92,7 @@ def resume(
     It takes the flags of `run`, which `tokenmill run RECIPE --help` lists. A training continues from its
     newest checkpoint with the changed options.
     """
+    _refuse_step_name(run_dir)
     confirm_run(run_dir)
     given = asdict(placement)
     update_code = given.pop("update_code", False)  # it is not saved for later commands
@@ -103,6 +106,7 @@ def resume(
     chosen = load_placement(run_dir, PlacementOptions(**given))
     of_flags = _resolve_flags(run_dir, chosen, overrides, is_plan=dry_run)
     overrides = [*of_flags, *overrides]
+    resumption = replace(resumption, given=_list_given_trainings(overrides))
     if not update_code and not dry_run:
         _check_frozen_code(run_dir, overrides, resumption)
         use_frozen_code(run_dir, chosen, "resume")
@@ -131,12 +135,24 @@ def resume(
         start_run(run, manner, chosen, load_notify_options(run_dir, telling), output)
 
 
+def _refuse_step_name(run_dir: str) -> None:
+    if name := parse_step_name(run_dir):
+        job = ["--job", name.job] if name.job else []
+        fix = shlex.join(["tokenmill", "resume", name.run, "--from-step", str(name.step), *job])
+        raise ConfigError("resume takes a run, and not one of its checkpoints", where=run_dir, fix=fix)
+
+
 def _read_resumption(from_step: int | None) -> Resumption:
     line = current_line()
     job_flags = [flag for flag in line.flags if flag.name == "job"]
     if from_step is not None and job_flags == line.flags:
         line.flags = []  # the recipe would refuse a --job that chooses for none of its own flags
     return Resumption(from_step=from_step, jobs=tuple(job for flag in job_flags for job in flag.read_items()))
+
+
+def _list_given_trainings(overrides: Sequence[str]) -> tuple[str, ...]:
+    paths = [each.path for each in parse_overrides(overrides)]
+    return tuple(str(path[1]) for path in paths if path[2:] == ("inputs", RESUME_INPUT))
 
 
 def _check_frozen_code(run_dir: str, overrides: Sequence[Override], resumption: Resumption) -> None:
@@ -177,6 +193,10 @@ def _resolve_flags(
         return []
     swept = [each for each in parse_overrides(read_command(run_dir).overrides) if each.path[0] == "sweep"]
     overrides = line.resolve(read_recipe_values(run_dir), placement, [*swept, *later], is_plan=is_plan)
+    if sum(kind.is_training for kind in read_kinds(read_run(run_dir)).values()) > 1:
+        from tokenmill.api.resuming.stages import spare_finished_trainings  # deferred: few runs have several
+
+        overrides = spare_finished_trainings(overrides, storage.absolute(run_dir))
     if sys.argv[1:2] == ["resume"]:
         # The command may start again under the run's frozen code, which may know only --set.
         sys.argv[2:2] = [word for each in overrides for word in ("--set", each)]

@@ -15,16 +15,15 @@ from dataclasses import replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.checkpoint_index import INDEX_NAME, has_index, list_steps, read_index, state_of, step_folder
+from tokenmill.checkpoint_index import INDEX_NAME, list_steps, read_index, state_of, step_folder
 from tokenmill.config import Override
 from tokenmill.errors import FormatError, InputError
 from tokenmill.inputs.finder import input_home
 from tokenmill.inputs.model_names import describe_commit
 from tokenmill.recipes.robots import FOUND_INPUT, is_without_robots
-from tokenmill.run_folder.files.paths import is_run, parse_job_path
+from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.graph import Node, lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe
-from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.run_folder.jobs.ports import role_of_entry
 from tokenmill.run_folder.ledger import input_files
 from tokenmill.run_folder.reading import folders_of, read_run
@@ -123,31 +122,6 @@ def keep_cached_models(recipe: Recipe, run_url: str) -> Recipe:
     for name, (path,) in kept.items():
         _log.warning("inputs.%s stays %s, the copy of that commit with which this run began", name, path)
     return replace(recipe, inputs={**recipe.inputs, **kept})
-
-
-def keep_read_checkpoints(overrides: Sequence[Override], run_url: str) -> list[Override]:
-    """Return the overrides in which a run that was unfinished still means the checkpoint that it meant then.
-
-    That run has saved newer ones since, and a training of this run must not start again for each of them.
-    """
-    if not is_run(run_url):
-        return list(overrides)
-    run = read_run(run_url)
-    if not any(kind.is_training for kind in read_kinds(run).values()):
-        return list(overrides)
-    kept = []
-    for override in overrides:
-        urls = run["recipe"]["inputs"].get(override.path[-1], []) if override.path[0] == "inputs" else []
-        path = parse_job_path(urls[0]) if len(urls) == 1 else None
-        is_saved_step = path is not None and path.inner.startswith("progress/") and has_index(path.url)
-        if path and is_saved_step and storage.absolute(str(override.value)).rstrip("/") == path.run_url:
-            _log.warning(
-                "%s stays %s, with which this run began; RUN@STEP names another", override.key, path.url
-            )
-            kept.append(Override.from_value(override.key, path.url))
-        else:
-            kept.append(override)
-    return kept
 
 
 def keep_trainings(recipe: Recipe, recorded: Mapping[str, tuple[str, ...]], run_url: str) -> Recipe:

@@ -16,6 +16,7 @@ from tokenmill.inputs.edits import with_recorded_edits
 from tokenmill.recipes import begun
 from tokenmill.recipes.editions import EDITION, file_of_edition
 from tokenmill.recipes.loading import find_recipe, load_edition, recipe_of_values, select_understood
+from tokenmill.recipes.read_checkpoints import pin_read_checkpoints
 from tokenmill.recipes.robots import FOUND_INPUT
 from tokenmill.run_folder.files.paths import is_run, list_folder_names
 from tokenmill.run_folder.graph import lay_out
@@ -89,10 +90,11 @@ def _report_earlier_edition(recipe: Recipe) -> None:
 def _load_with_choices(
     url: str, overrides: Sequence[config.Override], run_url: str, choices: RunChoices
 ) -> Recipe:
-    overrides = begun.keep_read_checkpoints(overrides, run_url)
+    pinned = pin_read_checkpoints(overrides, run_url)
 
     def load(*more: config.Override) -> Recipe:
-        recipe = with_recorded_edits(load_edition(url, [*overrides, *more], choices.edition), run_url)
+        recipe = pinned.restore(load_edition(url, [*pinned.overrides, *more], choices.edition))
+        recipe = with_recorded_edits(recipe, run_url)
         recipe = begun.keep_shipped_inputs(recipe, choices.shipped_inputs, overrides, run_url)
         return begun.keep_cached_models(recipe, run_url)
 

@@ -22,7 +22,7 @@ from tokenmill.run_folder.files.paths import (
 )
 from tokenmill.run_folder.files.places import describe_place, replace_paths
 from tokenmill.run_folder.jobs.job import Job, Recipe
-from tokenmill.run_folder.jobs.ports import declare_kind, writes_outside
+from tokenmill.run_folder.jobs.ports import RESUME_INPUT, declare_kind, writes_outside
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import (
@@ -84,6 +84,8 @@ def lay_out(recipe: Recipe, run_url: str) -> dict[str, Node]:
         identify = functools.partial(_identify, input_identities=identities, first_paths=first_paths)
         begun = _with_earlier_values(job, identify, earlier)
         begun = _with_earlier_branch(begun, identify, run_url)
+        if begun.branched_from:  # it has gone past that checkpoint, which may be deleted since
+            sources.pop(RESUME_INPUT, None)
         identity = identify(begun)
         folder = JobFolder(locate_job_folder(run_url, _name_folder(job, identity)))
         begun = _with_recorded_division(begun, folder)

@@ -10,6 +10,7 @@ import atexit
 import contextlib
 import hashlib
 import logging
+import os
 import re
 import secrets
 import time
@@ -21,6 +22,7 @@ from tokenmill.errors import TokenmillError
 from tokenmill.run_folder.files.paths import (
     has_manifest,
     is_job,
+    is_run,
     locate_branch_point,
     parse_job_path,
     split_job_url,
@@ -70,8 +72,11 @@ def _hold_for_job(reader: JobFolder, url: str, *, is_lasting: bool) -> None:
     if not path or not saved or not is_job(path.job_url):
         return
     token = hashlib.sha256(reader.url.encode()).hexdigest()[:8]
+    progress_url = storage.join(path.job_url, "progress")
     hold = {"reason": IN_USE, "job": reader.url, "is_lasting": is_lasting}
-    _write(_locate(storage.join(path.job_url, "progress"), int(saved[1]), token), hold)
+    if storage.is_local(reader.url) and storage.is_local(progress_url):  # both may move together
+        hold["relative_job"] = os.path.relpath(reader.url, progress_url)
+    _write(_locate(progress_url, int(saved[1]), token), hold)
 
 
 def read_holds(progress_url: str) -> dict[int, str]:
@@ -84,7 +89,7 @@ def read_holds(progress_url: str) -> dict[int, str]:
         url = storage.join(progress_url, _FOLDER, name)
         try:
             hold = storage.read_json(url)
-            if _is_valid(hold):
+            if _is_valid(hold, progress_url):
                 reasons[int(step)] = hold["reason"]
         except (TokenmillError, OSError, LookupError, TypeError):
             if storage.exists(url):  # in doubt the checkpoint stays
@@ -92,17 +97,23 @@ def read_holds(progress_url: str) -> dict[int, str]:
     return reasons
 
 
-def _is_valid(hold: Mapping[str, Any]) -> bool:
+def _is_valid(hold: Mapping[str, Any], progress_url: str) -> bool:
     if "until" in hold:
         return bool(time.time() < hold["until"])
     if "job" not in hold:
         return True
-    if not is_job(hold["job"]):
+    urls = [hold["job"]]
+    if "relative_job" in hold:
+        urls.append(os.path.normpath(os.path.join(progress_url, hold["relative_job"])))
+    if hold["is_lasting"]:  # a run that is not found may have been moved, with its adapter
+        return any(map(is_job, urls)) or not any(is_run(split_job_url(url).run_url) for url in urls)
+    return any(map(_is_to_do, urls))
+
+
+def _is_to_do(job_url: str) -> bool:
+    if not is_job(job_url) or has_manifest(job_url):
         return False
-    if hold["is_lasting"]:
-        return True
-    current = folders_of(split_job_url(hold["job"]).run_url).values()
-    return not has_manifest(hold["job"]) and any(folder.url == hold["job"] for folder in current)
+    return any(folder.url == job_url for folder in folders_of(split_job_url(job_url).run_url).values())
 
 
 def _locate(progress_url: str, step: int, token: str) -> str:

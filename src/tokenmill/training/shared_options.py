@@ -60,7 +60,7 @@ class LoopOptions(ComputeOptions):
     keep_checkpoints: int = execution(NUM_KEPT_CHECKPOINTS)
     """Newest checkpoints to keep."""
     keep_checkpoints_every_steps: int = execution(0)
-    """Checkpoints at multiples of this step are kept and form the output ``checkpoints``; 0: none."""
+    """Multiples of this step are saved and kept, and form the output ``checkpoints``; 0: none."""
     slow_step_factor: float = execution(20.0)
     """A step, evaluation or save that takes this multiple of its median time counts as hung: the gang ends
     and logs the stacks of all ranks. 0 disables the check. ``resources.hang_seconds`` applies regardless."""

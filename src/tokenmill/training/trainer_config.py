@@ -255,6 +255,11 @@ class TrainerConfig(LoopOptions):
         """Whether the held-out loss is measured after a step."""
         return step == self.num_steps or step % self.heldout_every_steps == 0
 
+    def is_save_due(self, step: int) -> bool:
+        """Whether a step is saved for its number, as one that is to be kept is too."""
+        intervals = (self.checkpoint_every_steps, self.keep_checkpoints_every_steps)
+        return any(every and step % every == 0 for every in intervals)
+
     def heldout_sequences_at(self, step: int) -> int:
         """Sequences on which the held-out loss is measured after a step."""
         return (self.last_heldout_sequences if step == self.num_steps else 0) or self.heldout_sequences

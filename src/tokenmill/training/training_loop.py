@@ -283,7 +283,7 @@ class _TrainingLoop:
         measured = (self._measure_heldout(step) if config.is_heldout_due(step) else {}) | custom
         record = self._record(step, result, measured) if measured or self._is_logged(step) else {}
         self._add_point(step, result, record)
-        if is_last or result.stop or result.save or step % config.checkpoint_every_steps == 0:
+        if is_last or result.stop or result.save or config.is_save_due(step):
             self._save(step)
         if is_last or result.stop:
             with self._watch.status.timing("checkpoints"):

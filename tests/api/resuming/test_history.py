@@ -16,6 +16,7 @@ from resumed_runs import (
     write_recipe,
 )
 
+from tokenmill.checkpoint_index import SCHEDULE_COUNTER
 from tokenmill.run_folder.reading import folders_of
 
 pytestmark = pytest.mark.not_quick
@@ -146,3 +147,90 @@ def test_a_training_continues_in_another_layout(kind):
     assert "it continues from the checkpoint of step 2" in printed
     torch.testing.assert_close(read_weights("run"), read_weights("whole"), rtol=0, atol=1e-3)
     assert [change["key"] for change in read_history()["changes"]] == ["parallel.tp", "resources.tasks"]
+
+
+def test_a_checkpoint_of_another_run_is_refused_before_the_queue_with_a_command_that_works():
+    start("pretraining", "--stop-at-step 2", run="first")
+    start("pretraining", "--resume-from-checkpoint first@2 --stop-at-step 4")
+    fix = tokenmill("resume run --from-step 2 --lr 0.001", 1).partition("fix: tokenmill ")[2]
+    assert compute(f"{fix} --lr 0.001") == [3, 4, 5, 6]
+
+
+def test_adapters_are_not_resumed_on_another_model_or_with_another_rank():
+    start("lora", "--stop-at-step 2", run="first")
+    start("sft", run="other")
+    command = "run lora.yaml --run-dir run --resume-from-checkpoint first@2"
+    assert "cannot resume with another lora.rank" in tokenmill(f"{command} --lora-rank 4 --dry-run", 1)
+    assert "trained on other weights" in tokenmill(f"{command} --model other", 1)
+
+
+@pytest.mark.parametrize("kind", LOOPS)
+@pytest.mark.parametrize("name", ["copied", "first@2"])
+def test_the_checkpoint_that_a_training_has_resumed_from_may_go(kind, name):
+    start(kind, "--seed 3 --stop-at-step 2", run="first")
+    folder = Path(open_last_state("first").url).parent
+    shutil.copytree(folder, "copied")
+    command = f"run {kind}.yaml --run-dir run --resume-from-checkpoint {name}"
+    assert compute(f"{command} --stop-at-step 3") == [3]
+    shutil.rmtree("copied")
+    shutil.rmtree(folder)
+    assert compute(f"{command} --stop-at-step 4") == [4]
+    assert compute("resume run --eval-steps 3") == [5, 6]
+    assert compute("resume run --steps 8") == [7, 8]
+
+
+def test_a_named_checkpoint_counts_again_with_other_options():
+    start("pretraining", f"{KEEP_ALL} --stop-at-step 5")
+    assert compute("resume run --resume-from-checkpoint run@2 --lr 0.5 --stop-at-step 4") == [3, 4]
+    assert compute("resume run --resume-from-checkpoint run@2 --lr 0.001 --stop-at-step 4") == [3, 4]
+    assert compute("resume run --lr 0.002") == [5, 6]
+
+
+def test_the_base_of_an_adapter_stays_when_the_runs_move():
+    start("pretraining", "--stop-at-step 2", run="runs/base")
+    start("lora", "--model runs/base@2", run="runs/adapter")
+    Path("runs").rename("moved")
+    tokenmill("resume moved/base")
+    assert list_states(read_history("moved/base")["checkpoints"]) == [2, 4, 6]
+
+
+def test_a_step_that_is_to_be_kept_is_saved():
+    start("pretraining", "--save-steps 100 --keep-steps 2 --save-total-limit 1")
+    assert list_states(read_history()["checkpoints"]) == [2, 4, 6]
+
+
+def test_a_harmless_flag_leaves_a_finished_stage_alone():
+    recipe = json.loads(write_recipe(Path.cwd(), "sft").read_text())
+    first = recipe["jobs"].pop("train")
+    second = first | {"inputs": first["inputs"] | {"checkpoint": "first.checkpoint"}}
+    recipe["jobs"] |= {"first": first, "train": second}
+    Path("stages.yaml").write_text(json.dumps(recipe))
+    tokenmill("run stages.yaml --run-dir run --stop-at-step 4 --job train")
+    assert compute("resume run --save-steps 3") == [5, 6]
+
+
+def test_an_automatic_learning_rate_stays_with_another_batch_size():
+    start("sft", "--stop-at-step 2", learning_rate="auto", schedule="constant")
+    rate = open_last_state("run").state.extra["counters"][SCHEDULE_COUNTER]["learning_rate"]
+    tokenmill("resume run --batch-size 16")
+    [path] = Path("run/latest/train/metrics").glob("*.jsonl")
+    metrics = path.read_text().splitlines()
+    assert json.loads(metrics[-1])["learning_rate"] == rate
+
+
+def test_options_that_the_run_has_had_before_continue_its_newest_checkpoint():
+    start("pretraining", "--lr 0.1")
+    start("pretraining", "--stop-at-step 4")
+    assert compute("resume run --lr 0.1") == [5, 6]
+    assert "it is the branch that `resume` has given these options after step 4" in start(
+        "pretraining", "--lr 0.1"
+    )
+
+
+def test_the_step_before_the_decay_follows_a_change_of_the_batch_size():
+    start("pretraining", "--steps 20 --batch-size 6 --save-steps 1 --stop-at-step 4")
+    tokenmill("resume run --batch-size 2 --save-total-limit 20")
+    [kept] = [row["step"] for row in read_history()["checkpoints"] if row["step"] > 4 and row["kept_as"]]
+    printed = tokenmill("resume run --steps 40 --dry-run")
+    assert f"--from-step {kept} --steps 40" in printed
+    assert "fix: tokenmill resume run --from-step 4" in tokenmill("resume run@4", 1)

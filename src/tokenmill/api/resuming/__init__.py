@@ -4,7 +4,8 @@ branches    which checkpoint ``resume`` continues, and what it prints or asks
 obstacles   why a training cannot continue from a checkpoint
 extension   the steps and the learning rates of a longer training
 given       the comparison of a job with the checkpoint of ``--resume-from-checkpoint``
-starts      the way into ``given``, for the recipes that need it
+starts      the lines of ``run`` and ``plan`` on trainings that do not begin with step 1
+stages      the flags of ``resume`` that fit finished trainings too
 """
 
 __all__: list[str] = []

@@ -32,7 +32,13 @@ __all__: list[str] = []
 
 
 def branch_trainings(
-    recipe: Recipe, run_url: str, *, from_step: int | None, jobs: Sequence[str], is_dry_run: bool
+    recipe: Recipe,
+    run_url: str,
+    *,
+    from_step: int | None,
+    jobs: Sequence[str],
+    given: Sequence[str],
+    is_dry_run: bool,
 ) -> Recipe:
     """Return the recipe in which each changed training continues, and print what it does from there.
 
@@ -41,6 +47,7 @@ def branch_trainings(
         run_url: the run.
         from_step: the step that one training goes back to; None: each continues from its newest checkpoint.
         jobs: the trainings that ``from_step`` may mean; empty: any.
+        given: the trainings whose checkpoint this command names, with ``--resume-from-checkpoint``.
         is_dry_run: nobody is asked, and no checkpoint is held.
 
     Raises:
@@ -59,7 +66,7 @@ def branch_trainings(
         brancher = _Brancher(recipe, lay_out(recipe, run_url)[name], folders[name], is_dry_run=is_dry_run)
         if from_step is not None and name == going_back:
             recipe = brancher.go_back(from_step)
-        else:
+        elif name not in given:
             recipe = brancher.go_on()
     return recipe
 
@@ -113,6 +120,14 @@ class _Brancher:
             _print(f"job {self._name} has gone back to step {step:,} already, and stays on that branch")
             return self._recipe
         saved = find_step(self._history, step, f"--from-step {step}", needs_state=True)
+        if not self._history.is_own(saved.folder):
+            raise ConfigError(
+                f"the checkpoint of step {step} is from before the job {self._name}",
+                where=f"--from-step {step}",
+                got=saved.url,
+                fix=f"tokenmill resume {self._run} --job {self._name} --resume-from-checkpoint "
+                f"{shlex.quote(saved.url)}",
+            )
         if obstacle := find_obstacle(self._recipe, self._node, saved):
             raise ConfigError(
                 f"the training cannot continue from step {step}: {obstacle}",
@@ -132,8 +147,6 @@ class _Brancher:
         node = self._node
         if node.folder.url == self._current.url or not is_job(self._current.url):
             return self._recipe
-        if node.sources.get(RESUME_INPUT) not in (None, self._current.sources.get(RESUME_INPUT)):
-            return self._recipe  # the command names another checkpoint
         if has_manifest(self._current.url) and not is_extended(node.job, self._history):
             return self._recipe  # other options for a finished training are a second experiment
         saved, obstacle = self._find_start()
@@ -186,8 +199,11 @@ class _Brancher:
         newest = TrainingHistory(folder).newest if is_job(folder.url) else None
         if newest is None:
             return has_manifest(folder.url)
+        are_both_finished = has_manifest(folder.url) and has_manifest(self._current.url)
         is_on_the_way = any(segment.folder.url == folder.url for segment in self._history.segments)
-        return not is_on_the_way or saved is None or bool(obstacle) or newest.url == saved.url
+        if are_both_finished and not is_on_the_way:
+            return True
+        return saved is None or bool(obstacle) or newest.url == saved.url
 
     def _branch(self, saved: SavedStep, *, is_going_back: bool) -> Recipe:
         if not self._is_dry_run:  # the job's own hold follows when it is recorded
@@ -221,10 +237,11 @@ class _Brancher:
 
     def _confirm_new_start(self, obstacle: str) -> None:
         text = f"job {self._name} cannot continue: {obstacle}"
+        start = "the checkpoint that it was given" if RESUME_INPUT in self._node.job.inputs else "step 1"
         if self._is_dry_run or not is_at_terminal():
-            _print(f"warning: {text}. It starts again from step 1, and the earlier checkpoints stay")
+            _print(f"warning: {text}. It starts again from {start}, and the earlier checkpoints stay")
             return
-        print(f"{text}.\nStart again from step 1? Earlier checkpoints stay. [y/N] ", end="", file=sys.stderr)
+        print(f"{text}.\nStart again from {start}? Earlier checkpoints stay. [y/N] ", end="", file=sys.stderr)
         sys.stderr.flush()
         if sys.stdin.readline().strip().lower() not in ("y", "yes"):
             raise ConfigError(

@@ -13,7 +13,7 @@ from typing import Any
 
 from tokenmill import config
 from tokenmill.alignment.configs import TuningConfig
-from tokenmill.checkpoint_index import SCHEDULE_COUNTER
+from tokenmill.checkpoint_index import SCHEDULE_COUNTER, State
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.history import NOT_SET, SavedStep, TrainingHistory, compare_options
@@ -117,18 +117,17 @@ def _spell_changes(earlier: Job, job: Job) -> list[str]:
 
 def _predict(job: Job, saved: SavedStep) -> _Course | None:
     with contextlib.suppress(ConfigError, FormatError):  # the job reports these
-        extra = saved.read_state().extra
+        state = saved.read_state()
         options = select_loop_options(job)
         if isinstance(options, TrainerConfig):
-            return _predict_pretraining(job, options, extra["config"], saved.folder.job)
+            return _predict_pretraining(job, options, state, saved.folder.job)
         if isinstance(options, TuningConfig):
-            return _predict_tuning(options, extra, saved)
+            return _predict_tuning(options, state.extra, saved)
     return None
 
 
-def _predict_pretraining(
-    job: Job, options: TrainerConfig, recorded: Mapping[str, Any], earlier: Job
-) -> _Course | None:
+def _predict_pretraining(job: Job, options: TrainerConfig, state: State, earlier: Job) -> _Course | None:
+    recorded = state.extra["config"]
     built = build_config(job)
     chosen = {key: recorded[key] for key in _SCHEDULE_OPTIONS}
     if isinstance(built, ContinuedConfig):
@@ -139,10 +138,16 @@ def _predict_pretraining(
             chosen["num_steps"] = math.ceil(chosen["num_steps"] * built.num_passes / before.num_passes)
     if isinstance(built, ContinuedConfig) or SIZE_INPUT in job.inputs:
         options = with_chosen(options, chosen, max(1, job.resources.tasks))
+    # The schedule counts tokens, so it depends on the step since which the batches have their size.
+    begun_after = state.extra["counters"].get("begun_after", {})
+    if (options.batch_size, options.seq_len) != (recorded["batch_size"], recorded["seq_len"]):
+        begun_after = {"step": state.step, "consumed_tokens": state.consumed_tokens}
+    batches = options.batches.after(**begun_after)
+    rates = options.learning_rates(batches)
     return _Course(
         num_steps=options.num_steps,
-        find_rate=options.learning_rate_at,
-        last_stable_step=options.find_last_stable_step(),
+        find_rate=lambda step: rates.rate_at(step, batches),
+        last_stable_step=options.find_last_stable_step(batches),
     )
 
 

@@ -27,7 +27,7 @@ from tokenmill.training.checkpointing.branch import (
     refuse_weights_alone,
 )
 from tokenmill.training.continued import ContinuedConfig
-from tokenmill.training.option_effects import list_execution_options
+from tokenmill.training.option_effects import find_effect, list_execution_options
 from tokenmill.training.shared_options import LoopOptions
 from tokenmill.training.trainer_config import SIZE_INPUT, TrainerConfig
 from tokenmill.values import plain
@@ -82,6 +82,8 @@ def _describe_resumed(node: Node) -> Iterator[str]:
     is_sized = SIZE_INPUT in node.sources or bool(node.job.kind.config_at and _is_continued(node.job))
     differences = _compare(options, state.extra["config"], only_written=is_sized)
     _check_fit(node, options, state, url, is_sized=is_sized)
+    if node.job.kind.is_tuning:
+        _refuse_fixed(options, differences, url)
     end = ". The command differs from it:" if differences else ", and has its options"
     yield f"job {node.job.name}: it resumes after step {state.step:,} of {url}{end}"
     for key, (old, new) in differences.items():
@@ -115,6 +117,19 @@ def _check_fit(node: Node, options: LoopOptions, state: State, url: str, *, is_s
         check_continuation(state, url, options)
         if "checkpoint" not in node.sources:
             _check_model(node.job, options, state, url)
+
+
+def _refuse_fixed(options: LoopOptions, differences: Mapping[str, tuple[Any, Any]], url: str) -> None:
+    """Refuse other adapters, batches or methods for a fine-tuning; another seed only shuffles anew."""
+    for key, (old, new) in differences.items():
+        if key != "seed" and find_effect(options, key) == "fixed":
+            raise ConfigError(
+                f"a training cannot resume with another {key}",
+                where=url,
+                expected=shorten(old),
+                got=shorten(new),
+                fix="give the options of the command that has trained it",
+            )
 
 
 def _check_model(job: Job, options: TrainerConfig, state: State, url: str) -> None:

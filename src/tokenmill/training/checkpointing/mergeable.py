@@ -133,8 +133,6 @@ def predict_count(origin: InputOrigin, name: str, last: int) -> int | None:
     num_steps = origin.option("num_steps", 0)
     if not num_steps or origin.role.config_at or "size" in origin.inputs:  # the job may choose its steps
         return last or None
-    if origin.role.name == "pretraining":
-        every = math.lcm(every, origin.option("checkpoint_every_steps", 0) or 1)
     count = _count_taken(math.ceil(num_steps / every), name, last, fix)
     # A later stage lacks the steps before it, so that number is only a ceiling.
     return last or None if origin.option("start", "") == "state" else count

@@ -1,6 +1,5 @@
 """Estimate of a training for ``tokenmill plan``: memory, communication, speed, and layouts that fit."""
 
-import math
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
@@ -122,7 +121,7 @@ def _with_time_of_budget(estimate: JobEstimate, num_ranks: int) -> JobEstimate:
 def _add_checkpoints(
     estimate: JobEstimate, config: TrainerConfig, spec: TrainingSpec, num_ranks: int
 ) -> JobEstimate:
-    every = math.lcm(config.keep_checkpoints_every_steps, config.checkpoint_every_steps)
+    every = config.keep_checkpoints_every_steps
     num_by_step = spec.num_steps // every - spec.first_step // every if every else 0
     num_moments = entry_of(spec.optimizer).max_moments
     plan = CheckpointPlan(

@@ -17,6 +17,7 @@ from tokenmill.checkpoint_index import INDEX_NAME, list_steps, read_index, state
 from tokenmill.errors import FormatError
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.models.continued import is_model_pin
+from tokenmill.run_folder.files.paths import locate_branch_point
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT, Ports, ports, role
 from tokenmill.tokens.origins import shards_at
@@ -86,12 +87,16 @@ def sized(config: TrainerConfig, task: Task) -> TrainerConfig:
     if not pieces:
         return config
     stored = storage.read_json(pieces[0].url)
-    for piece in task.inputs(RESUME_INPUT):
-        if piece.name.endswith(INDEX_NAME):
-            # Sizes follow from the speed of a machine, and a resumed training must keep those that it has.
-            trained = state_of(read_index(piece.url)).extra.get("config", {})
-            kept = {key: value for key, value in trained.items() if key in (*SIZED_FIELDS, "model")}
-            stored = {**stored, "config": {**stored["config"], **kept}}
+    indices = [piece.url for piece in task.inputs(RESUME_INPUT) if piece.name.endswith(INDEX_NAME)]
+    if task.job.branched_from and RESUME_INPUT in task.job.inputs:
+        indices = [storage.join(locate_branch_point(task.run_url, task.job.branched_from), INDEX_NAME)]
+    if indices:
+        # Sizes follow from the speed of a machine, and a resumed training must keep those that it has.
+        steps = list_steps(task.progress_url)
+        url = storage.join(step_folder(task.progress_url, steps[-1]), INDEX_NAME) if steps else indices[0]
+        trained = state_of(read_index(url)).extra.get("config", {})
+        kept = {key: value for key, value in trained.items() if key in (*SIZED_FIELDS, "model")}
+        stored = {**stored, "config": {**stored["config"], **kept}}
     return _with_size(config, stored, task.world_size, pieces[0].url)
 
 

@@ -1,0 +1,89 @@
+"""The checkpoints that a run began with, which its command must go on meaning when it is repeated.
+
+The run that a name such as ``runs/big`` or ``runs/big@20`` stands for goes on meanwhile. It saves newer
+checkpoints, removes older ones and takes other branches, and none of that may start a training again.
+"""
+
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from tokenmill import storage
+from tokenmill.checkpoint_index import has_index
+from tokenmill.config import Override
+from tokenmill.inputs.checkpoint_names import parse_step_name
+from tokenmill.run_folder.files.paths import is_job, is_run, parse_job_path
+from tokenmill.run_folder.history import TrainingHistory
+from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.jobs.kinds import read_kinds
+from tokenmill.run_folder.jobs.ports import RESUME_INPUT
+from tokenmill.run_folder.reading import folders_of, read_run
+
+__all__: list[str] = []
+
+_log = logging.getLogger("tokenmill.driver")
+
+
+@dataclass(frozen=True, kw_only=True)
+class PinnedOverrides:
+    """The overrides with which a recipe is loaded."""
+
+    overrides: list[Override]
+    lost_start: str = ""
+    """The checkpoint that a training has resumed from, if it is gone. One of its own stands in for it."""
+
+    def restore(self, recipe: Recipe) -> Recipe:
+        """Return the loaded recipe with the path of that checkpoint, which is part of an identity."""
+        if not self.lost_start:
+            return recipe
+        return replace(recipe, inputs={**recipe.inputs, RESUME_INPUT: (self.lost_start,)})
+
+
+def pin_read_checkpoints(overrides: Sequence[Override], run_url: str) -> PinnedOverrides:
+    """Return the overrides in which each name of a checkpoint means the one that it meant for this run."""
+    run = read_run(run_url) if is_run(run_url) else None
+    if run is None or not any(kind.is_training for kind in read_kinds(run).values()):
+        return PinnedOverrides(overrides=list(overrides))
+    pinned = []
+    lost_start = ""
+    for override in overrides:
+        urls = run["recipe"]["inputs"].get(override.path[-1], []) if override.path[0] == "inputs" else []
+        url = urls[0] if len(urls) == 1 and _may_mean(str(override.value), urls[0]) else ""
+        if override.path == ("inputs", RESUME_INPUT):
+            lost_start = ""
+            if url and not has_index(url) and (own := _find_own_checkpoint(run_url)):
+                lost_start = url
+                url = own
+        elif not _is_saved_step(url):
+            url = ""
+        elif storage.absolute(str(override.value)) != url and not parse_step_name(str(override.value)):
+            _log.warning("%s stays %s, with which this run began; RUN@STEP names another", override.key, url)
+        pinned.append(Override.from_value(override.key, url) if url and has_index(url) else override)
+    return PinnedOverrides(overrides=pinned, lost_start=lost_start)
+
+
+def _may_mean(text: str, url: str) -> bool:
+    """Return whether a text is a checkpoint's path, its run, or its run with its step."""
+    path = parse_job_path(url)
+    typed = storage.absolute(text).rstrip("/")
+    if path is None:
+        return typed == url
+    name = parse_step_name(text)
+    if name is None:
+        return typed in (url, path.run_url)
+    is_of_job = storage.absolute(name.run) == path.run_url and name.job in ("", path.job)
+    return is_of_job and path.inner.endswith(f"-{name.step:06d}")
+
+
+def _is_saved_step(url: str) -> bool:
+    path = parse_job_path(url)
+    return path is not None and path.inner.startswith("progress/") and has_index(url)
+
+
+def _find_own_checkpoint(run_url: str) -> str:
+    """Return the newest checkpoint of the training that is given one to resume from; empty if it has none."""
+    for folder in folders_of(run_url).values():
+        if is_job(folder.url) and RESUME_INPUT in folder.job.inputs:
+            checkpoints = TrainingHistory(folder).own_checkpoints
+            return checkpoints[-1].url if checkpoints else ""
+    return ""
