@@ -143,6 +143,7 @@ def test_commands_name_the_job_and_warn_of_a_base_model(made, tmp_path):
     assert f"--adapter {made}/lora:sft.adapter" in generate(made / "lora", "--quiet")
     shutil.copytree(made / "full", tmp_path / "run", symlinks=True)
     next(tmp_path.glob("run/jobs/sft-*/manifest.json")).unlink()
+    shutil.rmtree(next(tmp_path.glob("run/jobs/sft-*/progress")))
     assert "only the untrained model" in invoke("generate", tmp_path / "run", "the", code=1)
     assert "warning" not in generate(f"{tmp_path}/run:import-model.checkpoint")
     item = {"id": "1", "task": "letters", "query": "the", "choices": ["a", "b"], "gold": 1}
@@ -237,6 +238,7 @@ def test_another_tokenizer_and_an_unfinished_run_are_refused(made, tmp_path):
     assert "another tokenizer" in invoke("export", made / "full", tmp_path / "a", *other, code=1)
     shutil.copytree(made / "full", tmp_path / "run", symlinks=True)
     next(tmp_path.glob("run/jobs/sft-*/manifest.json")).unlink()
+    shutil.rmtree(next(tmp_path.glob("run/jobs/sft-*/progress")))
     assert "only the untrained model" in invoke("export", tmp_path / "run", tmp_path / "a", code=1)
 
 

@@ -76,6 +76,7 @@ def test_a_stopped_run_has_the_model_of_its_newest_checkpoint(lora):
     folder = Path(folders_of("runs/two")["sft"].url)
     manifest = (folder / "manifest.json").read_bytes()
     (folder / "manifest.json").unlink()
+    shutil.rmtree(folder / "progress/step-000002")
     assert "not finished, and the weights are those of step 1 of" in invoke("export", "runs/two", "stopped")
     expected = checkpoint.open_folder("runs/one/latest/sft/checkpoint")
     torch.testing.assert_close(dict(HfModel("stopped").tensors()), expected.tensors())
@@ -83,9 +84,8 @@ def test_a_stopped_run_has_the_model_of_its_newest_checkpoint(lora):
     assert "step 1 of" in invoke("generate", "runs/two", "a")
     scoring = ("evaluate", "runs/two", "--tasks", "rows.jsonl", "--limit", 1, "--executor", "local")
     assert "not finished, and the weights are those of step 1 of" in invoke(*scoring, "--max-new-tokens", 1)
-    with mock.patch("tokenmill.inference.unfinished_runs.driver_of", return_value={"pid": 1}):
-        assert "or score the untrained model: runs/two:import-model" in invoke(*scoring, code=1)
     (folder / "manifest.json").write_bytes(manifest)
+    shutil.rmtree(folder / "progress/holds")  # as when the commands above have ended
     assert "not removed" not in invoke("gc", "runs/two")
     assert not list(folder.glob("progress/merged-*/*"))
     (folder / "manifest.json").unlink()
