@@ -235,7 +235,7 @@ def test_a_private_module_stays_private(package, tmp_path):
 def test_nothing_of_another_account_is_imported_without_consent(monkeypatch):
     mill("run mine.yaml --run-dir run")
     monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
-    monkeypatch.setattr(trust, "_is_at_terminal", lambda: True)
+    monkeypatch.setattr(trust, "is_at_terminal", lambda: True)
     monkeypatch.setattr(trust, "_ask", lambda notice: False)
     for line, code in (("record run", 0), ("repeat run", 1), ("repeat run --dry-run", 1)):
         assert "sources-" in mill(line, code).output

@@ -103,6 +103,7 @@ def test_a_stopped_run_has_the_adapter_of_its_newest_checkpoint():
     tune("one", common, "num_steps=1")
     tune("two", common)
     Path(folders_of("runs/two")["sft"].at("manifest.json")).unlink()
+    shutil.rmtree(folders_of("runs/two")["sft"].at("progress", "step-000002"))
     invoke("export", "runs/one", "one", "--format", "adapter")
     assert "those of step 1 of" in invoke("export", "runs/two", "two", "--format", "adapter")
     for name in ("adapter_model.safetensors", "adapter_config.json"):

@@ -257,7 +257,7 @@ def test_damaged_or_untrusted_results_are_not_unpickled(monkeypatch):
     with pytest.raises(FormatError, match="damaged"):
         run_map(str, [1])
     monkeypatch.setattr(os, "geteuid", lambda: 54321)
-    monkeypatch.setattr(trust, "_is_at_terminal", lambda: True)
+    monkeypatch.setattr(trust, "is_at_terminal", lambda: True)
     monkeypatch.setattr(trust, "_ask", lambda notice: "pickles, which run code" not in notice)
     with pytest.raises(IdentityError, match="not trusted"):
         run_map(str, [1])
