@@ -86,7 +86,9 @@ from tokenmill.operations.watch import JobView, Watcher, plain
 from tokenmill.recipes.loading import describe_conflicts
 from tokenmill.recipes.upgrades import load_for_run
 from tokenmill.run_folder import secrets
+from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 from tokenmill.run_folder.quota.full import full_disk_error
 from tokenmill.run_folder.quota.intermediates import releases, with_release
 from tokenmill.run_folder.reading import folders_of
@@ -249,7 +251,9 @@ def _follow_edits(run: RecipeRun, manner: RunMode) -> RecipeRun:
 
 def _continue_trainings(run: RecipeRun, manner: RunMode) -> RecipeRun:
     wish = run.resumption
-    if wish is None or (run.is_recorded and wish.from_step is None):
+    if wish is None:
+        return _extend_resumed(run, manner)
+    if run.is_recorded and wish.from_step is None:
         return run
     if wish.from_step is None and not any(job.kind.is_training for job in run.recipe.jobs):
         return run
@@ -265,6 +269,15 @@ def _continue_trainings(run: RecipeRun, manner: RunMode) -> RecipeRun:
         is_dry_run=manner.dry_run,
     )
     return replace(run, recipe=recipe)
+
+
+def _extend_resumed(run: RecipeRun, manner: RunMode) -> RecipeRun:
+    run_url = storage.absolute(run.run_dir)
+    if run.is_recorded or RESUME_INPUT not in run.recipe.inputs or not is_run(run_url):
+        return run
+    from tokenmill.api.resuming.branches import extend_resumed  # deferred: it imports the trainers' options
+
+    return replace(run, recipe=extend_resumed(run.recipe, run_url, is_dry_run=manner.dry_run))
 
 
 def _print_stops(recipe: Recipe, run_dir: str) -> None:

@@ -45,21 +45,20 @@ def pin_read_checkpoints(overrides: Sequence[Override], run_url: str) -> PinnedO
     if run is None or not any(kind.is_training for kind in read_kinds(run).values()):
         return PinnedOverrides(overrides=list(overrides))
     pinned = []
-    lost_start = ""
+    resumed = ""
     for override in overrides:
         urls = run["recipe"]["inputs"].get(override.path[-1], []) if override.path[0] == "inputs" else []
-        url = urls[0] if len(urls) == 1 and _may_mean(str(override.value), urls[0]) else ""
+        text = str(override.value)
+        url = urls[0] if len(urls) == 1 and _may_mean(text, urls[0]) else ""
         if override.path == ("inputs", RESUME_INPUT):
-            lost_start = ""
-            if url and not has_index(url) and (own := _find_own_checkpoint(run_url)):
-                lost_start = url
-                url = own
-        elif not _is_saved_step(url):
-            url = ""
-        elif storage.absolute(str(override.value)) != url and not parse_step_name(str(override.value)):
+            resumed = url
+        is_pinned = _is_saved_step(url)
+        if is_pinned and storage.absolute(text) != url and not parse_step_name(text):
             _log.warning("%s stays %s, with which this run began; RUN@STEP names another", override.key, url)
-        pinned.append(Override.from_value(override.key, url) if url and has_index(url) else override)
-    return PinnedOverrides(overrides=pinned, lost_start=lost_start)
+        pinned.append(Override.from_value(override.key, url) if is_pinned else override)
+    if resumed and not has_index(resumed):
+        return _with_stand_in(pinned, resumed, run_url)
+    return PinnedOverrides(overrides=pinned)
 
 
 def _may_mean(text: str, url: str) -> bool:
@@ -80,10 +79,17 @@ def _is_saved_step(url: str) -> bool:
     return path is not None and path.inner.startswith("progress/") and has_index(url)
 
 
-def _find_own_checkpoint(run_url: str) -> str:
-    """Return the newest checkpoint of the training that is given one to resume from; empty if it has none."""
-    for folder in folders_of(run_url).values():
-        if is_job(folder.url) and RESUME_INPUT in folder.job.inputs:
-            checkpoints = TrainingHistory(folder).own_checkpoints
-            return checkpoints[-1].url if checkpoints else ""
-    return ""
+def _with_stand_in(overrides: list[Override], lost_start: str, run_url: str) -> PinnedOverrides:
+    """Put a checkpoint of the resumed training in place of its lost start, and keep the seed that it has."""
+    for name, folder in folders_of(run_url).items():
+        if not is_job(folder.url) or RESUME_INPUT not in folder.job.inputs:
+            continue
+        history = TrainingHistory(folder)
+        if checkpoints := history.own_checkpoints or history.other_checkpoints:
+            kind = folder.job.kind
+            seed = kind.select_options(folder.job.config).get("seed", 0)
+            seeds = [Override.from_value(f"jobs.{name}.{kind.options_key}.seed", seed)] if seed else []
+            stand_in = Override.from_value(f"inputs.{RESUME_INPUT}", checkpoints[-1].url)
+            others = [each for each in overrides if each.path != stand_in.path]
+            return PinnedOverrides(overrides=[*seeds, stand_in, *others], lost_start=lost_start)
+    return PinnedOverrides(overrides=overrides)

@@ -1,6 +1,5 @@
 """The outputs of a pretraining that has made its last step."""
 
-import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -16,7 +15,6 @@ def publish_outputs(config: TrainerConfig, task: Task, records: Sequence[Mapping
     """Make the last checkpoint, the permanent ones and the logged steps the job's outputs."""
     adopt_checkpoint(task, checkpoint.step_folder(task.progress_url, config.num_steps), "checkpoint")
     if every := config.keep_checkpoints_every_steps:
-        every = math.lcm(every, config.checkpoint_every_steps)  # outputs do not depend on the clock
         steps = checkpoint.list_steps(task.progress_url)
         adopt_kept(
             task, task.progress_url, [each for each in steps if each % every == 0 or each == config.num_steps]

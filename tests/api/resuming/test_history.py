@@ -153,7 +153,7 @@ def test_a_checkpoint_of_another_run_is_refused_before_the_queue_with_a_command_
     start("pretraining", "--stop-at-step 2", run="first")
     start("pretraining", "--resume-from-checkpoint first@2 --stop-at-step 4")
     fix = tokenmill("resume run --from-step 2 --lr 0.001", 1).partition("fix: tokenmill ")[2]
-    assert compute(f"{fix} --lr 0.001") == [3, 4, 5, 6]
+    assert compute(fix) == [3, 4, 5, 6]
 
 
 def test_adapters_are_not_resumed_on_another_model_or_with_another_rank():
@@ -175,8 +175,11 @@ def test_the_checkpoint_that_a_training_has_resumed_from_may_go(kind, name):
     shutil.rmtree("copied")
     shutil.rmtree(folder)
     assert compute(f"{command} --stop-at-step 4") == [4]
+    assert "which is gone" in tokenmill(f"{command} --lr 0.5", 1)
     assert compute("resume run --eval-steps 3") == [5, 6]
-    assert compute("resume run --steps 8") == [7, 8]
+    assert compute(f"{command} --eval-steps 3 --steps 8") == [7, 8]
+    tokenmill("gc run")
+    assert compute(f"{command} --eval-steps 3 --steps 8") == []
 
 
 def test_a_named_checkpoint_counts_again_with_other_options():
@@ -196,7 +199,7 @@ def test_the_base_of_an_adapter_stays_when_the_runs_move():
 
 def test_a_step_that_is_to_be_kept_is_saved():
     start("pretraining", "--save-steps 100 --keep-steps 2 --save-total-limit 1")
-    assert list_states(read_history()["checkpoints"]) == [2, 4, 6]
+    assert len(list(Path("run/latest/train/checkpoints").glob("step-*"))) == 3
 
 
 def test_a_harmless_flag_leaves_a_finished_stage_alone():

@@ -10,7 +10,13 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from tokenmill.api.changes import find_continued_step, shorten
-from tokenmill.api.resuming.extension import build_config, describe_jump, is_extended, select_loop_options
+from tokenmill.api.resuming.extension import (
+    build_config,
+    describe_jump,
+    is_extended,
+    select_loop_options,
+    spell_changes,
+)
 from tokenmill.api.resuming.obstacles import find_obstacle
 from tokenmill.checkpoint_index import NEWEST_NAME, known_steps, step_folder
 from tokenmill.errors import ConfigError, FormatError, StorageError
@@ -66,8 +72,28 @@ def branch_trainings(
         brancher = _Brancher(recipe, lay_out(recipe, run_url)[name], folders[name], is_dry_run=is_dry_run)
         if from_step is not None and name == going_back:
             recipe = brancher.go_back(from_step)
-        elif name not in given:
+        elif name in given:
+            brancher.report_own_checkpoint()
+        else:
             recipe = brancher.go_on()
+    return recipe
+
+
+def extend_resumed(recipe: Recipe, run_url: str, *, is_dry_run: bool) -> Recipe:
+    """Return the recipe of ``run`` in which a resumed training continues with more steps or other ranks.
+
+    A pretraining does that by itself only while it has the same inputs, and its given checkpoint may be gone.
+    """
+    if list(recipe.inputs.get(RESUME_INPUT, ())) != read_run(run_url)["recipe"]["inputs"].get(RESUME_INPUT):
+        return recipe
+    for name, current in folders_of(run_url).items():
+        node = lay_out(recipe, run_url).get(name)
+        if node is None or RESUME_INPUT not in node.job.inputs or not is_job(current.url):
+            continue
+        keys = {key.rpartition(".")[2] for key in compare_options(current.job, node.job)}
+        is_longer = is_extended(node.job, TrainingHistory(current))
+        if keys == {"tasks"} or (is_longer and keys <= {"num_steps", "explicit_defaults", "tasks"}):
+            recipe = _Brancher(recipe, node, current, is_dry_run=is_dry_run).go_on()
     return recipe
 
 
@@ -125,8 +151,7 @@ class _Brancher:
                 f"the checkpoint of step {step} is from before the job {self._name}",
                 where=f"--from-step {step}",
                 got=saved.url,
-                fix=f"tokenmill resume {self._run} --job {self._name} --resume-from-checkpoint "
-                f"{shlex.quote(saved.url)}",
+                fix=self._offer_given(saved),
             )
         if obstacle := find_obstacle(self._recipe, self._node, saved):
             raise ConfigError(
@@ -141,6 +166,12 @@ class _Brancher:
                 f"  The checkpoints up to step {later[-1]:,} stay: tokenmill status {self._run} --checkpoints"
             )
         return recipe
+
+    def _offer_given(self, saved: SavedStep) -> str:
+        option = ["--job", self._name, "--resume-from-checkpoint", saved.url]
+        if changes := spell_changes(self._current.job, self._node.job):
+            return f"tokenmill resume {self._run} {shlex.join([*option, *changes])}"
+        return f"start another run with the same command, a new --run-dir and {shlex.join(option)}"
 
     def go_on(self) -> Recipe:
         """Return the recipe in which a changed training continues from its newest checkpoint, if it can."""
@@ -157,6 +188,12 @@ class _Brancher:
         if obstacle:
             self._confirm_new_start(obstacle)
         return self._recipe
+
+    def report_own_checkpoint(self) -> None:
+        """Say so if the training has resumed from its given checkpoint before, with the same options."""
+        folder = self._node.folder
+        if newest := TrainingHistory(folder).newest if is_job(folder.url) else None:
+            _print(f"job {self._name} has resumed from there already, and stays at its step {newest.step:,}")
 
     def _find_start(self) -> tuple[SavedStep | None, str]:
         """Return the checkpoint to continue, and the reason if it cannot be; neither if nothing is saved."""

@@ -97,11 +97,12 @@ def describe_jump(job: Job, history: TrainingHistory, saved: SavedStep) -> str:
     if not stable:
         return f"{text}; --lr RATE sets a lower peak"
     words = ["tokenmill", "resume", history.folder.run_url, "--from-step", str(stable[-1].step)]
-    command = shlex.join([*words, *_spell_changes(history.folder.job, job)])
+    command = shlex.join([*words, *spell_changes(history.folder.job, job)])
     return f"{text}. To extend it from before the decay instead: {command}"
 
 
-def _spell_changes(earlier: Job, job: Job) -> list[str]:
+def spell_changes(earlier: Job, job: Job) -> list[str]:
+    """Return the words of a command that change the options of one job to those of another."""
     words = []
     for key, (_, value) in compare_options(earlier, job).items():
         name = key.rpartition(".")[2]

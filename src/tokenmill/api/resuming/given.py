@@ -4,6 +4,7 @@ import shlex
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from tokenmill import storage
 from tokenmill.api.changes import find_continued_step, shorten
 from tokenmill.api.resuming.extension import build_config, describe_jump, select_loop_options
 from tokenmill.checkpoint_index import INDEX_NAME, State, read_index, state_of
@@ -48,6 +49,7 @@ def describe_starts(recipe: Recipe, run_url: str) -> Iterator[str]:
         )
         if not node.job.kind.is_training or node.job.branched_from or has_begun:
             continue
+        _refuse_lost_checkpoint(node)
         if step := find_continued_step(node.job, node.folder.url, node.sources):
             history = TrainingHistory(current[name]) if name in current else None
             saved = history.newest if history else None
@@ -59,6 +61,18 @@ def describe_starts(recipe: Recipe, run_url: str) -> Iterator[str]:
             except TokenmillError as error:
                 error.scope_fix(FixScope(job=name))
                 raise
+
+
+def _refuse_lost_checkpoint(node: Node) -> None:
+    """Refuse a new job that would start from a checkpoint which only the run's earlier jobs could read."""
+    source = node.sources.get(RESUME_INPUT)
+    for url in source.urls if source and not source.results else ():
+        if not storage.list_files(url):
+            raise InputError(
+                "with these options the training would start from its given checkpoint again, which is gone",
+                where=url,
+                fix=f"put it back; or add the changed flags to: tokenmill resume {node.folder.run_url}",
+            )
 
 
 def _describe_resumed(node: Node) -> Iterator[str]:

@@ -6,6 +6,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
+from tokenmill.run_folder.files.paths import locate_branch_point
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 from tokenmill.run_folder.ledger import JobFolder
@@ -42,6 +43,9 @@ def _list_candidates(task: Task) -> Iterator[list[str]]:
     yield [piece.url for piece in task.inputs("tokenizer")]
     if path := find_inherited_tokenizer(JobFolder(task.job_url)):
         folder = path.rpartition("/")[0] if path.endswith(".json") else path
+        yield [storage.join(folder, name) for name in storage.list_names(folder)]
+    if task.job.branched_from:
+        folder = locate_branch_point(task.run_url, task.job.branched_from)
         yield [storage.join(folder, name) for name in storage.list_names(folder)]
     for name in task.shard.inputs:  # foreign token files come with their tokenizer in one input
         if name in (RESUME_INPUT, "checkpoint") or name.startswith("tokens"):

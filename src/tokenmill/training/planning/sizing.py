@@ -7,6 +7,7 @@ The machine is measured once and the result stored, so later jobs depend on the 
 The rules are in ``scaling/rules.py``.
 """
 
+import contextlib
 import math
 from collections.abc import Mapping
 from dataclasses import replace
@@ -87,17 +88,25 @@ def sized(config: TrainerConfig, task: Task) -> TrainerConfig:
     if not pieces:
         return config
     stored = storage.read_json(pieces[0].url)
-    indices = [piece.url for piece in task.inputs(RESUME_INPUT) if piece.name.endswith(INDEX_NAME)]
-    if task.job.branched_from and RESUME_INPUT in task.job.inputs:
-        indices = [storage.join(locate_branch_point(task.run_url, task.job.branched_from), INDEX_NAME)]
-    if indices:
+    if trained := _read_resumed_options(task):
         # Sizes follow from the speed of a machine, and a resumed training must keep those that it has.
-        steps = list_steps(task.progress_url)
-        url = storage.join(step_folder(task.progress_url, steps[-1]), INDEX_NAME) if steps else indices[0]
-        trained = state_of(read_index(url)).extra.get("config", {})
         kept = {key: value for key, value in trained.items() if key in (*SIZED_FIELDS, "model")}
         stored = {**stored, "config": {**stored["config"], **kept}}
     return _with_size(config, stored, task.world_size, pieces[0].url)
+
+
+def _read_resumed_options(task: Task) -> Mapping[str, Any]:
+    """Return the options of a training that was given a checkpoint, from the newest one that can be read."""
+    if RESUME_INPUT not in task.job.inputs:
+        return {}
+    folders = [step_folder(task.progress_url, step) for step in reversed(list_steps(task.progress_url))]
+    if task.job.branched_from:
+        folders.append(locate_branch_point(task.run_url, task.job.branched_from))
+    given = [piece.url for piece in task.inputs(RESUME_INPUT) if piece.name.endswith(INDEX_NAME)]
+    for url in [*(storage.join(folder, INDEX_NAME) for folder in folders), *given]:
+        with contextlib.suppress(FormatError):  # the checkpointer judges it
+            return dict(state_of(read_index(url)).extra.get("config", {}))
+    return {}
 
 
 def sized_unless_begun(config: TrainerConfig, task: Task) -> TrainerConfig:
