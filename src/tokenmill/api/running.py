@@ -54,7 +54,7 @@ class RunKeywords(DriverKeywords, PlanKeywords, total=False):
 
 
 @overload
-def run(  # type: ignore[overload-overlap]
+def run(
     recipe: PathLike,
     run_dir: PathLike,
     overrides: Overrides | None = None,

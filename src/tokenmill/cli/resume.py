@@ -119,13 +119,7 @@ def resume(
         if overrides:
             run = _change_run(run_dir, overrides, release or _has_released(loaded), update_code)
         else:
-            run = RecipeRun(
-                recipe=releasing(loaded) if release else loaded,
-                run_dir=run_dir,
-                is_recorded=True,
-                keeps_code=not update_code,
-                retry_failed=True,
-            )
+            run = _keep_run(run_dir, releasing(loaded) if release else loaded, update_code)
         run = replace(run, recipe=_without_last_stops(run.recipe, run.overrides), resumption=resumption)
         if dry_run:
             print_flag_values(of_flags, output, run.overrides[-len(overrides) :])
@@ -201,6 +195,12 @@ def _resolve_flags(
         # The command may start again under the run's frozen code, which may know only --set.
         sys.argv[2:2] = [word for each in overrides for word in ("--set", each)]
     return overrides
+
+
+def _keep_run(run_dir: str, recipe: Recipe, update_code: bool) -> RecipeRun:
+    return RecipeRun(
+        recipe=recipe, run_dir=run_dir, is_recorded=True, keeps_code=not update_code, retry_failed=True
+    )
 
 
 def _change_run(run_dir: str, overrides: Sequence[str], release: bool, update_code: bool) -> RecipeRun:

@@ -91,7 +91,10 @@ class RecipeOutline:
 
     def is_written(self, path: config.Path) -> bool:
         """Return whether the recipe has a value for a key."""
-        return path[-1] in functools.reduce(read_mapping, path[:-1], self.values.mapping)
+        mapping: Mapping[str, Any] = self.values.mapping
+        for key in path[:-1]:
+            mapping = read_mapping(mapping, key)
+        return path[-1] in mapping
 
     def _find_in_job(self, job: str, names: Sequence[str]) -> config.Path:
         for name in names:
