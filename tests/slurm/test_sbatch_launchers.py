@@ -194,5 +194,5 @@ def test_resume_continues_a_training(project: Project) -> None:
     """It comes last, since it extends the training that the other tests read."""
     run = project.train_undisturbed(TWO_RANKS)
     project.finish(project.submit("resume", f"{run} --steps {NUM_STEPS + 2}", num_nodes=2))
-    assert f"resuming after step {NUM_STEPS}," in read_logs(run)
+    assert f"starting after step {NUM_STEPS} " in read_logs(run)
     assert tokenmill.open_run(run).metrics("train")[-1]["step"] == NUM_STEPS + 2
