@@ -214,7 +214,7 @@ def _find_start(folder: JobFolder, last_step: float) -> TrainingStart | None:
     """Return the start from which a folder has come to a step; None if it has not begun to train."""
     starts = [start for start in read_starts(folder.url) if start.step < last_step]
     for start in reversed(starts):
-        if start is starts[0] or not _is_undone(folder, start):
+        if start is starts[0] or not is_undone(folder, start):
             return start
     if name := folder.job.branched_from:
         url = locate_branch_point(folder.run_url, name)
@@ -224,7 +224,7 @@ def _find_start(folder: JobFolder, last_step: float) -> TrainingStart | None:
     return _infer_start(folder)
 
 
-def _is_undone(folder: JobFolder, start: TrainingStart) -> bool:
+def is_undone(folder: JobFolder, start: TrainingStart) -> bool:
     """Return whether a loss spike has led back to a checkpoint that the folder had before this start."""
     events = read_events(folder.run_url, on_error=lambda text: None).values()
     spikes = [event for event in events if event.kind == "loss_spike" and event.time > start.time]

@@ -485,7 +485,7 @@ class _TrainingLoop:
     def _branch(self, opened: Checkpoint, held: Sequence[LocalTensor]) -> int:
         """Load the full state of another run and continue with the samples that it has not read."""
         done = opened.state.step
-        check_branch(opened.state, opened.url, self._config, self._task.job.name)
+        check_branch(opened, self._config, self._task.job.name)
         state = self._checkpointer.branch(opened, held)
         self._set_schedules(self._config.batches.after(step=done, consumed_tokens=state.consumed_tokens))
         schedule = self._config.schedule

@@ -1,24 +1,30 @@
 """The checks of a checkpoint whose whole state a training is to continue. Plans make them too: no torch."""
 
+from typing import TYPE_CHECKING
+
 from tokenmill.checkpoint_index import State
 from tokenmill.errors import ConfigError
 from tokenmill.training.trainer_config import TrainerConfig
 
+if TYPE_CHECKING:
+    from tokenmill.checkpoint import Checkpoint
+
 __all__: list[str] = []
 
 
-def check_branch(state: State, url: str, config: TrainerConfig, job: str) -> None:
+def check_branch(opened: "Checkpoint", config: TrainerConfig, job: str) -> None:
     """Raise ConfigError if a checkpoint leaves a further stage no steps, or is of another optimizer."""
-    done = state.step
+    done = opened.state.step
     if done >= config.num_steps:
         raise ConfigError(
             "no steps are left: num_steps counts those of the checkpoint as well",
             where=f"num_steps of job {job}",
-            expected=f"more than {done}, the steps of {url}",
+            expected=f"more than {done}, the steps of {opened.url}",
             got=str(config.num_steps),
             fix=f"for as many steps after it: --set jobs.JOB.config.num_steps={done + config.num_steps}",
         )
-    check_optimizer_kind(state, config.optimizer.kind, url, ", or --set jobs.JOB.config.start=weights")
+    other_fix = ", or --set jobs.JOB.config.start=weights"
+    check_optimizer_kind(opened.state, config.optimizer.kind, opened.url, other_fix)
 
 
 def check_continuation(state: State, url: str, config: TrainerConfig) -> None:

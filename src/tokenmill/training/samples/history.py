@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from tokenmill.operations.curves.history import Curves
 from tokenmill.operations.curves.reading import CurveReader
 from tokenmill.run_folder.files.events import read_events
-from tokenmill.run_folder.history import TrainingHistory
+from tokenmill.run_folder.history import TrainingHistory, is_undone
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.starts import ANCESTORS, TrainingStart
 from tokenmill.training.samples.job_files import (
@@ -91,6 +91,11 @@ class Stretch:
                 samples = range(int(end) - self._schedule.step(step).batch_size, int(end))
                 found.append(Rollback(step=step, samples=samples, back_to=event.details["back_to"]))
         return found
+
+    @property
+    def is_undone(self) -> bool:
+        """True if a rollback has returned to a checkpoint that the folder had before this start."""
+        return is_undone(self.folder, self.start)
 
     def find_samples(self, step: int) -> range:
         """Return the samples of a step as it counts, or as it will be without a further rollback."""
