@@ -67,6 +67,7 @@ def prepare(folder, options, **inputs):
 
 @pytest.mark.parametrize("instruction", ["", text("instruction", 200)], ids=["alone", "in a template"])
 @pytest.mark.parametrize("num_words", [11, 80])
+@pytest.mark.not_quick
 def test_near_copies_are_one_group(instruction, num_words):
     rows = rows_of(f"{instruction} {each}" for seed in range(40) for each in copies(text(seed, num_words)))
     groups = [side.group for side in sides_of(rows, share=1)]

@@ -144,10 +144,11 @@ def check(model: str, case: Case, num_steps: int, variant: Variant = PLAIN) -> N
         assert len(counts) == case.mesh.dp * case.mesh.cp, "valid labels must differ between ranks"
 
 
-def mark_recurrent(cell):
-    """Leave the cells of recurrent models to CI, since each takes seconds."""
+def mark_for_ci(cell):
+    """Leave recurrent models and the second cell of an axis to CI, since each takes seconds."""
     is_recurrent = cell[0].startswith(("mamba", "hybrid", "delta net"))
-    return pytest.param(*cell, marks=[pytest.mark.not_quick] if is_recurrent else [])
+    is_second = cell[1] in ("cp-contiguous", "tp", "pp-breadth-first", "zero2")
+    return pytest.param(*cell, marks=[pytest.mark.not_quick] if is_recurrent or is_second else [])
 
 
 @pytest.mark.slow_except(
@@ -167,7 +168,7 @@ def mark_recurrent(cell):
     "hybrid-pp-interleaved",
     "delta net-cp-zigzag",
 )
-@pytest.mark.parametrize(("model", "layout"), [mark_recurrent(cell) for cell in CELLS])
+@pytest.mark.parametrize(("model", "layout"), [mark_for_ci(cell) for cell in CELLS])
 def test_two_ranks(model: str, layout: str) -> None:
     check(model, TWO_RANKS[layout], num_steps=3)
 

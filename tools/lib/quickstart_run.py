@@ -20,7 +20,7 @@ from tokenmill.sample_data.archives import load_sources, small
 
 RECIPE = "configs/recipes/quickstart.yaml"
 SOURCES = "configs/data/quickstart_sources.yaml"
-SMALL_BUDGET = "jobs.size.config.flops=2.7e12"
+SMALL_BUDGET = "jobs.size.config.flops=2.1e12"
 """The training without --full: about a minute on two cores."""
 LARGER_STEPS = ("jobs.size.config.batch_size_factor=1.85", "jobs.size.config.learning_rate_factor=2.2")
 """Tuned on the quickstart's pages. The rules count FLOPs, but so small a step is mostly overhead."""

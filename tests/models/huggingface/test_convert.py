@@ -373,7 +373,13 @@ def write(folder: Path, model: Transformer, **options: Any) -> None:
         (folder / name).write_bytes(data)
 
 
-@pytest.mark.parametrize("case", CASES)
+QUICK_CASES = ("llama 3", "llama yarn", "qwen3", "mistral", "mixtral", "gemma2", "gpt2", "deepseek_v3")
+
+
+@pytest.mark.parametrize(
+    "case",
+    [pytest.param(case, marks=[] if case in QUICK_CASES else [pytest.mark.not_quick]) for case in CASES],
+)
 def test_the_same_logits_and_the_same_files(case: str, tmp_path: Path) -> None:
     theirs = their_model(case)
     theirs.save_pretrained(tmp_path / "theirs")
