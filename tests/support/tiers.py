@@ -58,6 +58,8 @@ def is_file_chosen(path, config):
         return False
     if tier == "quick" and path.startswith((*LISTS["not_quick"], *LISTS["lint"])):
         return False
+    if tier == "quick" and path.startswith("src/") and b">>>" not in (ROOT / path).read_bytes():
+        return False  # it has no doctest, and CI finds out whether it can be imported
     return find_area(path) in (config.getoption("--area") or AREAS)
 
 
