@@ -1,4 +1,4 @@
-"""What ``run`` and ``plan`` say about a training that does not begin with step 1, before it is queued."""
+"""The checks and messages before the queue for a training that is given a checkpoint, or extended."""
 
 import shlex
 from collections.abc import Iterator, Mapping
