@@ -34,6 +34,7 @@ from tokenmill.alignment.examples import SPLITS, Answer, Example, Kind, open_out
 from tokenmill.alignment.planning.fit import choose, setup_of, usable_bytes
 from tokenmill.alignment.reinforcement.sampling import SampleRequest
 from tokenmill.alignment.result import TunedWeights
+from tokenmill.alignment.saver import Saver
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.weights import SCORE, Role
 from tokenmill.api.estimates import check_estimates, fit_recipe
@@ -128,6 +129,7 @@ def _alone(sizes: TransformerConfig, task: Task) -> Iterator[list[session.Sessio
     with (
         mock.patch.object(checkpoint, "open_pieces", opened),
         mock.patch.object(loop, "_hand_over", hand_over),
+        mock.patch.object(Saver, "save"),  # it would wait for the shards of the other ranks
         mock.patch.multiple(session, connect=connect, Session=keep),
         mock.patch.object(SampleRequest, "of", lambda *each: replace(make_request(*each), stop_ids=())),
         # only the last stage of a pipeline has a loss
