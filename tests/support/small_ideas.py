@@ -13,3 +13,15 @@ class SmallStates:
 class Shrink:
     def after_step(self, step, state):
         step.edit_weights(lambda _name, values: values * 0.9, "embed")
+
+
+@dataclass(frozen=True, kw_only=True)
+class RecordInputs:
+    """A loss of zero that appends each sequence that the model reads to a file."""
+
+    path: str
+
+    def loss(self, outputs):
+        with open(self.path, "a") as file:
+            file.writelines(f"{ids}\n" for ids in outputs.inputs.tolist())
+        return outputs.hidden.sum(-1) * 0

@@ -16,6 +16,8 @@ The modules behind the names of ``tokenmill``::
 The modules below both those and the commands::
 
     driving                     loads, checks and drives a run, and prints its results
+    run_notices                 the warnings and estimates that are printed before a run
+    resuming                    the checkpoint from which a changed training continues
     preparing                   checks of packages and trackers, and downloads, before the first task
     tuning                      the first check of a fine-tuning's rows, and its CPU threads
     evaluation_run              the run that scores models

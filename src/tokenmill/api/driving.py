@@ -4,11 +4,10 @@
 """
 
 import contextlib
-import os
 import shlex
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from typing import Annotated
 
 import typer
@@ -17,11 +16,8 @@ from tokenmill import recipes, storage
 from tokenmill.api.changes import changed_jobs
 from tokenmill.api.estimates import (
     HardwareOption,
-    admit_run,
     check_estimates,
     estimate_later_pretrainings,
-    find_excess_requests,
-    find_site_conflicts,
     fit_recipe,
     preview_controller,
 )
@@ -44,7 +40,16 @@ from tokenmill.api.placement import PlacementOptions, make_executor, save_placem
 from tokenmill.api.plan_view import PlanView, show_plan
 from tokenmill.api.preparing import prepare_run
 from tokenmill.api.removal.starting import refuse_changed_runs
+from tokenmill.api.resuming.request import Resumption, continue_trainings
 from tokenmill.api.resuming.starts import describe_branches, describe_training_starts
+from tokenmill.api.run_notices import (
+    check_admission,
+    print_outlook,
+    print_stops,
+    warn_of_fabric_settings,
+    warn_of_requests,
+    warn_of_stale_modules,
+)
 from tokenmill.api.saved_command import (
     SavedCommand,
     describe_command,
@@ -58,14 +63,13 @@ from tokenmill.api.used_weights import print_commits
 from tokenmill.backends.controllers import check_kind, hand_over, leave_gate
 from tokenmill.backends.stopping import interruptible
 from tokenmill.backends.torchrun import TorchrunExecutor
-from tokenmill.errors import ConfigError, FixScope, JobError, StorageError
+from tokenmill.errors import ConfigError, JobError, StorageError
 from tokenmill.executors import worker
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.capabilities import Promise
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.polling import RunObserver
 from tokenmill.executors.control.trust import confirm_run
-from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.estimate import JobEstimate
 from tokenmill.executors.run_state import JobStatus
@@ -73,10 +77,8 @@ from tokenmill.executors.sites import fabric_settings
 from tokenmill.executors.sites.expansion import predict_variables
 from tokenmill.executors.sites.user_settings import with_user_secrets
 from tokenmill.inputs.edits import follow_edits
-from tokenmill.inputs.task_limit import describe_task_limits
 from tokenmill.operations import report as reports
 from tokenmill.operations.billing.text import print_bill
-from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.planning.needs import estimate_seconds
 from tokenmill.operations.planning.planned_times import save_planned_seconds
 from tokenmill.operations.progress import progress
@@ -86,13 +88,10 @@ from tokenmill.operations.watch import JobView, Watcher, plain
 from tokenmill.recipes.loading import describe_conflicts
 from tokenmill.recipes.upgrades import load_for_run
 from tokenmill.run_folder import secrets
-from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import Recipe
-from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 from tokenmill.run_folder.quota.full import full_disk_error
 from tokenmill.run_folder.quota.intermediates import releases, with_release
-from tokenmill.run_folder.reading import folders_of
-from tokenmill.run_folder.secrets.declared import describe_webhooks, find_signed_inputs, recipe_redactor
+from tokenmill.run_folder.secrets.declared import describe_webhooks, recipe_redactor
 from tokenmill.run_folder.secrets.streams import hide_in_streams
 
 __all__: list[str] = []
@@ -123,18 +122,6 @@ class RunMode:
     release: ReleaseOption = False
     keep_old_inputs: KeepOption = False
     details: DetailsOption = False
-
-
-@dataclass(frozen=True, kw_only=True)
-class Resumption:
-    """The wish of ``resume`` that changed trainings continue."""
-
-    from_step: int | None = None
-    """The step that a training goes back to; None: each takes its newest checkpoint."""
-    jobs: tuple[str, ...] = ()
-    """The trainings that this step may mean; empty: any."""
-    given: tuple[str, ...] = ()
-    """The trainings that the command gives a checkpoint to resume from."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -202,10 +189,10 @@ def start_run(
     refuse_changed_runs(loaded, run_dir)
     if not run.is_recorded:
         check_estimates(estimates)
-        _print_outlook(loaded, estimates, output)
-    exceeds_limits = not run.is_recorded and _warn_of_requests(loaded, run_dir, executor)
+        print_outlook(loaded, estimates, output)
+    exceeds_limits = not run.is_recorded and warn_of_requests(loaded, run_dir, executor)
     detach = manner.detach or manner.controller != "process"
-    _admit(loaded, run_dir, executor, manner.controller, detach=detach)
+    check_admission(loaded, run_dir, executor, manner.controller, detach=detach)
     loaded = prepare_run(loaded, run_dir, executor, is_recorded=run.is_recorded)
     if detach:
         _warn_of_notifications(telling, manner, executor)
@@ -223,7 +210,7 @@ def start_run(
         work = replace(work, planned_seconds=estimate_seconds(loaded, estimates | later, executor))
     with _repeating_last_change(changes):
         drive_run(work, run_dir, placement, telling, output)
-    _print_stops(loaded, run_dir)
+    print_stops(loaded, run_dir)
     if detach:
         leave_run(run_dir, manner.controller, executor, exceeds_limits=exceeds_limits)
 
@@ -250,42 +237,10 @@ def _follow_edits(run: RecipeRun, manner: RunMode) -> RecipeRun:
 
 
 def _continue_trainings(run: RecipeRun, manner: RunMode) -> RecipeRun:
-    wish = run.resumption
-    if wish is None:
-        return _extend_resumed(run, manner)
-    if run.is_recorded and wish.from_step is None:
-        return run
-    if wish.from_step is None and not any(job.kind.is_training for job in run.recipe.jobs):
-        return run
-    from tokenmill.api.resuming.branches import branch_trainings  # deferred: it imports the trainers' options
-
-    run_url = storage.absolute(run.run_dir)
-    recipe = branch_trainings(
-        run.recipe,
-        run_url,
-        from_step=wish.from_step,
-        jobs=wish.jobs,
-        given=wish.given,
-        is_dry_run=manner.dry_run,
+    recipe = continue_trainings(
+        run.recipe, run.run_dir, run.resumption, is_recorded=run.is_recorded, is_dry_run=manner.dry_run
     )
     return replace(run, recipe=recipe)
-
-
-def _extend_resumed(run: RecipeRun, manner: RunMode) -> RecipeRun:
-    run_url = storage.absolute(run.run_dir)
-    if run.is_recorded or RESUME_INPUT not in run.recipe.inputs or not is_run(run_url):
-        return run
-    from tokenmill.api.resuming.branches import extend_resumed  # deferred: it imports the trainers' options
-
-    return replace(run, recipe=extend_resumed(run.recipe, run_url, is_dry_run=manner.dry_run))
-
-
-def _print_stops(recipe: Recipe, run_dir: str) -> None:
-    for job in recipe.jobs:
-        step = folders_of(run_dir)[job.name].read_stopped_step() if job.stop_at_step else 0
-        if step:
-            command = f"tokenmill resume {shlex.quote(run_dir)}"
-            print(f"job {job.name} has stopped after step {step:,}; `{command}` continues", file=sys.stderr)
 
 
 def _print_changes(run: RecipeRun) -> list[str]:
@@ -337,69 +292,10 @@ def _show_dry_run(
     preview_controller(run.recipe, run.run_dir, executor, manner.controller)
 
 
-def _admit(recipe: Recipe, run_dir: str, executor: Executor, controller: str, *, detach: bool) -> None:
-    sys.stderr.writelines(f"warning: {line}\n" for line in find_site_conflicts(recipe, run_dir, executor))
-    for line in admit_run(recipe, run_dir, executor, controller, detach=detach):
-        print(f"warning: {line}", file=sys.stderr)
-
-
-def _warn_of_requests(recipe: Recipe, run_dir: str, executor: Executor) -> bool:
-    """Print the warnings, and return whether a job asks for more than the cluster allows."""
-    _warn_of_signed_inputs(recipe, run_dir)
-    # These are no errors, since a QOS or a reservation may allow more than the partition does.
-    lines = find_excess_requests(recipe, run_dir, executor)
-    sys.stderr.writelines(f"warning: {line}\n" for line in lines)
-    return bool(lines)
-
-
 def _warn_of_notifications(telling: NotifyOptions, manner: RunMode, executor: Executor) -> None:
     if manner.controller == "process":
         warn_if_detached(telling, executor)
     warn_of_unsaved_targets(telling)
-
-
-def _print_outlook(recipe: Recipe, estimates: Mapping[str, JobEstimate], output: Output) -> None:
-    for name, estimate in estimates.items():
-        if line := estimate.problem or estimate.summary:
-            print(f"{name}: {FixScope(job=name).render(line)}", file=sys.stderr)
-    sys.stderr.writelines(f"{line}\n" for line in describe_task_limits(recipe))
-    if recipe.budget and not (output.quiet or output.json):
-        with stdout_to_stderr():
-            print_budget(asdict(recipe.budget))
-
-
-def warn_of_stale_modules(recipe: Recipe) -> None:
-    """Name the modules of a recipe that were edited after this process imported them."""
-    for name in UserModules().find_stale(recipe.jobs):
-        print(
-            f"warning: the file of the module {name} was edited after this process imported it. The executor "
-            "local and load_model still use the OLD code: restart the kernel, or use importlib.reload",
-            file=sys.stderr,
-        )
-
-
-def warn_of_fabric_settings(recipe: Recipe, run_dir: str, executor: Executor) -> None:
-    """Name the settings of NCCL and libfabric that jobs will not get, or that force them onto TCP."""
-    adapter = ExecutorAdapter(executor)
-    if site := adapter.site:
-        fabric_settings.warn_of_left_out(recipe, site, is_queued=executor.queues)
-    if counter := adapter.node_counter:
-        fabric_settings.warn_of_sockets(
-            recipe, site_of(executor), counter.count_nodes, is_queued=executor.queues
-        )
-    fabric_settings.warn_of_lost(run_dir, site_of(executor))
-
-
-def _warn_of_signed_inputs(recipe: Recipe, run_dir: str) -> None:
-    names = find_signed_inputs(recipe)
-    if not names or (os.path.isdir(run_dir) and not os.stat(run_dir).st_mode & 0o077):
-        return
-    fix = f"; to keep others out: chmod 700 {shlex.quote(run_dir)}" if storage.is_local(run_dir) else ""
-    print(
-        f"warning: a URL of the input {', '.join(names)} holds a secret. Logs and reports hide it, but tasks "
-        f"read it from the run's records{fix}",
-        file=sys.stderr,
-    )
 
 
 def leave_run(run_dir: str, controller: str, executor: Executor, *, exceeds_limits: bool = False) -> None:

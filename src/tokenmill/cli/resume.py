@@ -13,7 +13,6 @@ from tokenmill.api.driving import (
     KeepOption,
     RecipeRun,
     ReleaseOption,
-    Resumption,
     RunMode,
     releasing,
     start_run,
@@ -22,6 +21,7 @@ from tokenmill.api.flags import print_flag_values
 from tokenmill.api.notifications import NotifyOptions, load_notify_options
 from tokenmill.api.options import DetailsOption, print_warning
 from tokenmill.api.placement import PlacementOptions, load_placement, use_frozen_code
+from tokenmill.api.resuming.request import Resumption
 from tokenmill.api.saved_command import load_changed, read_command, read_recipe_values
 from tokenmill.cli.command import (
     ControllerOption,

@@ -16,10 +16,11 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tokenmill import config, recipes, storage
-from tokenmill.api.driving import RecipeRun, RunMode, start_run, warn_of_stale_modules
+from tokenmill.api.driving import RecipeRun, RunMode, start_run
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import Output, print_warning
 from tokenmill.api.placement import PlacementOptions, make_executor, uses_sbatch
+from tokenmill.api.run_notices import warn_of_stale_modules
 from tokenmill.data.datatrove_blocks import assess
 from tokenmill.datatrove import arguments, ranks
 from tokenmill.datatrove.completions import RankCompletions

@@ -1,6 +1,6 @@
 """The checkpoints that a name stands for, in commands and in recipes alike.
 
-    RUN@20          the checkpoint of step 20 in the history of the run's last training that has begun
+    RUN@20          the checkpoint of step 20 in the history of the run's last training that has started
     RUN:JOB@20      the same, of that job
     RUN             while its training is unfinished: the newest checkpoint
 
@@ -55,16 +55,16 @@ def find_named_step(name: StepName, where: str, *, needs_state: bool = False) ->
     run_url = storage.absolute(name.run)
     trainings = [folder for folder in folders_of(run_url, name.job).values() if is_training(folder)]
     histories = [TrainingHistory(folder) for folder in trainings]
-    begun = [history for history in histories if history.own_checkpoints or history.other_checkpoints]
-    if not begun:
+    started = [history for history in histories if history.own_checkpoints or history.other_checkpoints]
+    if not started:
         raise InputError(
             "no training of this run has a checkpoint" if not name.job else "this job has no checkpoint",
             where=where,
             fix=f"tokenmill status {shlex.quote(name.run)}",
         )
     if not name.job:
-        refuse_swept(run_url, begun[-1].folder.job.name, "checkpoint")
-    saved = find_step(begun[-1], name.step, where, needs_state=needs_state)
+        refuse_swept(run_url, started[-1].folder.job.name, "checkpoint")
+    saved = find_step(started[-1], name.step, where, needs_state=needs_state)
     _hold([saved])
     return saved
 

@@ -6,7 +6,7 @@
 
 Each change of an option makes another job, with a folder of its own. The steps that one folder contributes
 are a ``Segment``, and each segment names the checkpoint that it starts from: in ``starts.json`` once it has
-begun, and before that in its job. All commands that ask for a training's checkpoints ask here.
+started, and before that in its job. All commands that ask for a training's checkpoints ask here.
 """
 
 import itertools
@@ -211,7 +211,7 @@ def _find_segment(folder: JobFolder, last_step: float) -> Segment | None:
 
 
 def _find_start(folder: JobFolder, last_step: float) -> TrainingStart | None:
-    """Return the start from which a folder has come to a step; None if it has not begun to train."""
+    """Return the start from which a folder has come to a step; None if it has not started to train."""
     starts = [start for start in read_starts(folder.url) if start.step < last_step]
     for start in reversed(starts):
         if start is starts[0] or not is_undone(folder, start):

@@ -124,7 +124,7 @@ def _list_direct_ancestors(folder: JobFolder) -> list[JobFolder]:
         return []
     starts = read_starts(folder.url)
     continued = [each for start in starts for each in list_continued(folder, start)]
-    if name := folder.job.branched_from:  # it counts before the job has begun, too
+    if name := folder.job.branched_from:  # it counts before the job has started, too
         continued += open_writers([locate_branch_point(folder.run_url, name)])
     elif not starts and folder.job.kind.role == "pretraining" and folder.done():
         continued = list_sibling_folders(folder.url)  # without the record, it may have continued any of them

@@ -2,7 +2,7 @@
 
     trainer            the entry; trainer_config has its options
        ▼
-    training_loop ──►  gang, training_data, auto_options, checkpointing/, first_step/, hook, monitoring/
+    training_loop ──►  training_state and checkpointing/, gang, training_data, first_step/, hook, monitoring/
        ▼
     learner       ──►  loader, streams, schedules/, then gradient reduction and optimization/
        ▼

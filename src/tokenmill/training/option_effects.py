@@ -1,4 +1,4 @@
-"""Marks on the options of a training, which say what a change does to one that has begun.
+"""Marks on the options of a training, which say what a change does to one that has started.
 
     execution     where and how fast it runs, and what it saves     it continues, and learns the same
     measurement   what it measures and reports                      it continues, and learns the same

@@ -214,8 +214,9 @@ def _visit(folder: JobFolder, step: int | None, lineage: Lineage) -> None:
     if not stretches:
         _follow(folder, "checkpoint", lineage)
         # The options of that step decide how many examples were read, and they may be an earlier folder's.
-        begun = [each for each in TrainingHistory(folder).segments if each.start.step < last_step]
-        _add_stage(ModelStage(folder=begun[-1].folder if begun else folder, last_step=last_step), lineage)
+        segments = TrainingHistory(folder).segments
+        earlier = [segment for segment in segments if segment.start.step < last_step]
+        _add_stage(ModelStage(folder=earlier[-1].folder if earlier else folder, last_step=last_step), lineage)
         return
     first = stretches[-1]
     if first.start.step:

@@ -212,6 +212,22 @@ def test_a_harmless_flag_leaves_a_finished_stage_alone():
     assert compute("resume run --save-steps 3") == [5, 6]
 
 
+@pytest.mark.parametrize(("seed", "has_repeats"), [({}, False), ({"seed": 0}, True)])
+def test_a_stage_without_a_seed_goes_on_with_unread_samples(seed, has_repeats):
+    losses = [{"kind": "small_ideas.RecordInputs", "path": "read.txt"}]
+    options = {"losses": losses, "schedule": {"shape": "constant", "warmup_steps": 1}}
+    recipe = json.loads(write_recipe(Path.cwd(), "pretraining", **options).read_text())
+    train = recipe["jobs"]["train"]
+    recipe["jobs"]["first"] = train | {"config": train["config"] | {"seed": 6}}
+    train["config"] |= {"start": "state", "num_steps": 2 * STEPS} | seed
+    train["inputs"] = train["inputs"] | {"checkpoint": "first.checkpoint"}
+    Path("stages.yaml").write_text(json.dumps(recipe))
+    tokenmill("run stages.yaml --run-dir run")
+    sequences = Path("read.txt").read_text().splitlines()
+    assert len(sequences) == 2 * STEPS * train["config"]["batch_size"]
+    assert (len(set(sequences)) < len(sequences)) == has_repeats
+
+
 def test_an_automatic_learning_rate_stays_with_another_batch_size():
     start("sft", "--stop-at-step 2", learning_rate="auto", schedule="constant")
     rate = open_last_state("run").state.extra["counters"][SCHEDULE_COUNTER]["learning_rate"]

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 from sharing_jobs import make_job, make_recipe
 
-from tokenmill.api.driving import warn_of_fabric_settings
 from tokenmill.api.options import Output
 from tokenmill.api.plan_view import show_plan
+from tokenmill.api.run_notices import warn_of_fabric_settings
 from tokenmill.backends.slurm.allocation.executor import AllocationExecutor
 from tokenmill.backends.slurm.commands import client
 from tokenmill.backends.slurm.executor import SlurmExecutor

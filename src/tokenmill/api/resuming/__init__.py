@@ -1,5 +1,6 @@
-"""The decisions before the queue about a training that has begun, and whose user changes something.
+"""The decisions before the queue about a training that has started, and whose user changes something.
 
+request     the options of ``resume``, and the entrance to the modules below
 branches    which checkpoint ``resume`` continues, and what it prints or asks
 obstacles   why a training cannot continue from a checkpoint
 extension   the steps and the learning rates of a longer training

@@ -120,8 +120,8 @@ def _choose_training(run_url: str, trainings: Sequence[str], jobs: Sequence[str]
             got=", ".join(having),
             fix=f"choose with --job {having[-1]}",
         )
-    begun = [name for name in named if steps[name]]
-    return (having or begun or named)[-1]
+    started = [name for name in named if steps[name]]
+    return (having or started or named)[-1]
 
 
 def _has_branched_at(folder: JobFolder, step: int) -> bool:

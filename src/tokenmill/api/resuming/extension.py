@@ -55,7 +55,7 @@ def select_loop_options(job: Job) -> LoopOptions | None:
 
 
 def predict_num_steps(job: Job, saved: SavedStep) -> int | None:
-    """Return the last step of a job that continues a checkpoint; None if only the job can tell."""
+    """Return the last step of a job that continues a checkpoint; None if only the job can compute it."""
     course = _predict(job, saved)
     return course.num_steps if course else None
 

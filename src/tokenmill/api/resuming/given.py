@@ -134,7 +134,7 @@ def _check_fit(node: Node, options: LoopOptions, state: State, url: str, *, is_s
 
 
 def _refuse_fixed(options: LoopOptions, differences: Mapping[str, tuple[Any, Any]], url: str) -> None:
-    """Refuse other adapters, batches or methods for a fine-tuning; another seed only shuffles anew."""
+    """Refuse other adapters, batches or methods for a fine-tuning; another seed only reshuffles."""
     for key, (old, new) in differences.items():
         if key != "seed" and find_effect(options, key) == "fixed":
             raise ConfigError(

@@ -1,4 +1,4 @@
-"""The checkpoint of itself that a training is told to continue, with whatever options it has now.
+"""The checkpoint that ``resume`` or ``--resume-from-checkpoint`` has chosen for a training.
 
     resume RUN --lr 1e-4, --from-step 20      the job's ``branched_from``, in another folder of this job
     --resume-from-checkpoint FOLDER           the job's input ``resume_from``
@@ -26,7 +26,7 @@ __all__: list[str] = []
 
 
 def open_resumed(task: Task) -> Checkpoint | None:
-    """Return the checkpoint that a job is told to continue; None if there is none.
+    """Return the checkpoint that was chosen for a job to continue; None if there is none.
 
     Raises:
         InputError: it is gone.

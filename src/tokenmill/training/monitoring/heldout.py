@@ -27,7 +27,7 @@ COMPARISON_OPTIONS = frozenset(
 
 
 def without_first_losses(counters: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a checkpoint's counters without the losses before its first step, to measure them anew."""
+    """Return a checkpoint's counters without the losses before its first step, to measure them again."""
     return {key: value for key, value in counters.items() if key not in (_BEFORE, _FIRST, _BIGRAM_START)}
 
 

@@ -76,7 +76,7 @@ class Watch:
         self._read_at = time.monotonic()
 
     def reaches_stop(self, step: int) -> bool:
-        """Return on rank 0 whether the training is to stop after a step; the caller tells the other ranks."""
+        """Return on rank 0 whether the training stops after a step; the caller notifies the other ranks."""
         if self._task.rank:
             return False
         if time.monotonic() - self._read_at > _REREAD_SECONDS:

@@ -1,0 +1,104 @@
+"""The warnings and estimates that a command prints before and after it drives a run."""
+
+import os
+import shlex
+import sys
+from collections.abc import Mapping
+from dataclasses import asdict
+
+from tokenmill import storage
+from tokenmill.api.estimates import (
+    admit_run,
+    find_excess_requests,
+    find_site_conflicts,
+)
+from tokenmill.api.options import (
+    Output,
+    stdout_to_stderr,
+)
+from tokenmill.api.placement import site_of
+from tokenmill.errors import FixScope
+from tokenmill.executors.adapter import ExecutorAdapter
+from tokenmill.executors.frozen.modules import UserModules
+from tokenmill.executors.launch import Executor
+from tokenmill.executors.planning.estimate import JobEstimate
+from tokenmill.executors.sites import fabric_settings
+from tokenmill.inputs.task_limit import describe_task_limits
+from tokenmill.operations.planning.budget import print_budget
+from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.reading import folders_of
+from tokenmill.run_folder.secrets.declared import find_signed_inputs
+
+__all__: list[str] = []
+
+
+def check_admission(
+    recipe: Recipe, run_dir: str, executor: Executor, controller: str, *, detach: bool
+) -> None:
+    """Print the conflicts of a run with its site, and refuse a run that the cluster would not accept."""
+    sys.stderr.writelines(f"warning: {line}\n" for line in find_site_conflicts(recipe, run_dir, executor))
+    for line in admit_run(recipe, run_dir, executor, controller, detach=detach):
+        print(f"warning: {line}", file=sys.stderr)
+
+
+def warn_of_requests(recipe: Recipe, run_dir: str, executor: Executor) -> bool:
+    """Print the warnings, and return whether a job asks for more than the cluster allows."""
+    _warn_of_signed_inputs(recipe, run_dir)
+    # These are no errors, since a QOS or a reservation may allow more than the partition does.
+    lines = find_excess_requests(recipe, run_dir, executor)
+    sys.stderr.writelines(f"warning: {line}\n" for line in lines)
+    return bool(lines)
+
+
+def print_outlook(recipe: Recipe, estimates: Mapping[str, JobEstimate], output: Output) -> None:
+    """Print the estimate of each job, the limits on tasks, and the budget."""
+    for name, estimate in estimates.items():
+        if line := estimate.problem or estimate.summary:
+            print(f"{name}: {FixScope(job=name).render(line)}", file=sys.stderr)
+    sys.stderr.writelines(f"{line}\n" for line in describe_task_limits(recipe))
+    if recipe.budget and not (output.quiet or output.json):
+        with stdout_to_stderr():
+            print_budget(asdict(recipe.budget))
+
+
+def warn_of_stale_modules(recipe: Recipe) -> None:
+    """Name the modules of a recipe that were edited after this process imported them."""
+    for name in UserModules().find_stale(recipe.jobs):
+        print(
+            f"warning: the file of the module {name} was edited after this process imported it. The executor "
+            "local and load_model still use the OLD code: restart the kernel, or use importlib.reload",
+            file=sys.stderr,
+        )
+
+
+def warn_of_fabric_settings(recipe: Recipe, run_dir: str, executor: Executor) -> None:
+    """Name the settings of NCCL and libfabric that jobs will not get, or that force them onto TCP."""
+    adapter = ExecutorAdapter(executor)
+    if site := adapter.site:
+        fabric_settings.warn_of_left_out(recipe, site, is_queued=executor.queues)
+    if counter := adapter.node_counter:
+        fabric_settings.warn_of_sockets(
+            recipe, site_of(executor), counter.count_nodes, is_queued=executor.queues
+        )
+    fabric_settings.warn_of_lost(run_dir, site_of(executor))
+
+
+def _warn_of_signed_inputs(recipe: Recipe, run_dir: str) -> None:
+    names = find_signed_inputs(recipe)
+    if not names or (os.path.isdir(run_dir) and not os.stat(run_dir).st_mode & 0o077):
+        return
+    fix = f"; to keep others out: chmod 700 {shlex.quote(run_dir)}" if storage.is_local(run_dir) else ""
+    print(
+        f"warning: a URL of the input {', '.join(names)} holds a secret. Logs and reports hide it, but tasks "
+        f"read it from the run's records{fix}",
+        file=sys.stderr,
+    )
+
+
+def print_stops(recipe: Recipe, run_dir: str) -> None:
+    """Name the trainings that ``--stop-at-step`` has stopped."""
+    for job in recipe.jobs:
+        step = folders_of(run_dir)[job.name].read_stopped_step() if job.stop_at_step else 0
+        if step:
+            command = f"tokenmill resume {shlex.quote(run_dir)}"
+            print(f"job {job.name} has stopped after step {step:,}; `{command}` continues", file=sys.stderr)

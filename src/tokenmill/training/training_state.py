@@ -1,0 +1,257 @@
+"""The state of a training on one rank: its checkpoints, and the counters that they hold beside the tensors.
+
+A training starts from the first of these that exists:
+
+1. the checkpoint of a job that has taken this training over, on other ranks for example;
+2. the newest checkpoint in its own folder;
+3. the checkpoint of an earlier job with other options, or the one that ``resume`` has chosen;
+4. its input ``checkpoint``, with the weights alone or with the optimizer's state;
+5. random weights.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from tokenmill import checkpoint
+from tokenmill.checkpoint import Checkpoint, State
+from tokenmill.differences import find_differences
+from tokenmill.parallel.collectives import World, gather_objects
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.starts import TrainingStart, record_start
+from tokenmill.training.checkpointing.branch import check_branch, check_continuation
+from tokenmill.training.checkpointing.checkpointer import (
+    Checkpointer,
+    RunIdentity,
+    SavePolicy,
+    load_weights,
+)
+from tokenmill.training.checkpointing.masters import load_masters
+from tokenmill.training.checkpointing.previous_run import (
+    ANCESTORS,
+    PreviousRun,
+    find_previous_run,
+    find_successor,
+)
+from tokenmill.training.checkpointing.resumed import inherit_records, open_resumed
+from tokenmill.training.checkpointing.saving import LocalTensor
+from tokenmill.training.checkpointing.start_model import check_places
+from tokenmill.training.checkpointing.tokenizer_files import find_tokenizer_files
+from tokenmill.training.checkpointing.weight_outputs import write_initial
+from tokenmill.training.custom.callbacks import Callbacks
+from tokenmill.training.learner import Learner
+from tokenmill.training.monitoring.heldout import (
+    COMPARISON_OPTIONS,
+    BigramStart,
+    HeldoutComparison,
+    without_first_losses,
+)
+from tokenmill.training.optimization.update import CURRENT_RULES, with_current_rules
+from tokenmill.training.samples.positions import ORDER_OPTIONS
+from tokenmill.training.schedules.batch import BatchSchedule
+from tokenmill.training.trainer_config import TrainerConfig
+from tokenmill.training.training_data import TrainingData
+from tokenmill.values import plain
+
+__all__: list[str] = []
+
+_COPY_SHARE = 0.5
+"""Share of a task's memory that the copy for a background save may take."""
+
+
+class TrainingState:
+    """Loads and saves all that a rank needs to continue a training.
+
+    Attributes:
+        batches: the batch size of each step, which depends on the checkpoint that was loaded.
+        is_branched: whether that checkpoint is of another job folder of this training.
+    """
+
+    def __init__(
+        self,
+        config: TrainerConfig,
+        task: Task,
+        world: World,
+        data: TrainingData,
+        learner: Learner,
+        callbacks: Callbacks,
+    ) -> None:
+        self._config = config
+        self._task = task
+        self._world = world
+        self._data = data
+        self._learner = learner
+        self._callbacks = callbacks
+        self._ancestors: Sequence[str] = ()
+        self.batches = config.batches
+        self.is_branched = False
+        policy = SavePolicy(
+            keep=config.keep_checkpoints,
+            keep_every_steps=config.keep_checkpoints_every_steps,
+            roll_back_every_steps=config.checkpoint_every_steps if config.guard.spike_factor else 0,
+            last_stable_step=config.find_last_stable_step(),
+            in_background=config.save_in_background,
+            timeout_seconds=config.gang_timeout_seconds,
+            max_copy_bytes=_COPY_SHARE * task.job.resources.memory_bytes,
+        )
+        identity = data.identity(config)
+        self.identity = replace(
+            identity, tokenizer_files=find_tokenizer_files(task, identity.tokenizer_sha256)
+        )
+        self.checkpointer = Checkpointer(
+            task.progress_url, self.identity, world.everyone, task.log, policy, task
+        )
+        self.comparison = HeldoutComparison(config, task, data, learner)
+        self.bigram_start = BigramStart(config, task, data, learner)
+
+    def collect_counters(self) -> dict[str, Any]:
+        """Return the plain values that a checkpoint holds; ``restore_counters`` reads them."""
+        counters = self._learner.counters() | self._data.counters() | self.comparison.counters()
+        counters |= self.bigram_start.counters() | self._callbacks.counters()
+        if self._ancestors:
+            counters[ANCESTORS] = list(self._ancestors)
+        return counters | {"begun_after": self.batches.begun_after}
+
+    def load(self) -> int:
+        """Load the state to begin with; return the steps that are done."""
+        self._task.report_phase("loading the weights")
+        successor = self._find(find_successor)
+        if successor is None:
+            return self._restore()
+        return self._continue(checkpoint.open_folder(successor.url), successor.lineage)
+
+    def _find(self, find: Callable[[Task, RunIdentity], PreviousRun | None]) -> PreviousRun | None:
+        """Let rank 0 search for another training of this run folder, and return its result on all ranks."""
+        everyone = self._world.everyone
+        local = find(self._task, self.identity) if everyone.rank == 0 else None
+        found: PreviousRun | None = gather_objects(local, everyone)[0]
+        return found
+
+    def _restore(self) -> int:
+        """Resume from the newest checkpoint, if the training has any; return the steps that are done."""
+        state = self.checkpointer.restore(self._learner.held())
+        return self._initialise() if state is None else self.restore_counters(state)
+
+    def restore_counters(self, state: State) -> int:
+        """Restore the non-tensor state of a checkpoint; return its step."""
+        counters = state.extra["counters"]
+        self._ancestors = self._ancestors or counters.get(ANCESTORS, ())
+        self._data.follow(state)
+        self.comparison.restore(counters)
+        self.bigram_start.restore(counters)
+        self._callbacks.restore(counters)
+        self._set_schedules(self._config.batches.after(**counters.get("begun_after", {})))
+        self._learner.restore(counters)
+        return state.step
+
+    def _set_schedules(self, batches: BatchSchedule) -> None:
+        self.batches = batches
+        self._learner.follow(batches, self._config.learning_rates(batches))
+        self.checkpointer.set_last_stable_step(self._config.find_last_stable_step(batches))
+
+    def _initialise(self) -> int:
+        """Start from a previous run, the input ``checkpoint`` or scratch; return the steps already done."""
+        previous = None if self._task.job.branched_from else self._find(find_previous_run)
+        continued = previous if previous is not None and not previous.obstacle else None
+        resumed = None if continued else open_resumed(self._task)
+        pieces = self._task.inputs("checkpoint")
+        # A continued training makes its step 0 again, since gc may remove the folder of the earlier job.
+        if not pieces and (self._config.keep_initial or not (continued or resumed)):
+            self._initialise_weights()
+        if self._config.keep_initial:
+            self._keep_initial(pieces)
+        if continued:
+            return self._continue(checkpoint.open_folder(continued.url), continued.lineage)
+        if resumed:
+            return self._continue(resumed, self._list_ancestors(resumed.state))
+        if not pieces:
+            if previous is not None:
+                self._task.log.warning("starting from scratch: %s", previous.advice(self._task.job))
+            return self._record_start(0, "")
+        opened = checkpoint.open_pieces(pieces)
+        if previous is not None:
+            self._task.log.warning("starting from the input checkpoint: %s", previous.advice(self._task.job))
+        held = self._learner.held()
+        if self._config.start == "state":
+            return self._record_start(self._branch(opened, held), opened.url)
+        check_places(opened)
+        load_weights(opened, held)
+        self._learner.optimizer.refresh()
+        load_masters(opened, held)
+        self._task.log.info("starting from the weights of %s", opened.url)
+        self._data.branch_from_weights(opened.state)
+        return self._record_start(0, opened.url)
+
+    def _initialise_weights(self) -> None:
+        """Give the model the weights of step 0."""
+        source = " from the bigram counts of the text" if self._config.bigram_init_steps else ""
+        self._task.report_phase(f"initializing the weights{source}")
+        self._data.initialise(self._learner, self.bigram_start.measure_untrained)
+
+    def _keep_initial(self, pieces: Sequence[Piece]) -> None:
+        """Write the weights of the input ``checkpoint``, or else those that the model has been given."""
+        if pieces:
+            load_weights(checkpoint.open_pieces(pieces), self._learner.held())
+        write_initial(self._task, self._learner, self.identity)
+
+    def _record_start(self, step: int, url: str) -> int:
+        """Record what determines the samples after a step and its checkpoint's URL; return the step."""
+        counters = self._data.counters() | {"begun_after": self.batches.begun_after}
+        counters["skipped_samples"] = self._learner.counters()["skipped_samples"]
+        config = self.identity.config
+        record_start(self._task, TrainingStart(step=step, checkpoint=url, config=config, counters=counters))
+        return step
+
+    def _branch(self, opened: Checkpoint, held: Sequence[LocalTensor]) -> int:
+        """Load the full state of another run and continue with the samples that it has not read."""
+        done = opened.state.step
+        check_branch(opened, self._config, self._task.job.name)
+        state = self.checkpointer.branch(opened, held)
+        self._set_schedules(self._config.batches.after(step=done, consumed_tokens=state.consumed_tokens))
+        schedule = self._config.schedule
+        is_shared = schedule.decay_end_step and plain(schedule) == state.extra["config"].get("schedule")
+        if schedule.shape == "wsd" and not is_shared:  # rejects a checkpoint in the decay phase
+            self._config.learning_rates(self.batches).cool_down(state.consumed_tokens, 1)
+        self._learner.restore(state.extra["counters"] | CURRENT_RULES)  # the rules are this training's own
+        self._callbacks.restore(state.extra["counters"])
+        self._data.branch(state, self._learner.next_sample(state.step))
+        return state.step
+
+    def _list_ancestors(self, state: State) -> list[str]:
+        """Return the folders of this job that have led to the checkpoint that it branches from."""
+        name = self._task.job.branched_from.rpartition("@")[0]
+        earlier = state.extra["counters"].get(ANCESTORS, ())
+        return [*(other for other in earlier if other != name), name] if name else []
+
+    def _continue(self, opened: Checkpoint, ancestors: Sequence[str]) -> int:
+        """Continue a checkpoint of this training that has other options; return its step."""
+        check_continuation(opened.state, opened.url, self._config)
+        self.is_branched = True
+        self._ancestors = ancestors
+        state = self.checkpointer.branch(opened, self._learner.held())
+        if self._task.rank == 0:
+            self.checkpointer.metrics = inherit_records(self._task, opened.url, state.step)
+        before = state.extra["config"]
+        changed = {key.partition(".")[0] for key in find_differences(before, self.identity.config)}
+        counters = with_current_rules(state.extra["counters"], before, self.identity.config)
+        if changed & {"batch_size", "seq_len"}:
+            counters["begun_after"] = {"step": state.step, "consumed_tokens": state.consumed_tokens}
+        if changed & COMPARISON_OPTIONS:
+            counters = without_first_losses(counters)
+        step = self.restore_counters(
+            replace(state, extra={**state.extra, "counters": counters | {ANCESTORS: []}})
+        )
+        if changed & ORDER_OPTIONS:
+            self._data.branch(state, self._learner.next_sample(step))
+        self._log_continuation(before, step)
+        return self._record_start(step, opened.url.removesuffix(f"/{checkpoint.INDEX_NAME}"))
+
+    def _log_continuation(self, before: Mapping[str, Any], step: int) -> None:
+        config = self._config
+        if before["batch_size"] != config.batch_size:
+            message = "batch_size was %s and is %s; the samples continue with the next unread one"
+            self._task.log.info(message, before["batch_size"], config.batch_size)
+        if before["num_steps"] < config.num_steps:
+            rate = config.learning_rates(self.batches).rate_at(step + 1, self.batches)
+            message = "num_steps has grown from %d to %d; the learning rate continues with %.3g"
+            self._task.log.info(message, before["num_steps"], config.num_steps, rate)
