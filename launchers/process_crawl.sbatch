@@ -24,7 +24,8 @@ flags=(
     --run-dir runs/web
     # MinHash as in FineWeb, for documents that are about 75 % similar
     --ngram-size 5 --num-bands 14 --hashes-per-bucket 8
-    --vocab-size 32768     # of a new tokenizer; --tokenizer OWNER/NAME takes an existing one
 )
+# A new tokenizer is trained, unless --tokenizer OWNER/NAME names one.
+if [[ $* != *--tokenizer* ]]; then flags+=(--vocab-size 32768); fi
 # With exec, SLURM's SIGTERM reaches tokenmill, and the job has its exit code. Your flags come last, and win.
 exec tokenmill run web "${flags[@]}" "$@"

@@ -63,6 +63,11 @@ def test_a_dry_run_adds_no_sample_to_given_inputs(name):
     assert launch(name, *given).splitlines() == [*launch(name).splitlines(), *given]
 
 
+def test_a_given_tokenizer_gets_no_size():
+    assert "--vocab-size" in launch("process_crawl").split()
+    assert "--vocab-size" not in launch("process_crawl", "--tokenizer", "tokenizer.json").split()
+
+
 def test_resume_plans_the_pretraining_until_there_is_a_run():
     assert launch("resume", "--dry-run") == launch("pretrain_4d", "--dry-run")
     assert launch("resume", "runs/a", "--dry-run").split()[-2:] == ["runs/a", "--dry-run"]

@@ -12,6 +12,7 @@ from typer.testing import CliRunner
 
 from tokenmill import checkpoint, storage
 from tokenmill.cli import app
+from tokenmill.run_folder import holds
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.tokens.shards import ShardWriter
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -54,7 +55,9 @@ def tokenmill(line, code=0, typed=""):
     words = shlex.split(line)
     if words[0] in ("run", "resume", "evaluate", "repeat") and "--executor" not in words:
         words += ["--executor", "local"]
-    done = CliRunner().invoke(app, words, input=typed, env={"COLUMNS": "1000"})
+    with mock.patch.object(holds, "_command_holds", []):
+        done = CliRunner().invoke(app, words, input=typed, env={"COLUMNS": "1000"})
+        holds.release_command_holds()  # as at the end of its process
     assert code in (done.exit_code, None), done.output
     assert "unexpected" not in done.output
     return " ".join(done.output.split())

@@ -17,6 +17,7 @@ from typing import Any
 from typer.testing import CliRunner, Result
 
 from tokenmill.cli import app
+from tokenmill.run_folder.holds import release_command_holds
 
 MAX_FIXES = 4
 """Several refusals may stand before one command, such as an unfinished parent and a removal."""
@@ -76,7 +77,9 @@ class Terminal:
             words += ["--executor", "local"]
         if words[0] == "remove":
             words += ["--processes", "1"]
-        return CliRunner().invoke(app, words, env={"COLUMNS": "1000"})
+        result = CliRunner().invoke(app, words, env={"COLUMNS": "1000"})
+        release_command_holds()  # as at the end of its process
+        return result
 
     def give(self, line: str) -> Result:
         """Give a command until it succeeds, or is interrupted; its fix must end each refusal and warning."""

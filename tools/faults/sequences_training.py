@@ -115,6 +115,7 @@ class TrainingSteps:
         self._numbers = itertools.count(1)
         self._run = Path("runs/first")
         self._options: dict[str, object] = {"num_steps": _TRAINER["num_steps"]}
+        self._is_interrupted = False
         self._branches: dict[Path, Branch] = {}
         self._digests: dict[Path, str] = {}
         """Of every permanent checkpoint that must exist."""
@@ -163,6 +164,10 @@ class TrainingSteps:
         self._terminal.give(f"{line} --stop-at-step {stop}")
         known = self._branches.get(list_jobs(self._run)["train"])
         self._follow(known if known and may_return else start)
+        expected = min(stop, int(str(self._options["num_steps"])))
+        num_done = len(self._branch.batches)
+        is_far_enough = num_done >= expected or self._is_interrupted
+        require(is_far_enough, f"it has stopped after step {num_done}, and not after {expected}")
 
     def _follow(self, start: Branch) -> None:
         """Check the steps that the last command has computed, and add them to a start."""
@@ -200,8 +205,10 @@ class TrainingSteps:
 
     def stop(self) -> None:
         """Continue, and press Ctrl-C at the first save."""
+        self._is_interrupted = True
         with self._terminal.interrupting(True):
             self._train(f"resume {self._run} {self._spell(self._branch, {})}", self._branch, 100)
+        self._is_interrupted = False
 
     def back(self) -> None:
         """Go back to a checkpoint, mostly with another option; sometimes the command is given again."""

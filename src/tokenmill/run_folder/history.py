@@ -32,6 +32,8 @@ from tokenmill.run_folder.files.events import read_events
 from tokenmill.run_folder.files.paths import has_manifest, is_job, locate_branch_point
 from tokenmill.run_folder.holds import BEFORE_DECAY, read_holds
 from tokenmill.run_folder.jobs.job import Job
+from tokenmill.run_folder.jobs.ports import RESUME_INPUT
+from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import list_continued
 from tokenmill.run_folder.reading import list_sibling_folders, skip_if_damaged
@@ -84,14 +86,17 @@ class OptionChange:
     step: int
     """The last step with the old value."""
     key: str
-    """Dotted, below the job's ``config``; or ``resources.tasks``."""
+    """Dotted, below the job's ``config``; or ``resources.tasks``, or ``inputs.NAME``."""
     old: Any
     new: Any
 
 
 @dataclass(frozen=True, kw_only=True)
 class Segment:
-    """The steps after a start, up to ``last_step``, that a training makes in one job folder."""
+    """The steps after a start, up to ``last_step``, that a training makes in one job folder.
+
+    There are none if the folder has only saved the step that it has started from.
+    """
 
     folder: JobFolder
     start: TrainingStart
@@ -109,7 +114,7 @@ class TrainingHistory:
         """All whose job folders exist, oldest first, including those of earlier stages and other runs."""
         segments: list[Segment] = []
         found = _find_segment(self.folder, math.inf)
-        while found is not None:
+        while found is not None and found not in segments:  # empty segments could lead to each other
             segments.insert(0, found)
             parents = list_continued(found.folder, found.start)
             step = found.start.step
@@ -126,8 +131,11 @@ class TrainingHistory:
         found: dict[tuple[int, bool], SavedStep] = {}
         for segment in self.segments:
             for saved in list_saved_steps(segment.folder):
-                if segment.start.step <= saved.step <= segment.last_step:
-                    found[saved.step, saved.has_state] = saved
+                key = (saved.step, saved.has_state)
+                # A branch may save the step that it starts from again, and does not keep that copy.
+                is_copy = key in found and found[key].is_permanent and not saved.is_permanent
+                if segment.start.step <= saved.step <= segment.last_step and not is_copy:
+                    found[key] = saved
         return [found[key] for key in sorted(found)]
 
     @property
@@ -152,19 +160,30 @@ class TrainingHistory:
 
     @cached_property
     def changes(self) -> list[OptionChange]:
-        """Each change of one of the job's options, oldest first."""
+        """Each change of one of the job's options or inputs, oldest first."""
         own = [segment for segment in self.segments if self.is_own(segment.folder)]
-        return [
-            OptionChange(step=later.start.step, key=key, old=old, new=new)
-            for earlier, later in itertools.pairwise(own)
-            for key, (old, new) in compare_options(earlier.folder.job, later.folder.job).items()
-        ]
+        changes = []
+        for earlier, later in itertools.pairwise(own):
+            differences = compare_options(earlier.folder.job, later.folder.job)
+            differences |= compare_inputs(earlier.folder.sources, later.folder.sources)
+            for key, (old, new) in differences.items():
+                changes.append(OptionChange(step=later.start.step, key=key, old=old, new=new))
+        return changes
 
 
 def compare_options(earlier: Job, later: Job) -> dict[str, tuple[Any, Any]]:
     """Return the two values of each option in which two jobs differ, the number of ranks included."""
     differences = find_differences(earlier.config, later.config, missing=NOT_SET)
     return differences | find_differences(earlier.resources.tasks, later.resources.tasks, "resources.tasks")
+
+
+def compare_inputs(earlier: Mapping[str, Source], later: Mapping[str, Source]) -> dict[str, tuple[Any, Any]]:
+    """Return the two places of each input that two jobs read from different places."""
+
+    def describe(sources: Mapping[str, Source]) -> dict[str, str]:
+        return {name: ", ".join(source.urls) for name, source in sources.items() if name != RESUME_INPUT}
+
+    return find_differences(describe(earlier), describe(later), "inputs", missing=NOT_SET)
 
 
 def list_saved_steps(folder: JobFolder) -> list[SavedStep]:
@@ -205,14 +224,17 @@ def _list_tuned_models(folder: JobFolder, every: int) -> Iterable[SavedStep]:
 
 def _find_segment(folder: JobFolder, last_step: float) -> Segment | None:
     start = _find_start(folder, last_step) if is_job(folder.url) else None
-    if start is None or start.step >= last_step:
+    if start is None or start.step > last_step:
         return None
     return Segment(folder=folder, start=start, last_step=last_step)
 
 
 def _find_start(folder: JobFolder, last_step: float) -> TrainingStart | None:
     """Return the start from which a folder has come to a step; None if it has not started to train."""
-    starts = [start for start in read_starts(folder.url) if start.step < last_step]
+    recorded = read_starts(folder.url)
+    starts = [start for start in recorded if start.step < last_step]
+    if not starts:
+        starts = [start for start in recorded if start.step == last_step]
     for start in reversed(starts):
         if start is starts[0] or not is_undone(folder, start):
             return start

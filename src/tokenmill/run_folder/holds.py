@@ -38,6 +38,7 @@ IN_USE = "in use"
 _FOLDER = "holds"
 _COMMAND_SECONDS = 86_400.0
 _SAVED_STEP = re.compile(r"progress/(?:step|merged)-(\d+)(?:/.*)?")
+_command_holds: list[str] = []
 _log = logging.getLogger("tokenmill.driver")
 
 
@@ -52,7 +53,15 @@ def hold_for_command(progress_url: str, step: int) -> None:
     """Keep a checkpoint until this process ends."""
     url = _locate(progress_url, step, secrets.token_hex(4))
     if _write(url, {"reason": IN_USE, "until": time.time() + _COMMAND_SECONDS}):
-        atexit.register(_release, url)
+        _command_holds.append(url)
+
+
+@atexit.register
+def release_command_holds() -> None:
+    """End the holds of this process."""
+    while _command_holds:
+        with contextlib.suppress(TokenmillError, OSError):  # the hold lapses in any case
+            storage.remove(_command_holds.pop())
 
 
 def hold_for_jobs(folders: Iterable[JobFolder]) -> None:
@@ -127,8 +136,3 @@ def _write(url: str, hold: Mapping[str, Any]) -> bool:
         _log.info("the checkpoint is not held, so its training or `gc` may remove it: %s", error)
         return False
     return True
-
-
-def _release(url: str) -> None:
-    with contextlib.suppress(TokenmillError, OSError):  # the hold lapses in any case
-        storage.remove(url)

@@ -209,7 +209,7 @@ def test_a_change_at_resume(kind, key, annotation, value, runs, tmp_path):
         assert f"job train cannot continue: {key}" in tokenmill(f"{command} --dry-run")
         return
     if key in ONLY_PLANNED:
-        printed = tokenmill(f"{command} {ONLY_PLANNED[key]} --dry-run", code=None)
+        printed = tokenmill(f"{command} {ONLY_PLANNED[key]} --dry-run")
         assert f"it continues from the checkpoint of step {STOP}. From step {STOP + 1} on" in printed
         return
     with watching_steps() as steps:

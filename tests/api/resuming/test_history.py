@@ -1,6 +1,7 @@
 """A training stays one training when its user stops it, changes it, goes back, or copies a checkpoint."""
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -17,6 +18,8 @@ from resumed_runs import (
 )
 
 from tokenmill.checkpoint_index import SCHEDULE_COUNTER
+from tokenmill.inference.resolving import resolve_model
+from tokenmill.run_folder.holds import release_command_holds
 from tokenmill.run_folder.reading import folders_of
 
 pytestmark = pytest.mark.not_quick
@@ -190,11 +193,73 @@ def test_a_named_checkpoint_counts_again_with_other_options():
 
 
 def test_the_base_of_an_adapter_stays_when_the_runs_move():
-    start("pretraining", "--stop-at-step 2", run="runs/base")
+    start("pretraining", "--schedule constant --stop-at-step 2", run="runs/base")
     start("lora", "--model runs/base@2", run="runs/adapter")
     Path("runs").rename("moved")
     tokenmill("resume moved/base")
     assert list_states(read_history("moved/base")["checkpoints"]) == [2, 4, 6]
+
+
+def list_permanent():
+    return [(row["step"], row["kept_as"]) for row in read_history()["checkpoints"] if row["kept_as"]]
+
+
+@pytest.mark.parametrize(
+    ("kind", "empty_branch"), [("pretraining", "--steps 4"), ("lora", "--lr 0.001 --stop-at-step 4")]
+)
+def test_a_branch_without_steps_does_not_cut_the_history(kind, empty_branch):
+    start(kind, "--keep-steps 2 --stop-at-step 4")
+    assert compute(f"resume run {empty_branch}") == []
+    assert compute("resume run --steps 6 --lr 0.002") == [5, 6]
+    tokenmill("gc run --superseded")
+    assert {step for step, _ in list_permanent()} == {2, 4, 6}
+    assert {change["step"] for change in read_history()["changes"]} == {4}
+
+
+@pytest.mark.parametrize("kind", LOOPS)
+def test_the_step_before_the_decay_stays_after_a_change_at_that_step(kind):
+    start(kind, "--stop-at-step 3")
+    tokenmill("resume run --eval-steps 3")
+    tokenmill("gc run --superseded")
+    assert list_permanent() == [(3, "before the decay")]
+
+
+def test_run_extends_the_present_branch_and_not_a_longer_one():
+    start("pretraining", KEEP_ALL)
+    tokenmill("resume run --from-step 4 --lr 0.001 --stop-at-step 5")
+    tokenmill("resume run --from-step 2 --lr 0.001 --stop-at-step 3")
+    command = f"run pretraining.yaml --run-dir run {KEEP_ALL} --lr 0.001 --steps 8"
+    assert compute(command) == [4, 5, 6, 7, 8]
+    assert compute(command) == []
+
+
+@pytest.mark.parametrize("kind", LOOPS)
+def test_the_first_command_continues_after_a_harmless_change(kind):
+    start(kind, "--stop-at-step 2")
+    tokenmill("resume run --save-steps 1 --stop-at-step 5")
+    command = f"run {kind}.yaml --run-dir run"
+    assert compute(command) == [6]
+    assert compute(command) == []
+
+
+def test_moved_token_shards_are_a_change_and_stay_one_source():
+    start("pretraining", "--stop-at-step 2")
+    shutil.copy("a.tokens", "moved.tokens")
+    printed = tokenmill("resume run --set inputs.a=moved.tokens")
+    assert f"inputs.tokens was {Path.cwd()}/a.tokens, is {Path.cwd()}/moved.tokens" in printed
+    assert [change["key"] for change in read_history()["changes"]] == ["inputs.tokens"]
+    assert not re.search(r" -\d", printed)
+
+
+def test_gc_leaves_a_superseded_checkpoint_that_a_command_reads():
+    start("pretraining", "--schedule constant --stop-at-step 4")
+    tokenmill("resume run --steps 8")
+    index = Path(resolve_model("run@4").url, "index.json")
+    tokenmill("gc run --superseded")
+    assert index.exists()
+    release_command_holds()
+    tokenmill("gc run --superseded")
+    assert not index.exists()
 
 
 def test_a_step_that_is_to_be_kept_is_saved():
@@ -223,7 +288,10 @@ def test_a_stage_without_a_seed_goes_on_with_unread_samples(seed, has_repeats):
     train["inputs"] = train["inputs"] | {"checkpoint": "first.checkpoint"}
     Path("stages.yaml").write_text(json.dumps(recipe))
     tokenmill("run stages.yaml --run-dir run")
-    sequences = Path("read.txt").read_text().splitlines()
+    lines = Path("read.txt").read_text().splitlines()
+    sequences = [
+        line for line in lines if len(json.loads(line)) == 16
+    ]  # the check of a loss has shorter ones
     assert len(sequences) == 2 * STEPS * train["config"]["batch_size"]
     assert (len(set(sequences)) < len(sequences)) == has_repeats
 

@@ -24,7 +24,7 @@ from tokenmill.executors.control.trust import is_at_terminal
 from tokenmill.inputs.checkpoint_names import find_step
 from tokenmill.run_folder.files.paths import has_manifest, is_job
 from tokenmill.run_folder.graph import Node, lay_out
-from tokenmill.run_folder.history import SavedStep, TrainingHistory, compare_options
+from tokenmill.run_folder.history import SavedStep, TrainingHistory, compare_inputs, compare_options
 from tokenmill.run_folder.holds import hold_for_command
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT
@@ -83,18 +83,37 @@ def extend_resumed(recipe: Recipe, run_url: str, *, is_dry_run: bool) -> Recipe:
     """Return the recipe of ``run`` in which a resumed training continues with more steps or other ranks.
 
     A pretraining does that by itself only while it has the same inputs, and its given checkpoint may be gone.
+    It would also take the longest branch, which may be one that its user has gone back from.
     """
-    if list(recipe.inputs.get(RESUME_INPUT, ())) != read_run(run_url)["recipe"]["inputs"].get(RESUME_INPUT):
+    given = read_run(run_url)["recipe"]["inputs"].get(RESUME_INPUT, [])
+    if list(recipe.inputs.get(RESUME_INPUT, ())) != given:
         return recipe
+    nodes = lay_out(recipe, run_url)
     for name, current in folders_of(run_url).items():
-        node = lay_out(recipe, run_url).get(name)
-        if node is None or RESUME_INPUT not in node.job.inputs or not is_job(current.url):
-            continue
-        keys = {key.rpartition(".")[2] for key in compare_options(current.job, node.job)}
-        is_longer = is_extended(node.job, TrainingHistory(current))
-        if keys == {"tasks"} or (is_longer and keys <= {"num_steps", "explicit_defaults", "tasks"}):
+        node = nodes.get(name)
+        if node and node.job.kind.is_training and is_job(current.url) and _is_same_training(node, current):
             recipe = _Brancher(recipe, node, current, is_dry_run=is_dry_run).go_on()
+            nodes = lay_out(recipe, run_url)
     return recipe
+
+
+def _is_same_training(node: Node, current: JobFolder) -> bool:
+    """Return whether a job of ``run`` is the training that was resumed, and no second experiment."""
+    is_branch = bool(current.job.branched_from) and not compare_inputs(current.sources, node.sources)
+    if not is_branch and RESUME_INPUT not in node.job.inputs:
+        return False
+    history = TrainingHistory(current)
+    changes = compare_options(current.job, node.job)
+    if any(segment.folder.url == node.folder.url for segment in history.segments):
+        # This is the training's first command, as a requeued batch script gives it.
+        return all(_is_harmless(node.job, key) for key in changes)
+    keys = {key.rpartition(".")[2] for key in changes}
+    is_longer = is_extended(node.job, history)
+    return keys == {"tasks"} or (is_longer and keys <= {"num_steps", "explicit_defaults", "tasks"})
+
+
+def _is_harmless(job: Job, key: str) -> bool:
+    return key == "resources.tasks" or find_effect(build_config(job), key) in ("execution", "measurement")
 
 
 def _choose_training(run_url: str, trainings: Sequence[str], jobs: Sequence[str], step: int) -> str:
@@ -262,13 +281,14 @@ class _Brancher:
 
     def _print_changes(self, saved: SavedStep) -> None:
         changes = compare_options(saved.folder.job, self._node.job)
-        config = build_config(self._node.job)
-        end = f". From step {saved.step + 1:,} on:" if changes else ", with the same options"
+        inputs = compare_inputs(saved.folder.sources, self._node.sources)
+        end = f". From step {saved.step + 1:,} on:" if changes or inputs else ", with the same options"
         _print(f"job {self._name}: it continues from the checkpoint of step {saved.step:,}{end}")
         for key, (old, new) in changes.items():
-            is_harmless = key == "resources.tasks" or find_effect(config, key) in ("execution", "measurement")
-            remark = " (no effect on learning)" if is_harmless else ""
+            remark = " (no effect on learning)" if _is_harmless(self._node.job, key) else ""
             _print(f"  {key} was {shorten(old)}, is {shorten(new)}{remark}")
+        for key, (old, new) in inputs.items():
+            _print(f"  {key} was {shorten(old)}, is {shorten(new)}")
         if any(key.rpartition(".")[2] in ("seq_len", "packing", "shuffle_len") for key in changes):
             _print("  The text is cut into other sequences now, so some that was read may come again.")
 

@@ -5,7 +5,6 @@ from dataclasses import dataclass
 from tokenmill import storage
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import Recipe
-from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 
 __all__: list[str] = []
 
@@ -30,19 +29,15 @@ def continue_trainings(
     Args:
         recipe: the recipe with the command's options.
         run_dir: the folder of the run.
-        request: None for a command other than ``resume``, which continues only a given checkpoint.
+        request: None for a command other than ``resume``, which continues fewer changes.
         is_recorded: the recipe is the run's own record, so no option has changed.
         is_dry_run: ask no question.
     """
     run_url = storage.absolute(run_dir)
-    if request is None:
-        is_needed = not is_recorded and RESUME_INPUT in recipe.inputs and is_run(run_url)
-    elif request.from_step is None:
-        is_needed = not is_recorded and any(job.kind.is_training for job in recipe.jobs)
-    else:
-        is_needed = True
-    if not is_needed:
-        return recipe
+    if request is None or request.from_step is None:
+        has_training = any(job.kind.is_training for job in recipe.jobs)
+        if is_recorded or not has_training or not is_run(run_url):
+            return recipe
     from tokenmill.api.resuming import branches  # deferred: it imports the trainers' options
 
     if request is None:

@@ -16,6 +16,7 @@ from tokenmill.run_folder.files.layout import is_reference
 from tokenmill.run_folder.files.marks import mark_superseded
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.files.removal import ANY_JOB_FILE, CHECKPOINT_FILE, Remover
+from tokenmill.run_folder.holds import IN_USE, read_holds
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of, list_job_folders
 from tokenmill.run_folder.starts import read_starts
@@ -71,6 +72,8 @@ def find_superseded(run_url: str, needed: NeededResults) -> tuple[list[Supersede
     for folder in list_earlier_jobs(run_url) if is_complete(run_url) else ():
         if needed.needs_all_files(folder):
             reasons[folder.url] = "another job or run may read its results"
+        elif IN_USE in read_holds(folder.at("progress")).values():
+            reasons[folder.url] = "a command or a job is reading one of its checkpoints"
         elif not needed.is_ancestor(folder):
             found.append(SupersededJob(folder))
         else:

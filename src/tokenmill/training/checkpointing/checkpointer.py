@@ -36,9 +36,12 @@ from tokenmill.models.continued import without_origin
 from tokenmill.models.layers.named import layer_code
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import Group, barrier, broadcast
+from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.files.removal import Remover
+from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.holds import hold_before_decay
 from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.training.checkpointing.masters import exact_name
 from tokenmill.training.checkpointing.recovery import Recovery, set_aside
 from tokenmill.training.checkpointing.saving import (
@@ -168,6 +171,7 @@ class Checkpointer:
         self._last_step = 0  # of the checkpoint that was last loaded or completed
         self._abandoned: list[int] = []  # checkpoints after the target of a rollback
         self._has_saved = False
+        self._has_searched_history = False
 
     def folder(self, step: int) -> str:
         """Folder of a step's checkpoint."""
@@ -377,6 +381,17 @@ class Checkpointer:
             stable_steps = [step for step in checkpoint.list_steps(self._url) if step <= last_stable_step]
             if stable_steps:
                 hold_before_decay(self._url, stable_steps[-1])
+            elif not self._has_searched_history:
+                self._hold_in_earlier_folder(last_stable_step)
+                self._has_searched_history = True
+
+    def _hold_in_earlier_folder(self, last_stable_step: int) -> None:
+        """Hold the last stable checkpoint if the options were changed shortly before the decay."""
+        job_url = self._url.rpartition("/")[0]
+        earlier = TrainingHistory(JobFolder(job_url)).own_checkpoints if is_job(job_url) else []
+        stable = [saved for saved in earlier if saved.has_state and saved.step <= last_stable_step]
+        if stable:
+            hold_before_decay(stable[-1].folder.at("progress"), stable[-1].step)
 
     def _check_identity(self, opened: Checkpoint, *, with_config: bool = True) -> None:
         pairs = self._identity.differences(opened.state, with_config=with_config)

@@ -33,7 +33,8 @@ def report_epochs(task: Task, num_steps: int, sizes: Mapping[str, int]) -> None:
     try:
         keys = _identify_sources(folder, list(sizes))
         for stretch, tokens, is_own in _walk(folder, num_steps):
-            total += _by_files(stretch, tokens)
+            # The training's own files may have moved when it was resumed.
+            total += _by_files(stretch, tokens, keys if is_own else {})
             own.update(tokens if is_own else {})
     except (TokenmillError, OSError) as error:  # the records of another run must not fail this training
         task.log.warning("the report does not say how often each source was read: %s", error)
@@ -44,7 +45,7 @@ def report_epochs(task: Task, num_steps: int, sizes: Mapping[str, int]) -> None:
 
 def count_recorded(files: Mapping[str, str]) -> Counter[SourceKey]:
     """Return the tokens of each source that went into a checkpoint, given as name -> URL."""
-    return sum((_by_files(stretch, tokens) for stretch, tokens, _ in _walk_checkpoint(files)), Counter())
+    return sum((_by_files(stretch, tokens, {}) for stretch, tokens, _ in _walk_checkpoint(files)), Counter())
 
 
 _Reads = Iterator[tuple[Stretch, dict[str, int], bool]]
@@ -77,10 +78,12 @@ def _walk_checkpoint(files: Mapping[str, str]) -> _Reads:
                 yield from ((stretch, tokens, False) for stretch, tokens, _ in _walk(writer, step))
 
 
-def _by_files(stretch: Stretch, tokens: Mapping[str, int]) -> Counter[SourceKey]:
+def _by_files(
+    stretch: Stretch, tokens: Mapping[str, int], known: Mapping[str, SourceKey]
+) -> Counter[SourceKey]:
     total: Counter[SourceKey] = Counter()
     for name, key in _identify_sources(stretch.folder, list(tokens)).items():
-        total[key] += tokens[name]
+        total[known.get(name, key)] += tokens[name]
     return total
 
 
