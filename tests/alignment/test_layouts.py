@@ -125,7 +125,7 @@ def same(expected, ranks):
         assert other[name] == pytest.approx(one[name], abs=1e-10), name
 
 
-@pytest.mark.slow_except("dpo", "rloo")
+@pytest.mark.slow_except("dpo")
 @pytest.mark.parametrize(
     "method", ["sft", "qlora", "dpo", "kto", "reward model", "rloo", "ppo", "distill", "environment"]
 )
@@ -170,7 +170,7 @@ def test_packed_batches_do_not_depend_on_the_ranks(small, tmp_path, monkeypatch)
 ZERO2, FSDP = {"sharding": "gradients"}, {"sharding": "parameters"}
 
 
-@pytest.mark.slow_except("sft-layouts0", "qlora-layouts2")
+@pytest.mark.slow_except("sft-layouts0")
 @pytest.mark.parametrize(
     ("method", "layouts"),
     [

@@ -93,7 +93,7 @@ def test_a_preference_loss_cannot_read_a_reference_that_it_does_not_ask_for():
         build(DpoConfig, {"loss": {"kind": "custom_training.FalselyFree", "beta": 0.1}}, "mine.yaml")
 
 
-@pytest.mark.slow_except("grpo", "ppo")
+@pytest.mark.slow_except("ppo")
 @pytest.mark.parametrize("method", ["rloo", "reinforce", "raft", "vanilla_pg", "ppo", "grpo"])
 def test_the_reward_rises(method, small, tmp_path):
     options = {"num_steps": 16, "batch_size": 24, "max_new_tokens": 2, "beta": 0.001, "temperature": 0.8}
@@ -105,6 +105,7 @@ def test_the_reward_rises(method, small, tmp_path):
     assert max(each["log_ratio"] for each in records) < 1e-5  # sampling and learning agree
 
 
+@pytest.mark.slow_except("rloo")
 @pytest.mark.parametrize("method", ["rloo", "ppo"])
 def test_offloading_and_recomputing_change_no_bit(method, small, tmp_path):
     lean = trained(method, small, tmp_path / "lean", offload=True, parallel={"recompute": "full"})

@@ -333,6 +333,7 @@ def test_a_failing_checker_does_not_cost_the_result(name, labelled, tmp_path):
     assert "held-out loss" in checkpoint.open_pieces(outputs["checkpoint"]).state.extra["tuning"]["verdict"]
 
 
+@pytest.mark.slow_except("{}")
 @pytest.mark.not_quick
 @pytest.mark.parametrize(
     "options", [{}, {"learning_rate": 30.0, "keep_best": True, "early_stopping_patience": 1}], ids=str

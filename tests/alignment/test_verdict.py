@@ -123,6 +123,7 @@ def test_the_words_follow_the_evidence(after, swapped, words):
     assert "began in a release" in describe_outcome(replace(evidence, first=None, measurements={}))[0]
 
 
+@pytest.mark.slow_except("6")
 @pytest.mark.parametrize("count", [6, 15, 50])
 def test_answers_of_very_different_lengths_give_a_false_verdict_once_in_twenty_times(count):
     draw = random.Random(0)
@@ -300,6 +301,7 @@ def test_every_method_has_a_verdict_and_measuring_changes_no_weight(method, metr
     assert all(("prompt_ids" in each) == (method == "dpo") for each in tuning.get("examples", ()))
 
 
+@pytest.mark.slow_except("full")
 @pytest.mark.parametrize("options", [{}, {"dtype": "bfloat16", "lora": {"rank": 8}}], ids=["full", "lora"])
 def test_the_best_step_is_the_result_across_a_stop(options, noise, tmp_path):
     config = CONSTANT | QUIET | options | {"num_steps": 60, "heldout_every_steps": 3}
@@ -327,6 +329,7 @@ def test_the_best_step_is_the_result_across_a_stop(options, noise, tmp_path):
     assert metrics_of(resumed)[0]["before"] == metrics_of(whole)[0]["before"]
 
 
+@pytest.mark.slow_except("sft-options0-True", "sft-options3-False", "grpo-options6-True")
 @pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("method", "options", "is_late"),

@@ -385,6 +385,7 @@ def test_the_date_is_the_written_one_or_that_of_the_runs_record(tmp_path):
     assert render_date(later) == "1970-01-03"
 
 
+@pytest.mark.slow_except("sigmoid")
 @pytest.mark.not_quick
 @pytest.mark.parametrize("loss", ["sigmoid", "orpo"])
 def test_plan_and_report_of_weighted_and_cut_pairs_have_the_epochs_of_each_source(tmp_path, loss):

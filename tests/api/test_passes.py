@@ -196,6 +196,7 @@ def test_a_removal_keeps_its_work_after_errors_that_pass(run, tmp_path, monkeypa
     assert run.remove(yes=True, **JOBS)["number"] == 1
 
 
+@pytest.mark.slow_except("error0")
 @pytest.mark.parametrize("error", [FormatError("damaged"), OSError(errno.ENOSPC, "full")])
 def test_a_removal_that_needs_a_repair_or_space_is_withdrawn(run, monkeypatch, error):
     monkeypatch.setattr(staging, "cut_rows", fail(error))

@@ -70,6 +70,7 @@ def encode_image(folder):
     return inputs
 
 
+@pytest.mark.slow_except("first-Second")
 @pytest.mark.not_quick
 @pytest.mark.parametrize(("model", "system"), [("first", "Second"), ("first.gguf", "")])
 def test_the_next_training_replaces_the_defaults(model, system):
@@ -98,6 +99,7 @@ def test_an_export_of_an_earlier_edition_keeps_its_config(edition, config):
     assert draft.jobs["out"].get("config") == config
 
 
+@pytest.mark.slow_except("False")
 @pytest.mark.not_quick
 @pytest.mark.parametrize("has_old_template", [False, True])
 def test_a_vision_language_model_comes_back_with_its_processor(has_old_template):

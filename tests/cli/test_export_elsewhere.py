@@ -267,6 +267,7 @@ def test_a_system_prompt_is_never_uploaded_in_silence(tuned, writable, flags, is
     assert (b"which this export leaves out" in card) != is_published
 
 
+@pytest.mark.slow_except("folder")
 @pytest.mark.parametrize("kind", ["folder", "gguf"])
 def test_the_prompt_of_an_export_is_withheld_even_if_its_template_was_edited(tuned, writable, tmp_path, kind):
     said = invoke("export", tuned, tmp_path / "out", "--quiet")

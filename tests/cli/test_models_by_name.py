@@ -141,7 +141,7 @@ def is_weights(name):
     return name.endswith((".safetensors", ".bin", ".gguf"))
 
 
-@pytest.mark.slow_except("generate", "evaluate")
+@pytest.mark.slow_except("generate")
 @pytest.mark.parametrize("command", COMMANDS)
 def test_needed_files_come_once_and_then_the_hub_is_not_needed(command, run, hub, files, monkeypatch, caplog):
     commit = hub.commit("team/small", files)

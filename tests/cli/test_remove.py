@@ -243,6 +243,7 @@ def test_released_documents_come_back_without_the_removed_and_get_new_tables(tmp
     invoke("verify", run)
 
 
+@pytest.mark.slow_except("", "ngrams", "ngrams bits")
 @pytest.mark.not_quick
 @pytest.mark.parametrize(
     "released",

@@ -67,6 +67,7 @@ def published(tmp_path, monkeypatch):
     invoke("export", "model", "published", "--dtype", "bfloat16", "--tokenizer", "tokenizer.json")
 
 
+@pytest.mark.slow_except("null")
 @pytest.mark.parametrize("lora", ["null", "{rank: 2, alpha: 6}"])
 def test_a_stopped_run_has_the_model_of_its_newest_checkpoint(lora):
     """The first step of a constant schedule does not depend on the number of steps."""

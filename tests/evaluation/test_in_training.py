@@ -110,7 +110,7 @@ def test_it_learns_the_same_and_results_are_those_of_checkpoints(
     assert [step for step, _ in scores["lines"]["animals"]] == [4, 6]
 
 
-@pytest.mark.slow_except("pp2", "fsdp")
+@pytest.mark.slow_except("pp2")
 @pytest.mark.parametrize(
     "parallel",
     [

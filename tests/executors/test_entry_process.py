@@ -58,6 +58,7 @@ def probe_plain_python():
     return json.loads(subprocess.check_output(command, input=b"", preexec_fn=reset))
 
 
+@pytest.mark.slow_except("pool")
 @pytest.mark.not_quick
 @pytest.mark.parametrize("executor", ["pool", "mpi"], indirect=True)
 def test_an_entry_sees_what_plain_python_sees(executor, tmp_path, monkeypatch):
@@ -115,6 +116,7 @@ def test_a_straggler_that_holds_the_gil_keeps_its_shard(executor, tmp_path):
     assert (tmp_path / "starts").read_text() == "x"
 
 
+@pytest.mark.slow_except("pool-raise")
 @on_linux
 @pytest.mark.not_quick
 @pytest.mark.parametrize(
@@ -176,6 +178,7 @@ def test_an_error_after_sigterm_is_not_the_fault_of_the_job(tmp_path):
     assert {each["outcome"] for each in attempts(tmp_path / "run", "work")} == {"lost", "done"}
 
 
+@pytest.mark.slow_except("notice")
 @on_linux
 @pytest.mark.not_quick
 @pytest.mark.parametrize("act", ["notice", "late notice"])

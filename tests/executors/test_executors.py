@@ -56,26 +56,13 @@ class TestMpi(ExecutorContract):
         return MpiExecutor(3)
 
 
+@pytest.mark.not_quick
 class TestFakeSlurm(ExecutorContract):
     @pytest.fixture
     def executor(self, fake_slurm: Any) -> Executor:
         fake_slurm.configure(max_array_size=11)
         return SlurmExecutor(lab_site())
 
-    # Of the contract, only the comparison with the local executor is a quick test here.
-    @pytest.mark.not_quick
-    def test_a_second_run_does_nothing(self, executor, tmp_path):
-        super().test_a_second_run_does_nothing(executor, tmp_path)
-
-    @pytest.mark.not_quick
-    def test_one_failing_shard_stops_no_other_and_starts_no_child(self, executor, tmp_path):
-        super().test_one_failing_shard_stops_no_other_and_starts_no_child(executor, tmp_path)
-
-    @pytest.mark.not_quick
-    def test_a_rank_that_fails_fails_the_gang(self, executor, tmp_path):
-        super().test_a_rank_that_fails_fails_the_gang(executor, tmp_path)
-
-    @pytest.mark.not_quick
     def test_the_queue_knows_its_tasks(self, executor: SlurmExecutor, tmp_path: Path) -> None:
         check_tasks_left(executor, tmp_path)
 

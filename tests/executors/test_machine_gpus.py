@@ -64,6 +64,7 @@ def test_the_variable_is_read_as_cuda_reads_it(
     assert gpus.visible_gpus() == expected
 
 
+@pytest.mark.slow_except("processes")
 @pytest.mark.not_quick
 def test_concurrent_jobs_and_their_tasks_get_different_gpus(
     executor: Executor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -74,6 +75,7 @@ def test_concurrent_jobs_and_their_tasks_get_different_gpus(
     assert seen(tmp_path, executor, array, gang) == {"array": ["5", "7"], "gang": ["3,1", "3,1"]}
 
 
+@pytest.mark.slow_except("processes")
 @pytest.mark.not_quick
 def test_tasks_and_jobs_wait_for_gpus(
     executor: Executor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
@@ -84,6 +86,7 @@ def test_tasks_and_jobs_wait_for_gpus(
     assert caplog.text.count("job b waits for the GPUs of a") == 1
 
 
+@pytest.mark.slow_except("processes")
 @pytest.mark.not_quick
 def test_tasks_without_gpus_see_all_and_begin_with_different_ones(
     executor: Executor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

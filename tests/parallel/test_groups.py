@@ -69,6 +69,7 @@ def calls_of(monkeypatch):
     return calls_of
 
 
+@pytest.mark.slow_except("to 16-nccl")
 @pytest.mark.parametrize("backend", ["nccl", "gloo"])
 @pytest.mark.parametrize(
     "sizes", [range(2, 17), pytest.param(range(17, 65), marks=pytest.mark.slow)], ids=["to 16", "to 64"]

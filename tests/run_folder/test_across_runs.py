@@ -137,6 +137,7 @@ def test_the_export_of_another_run_is_cut_before_or_after_that_run():
     check_pairs(list_outputs("tokens", "train/*", "runs/a"), 10)
 
 
+@pytest.mark.slow_except("False")
 @pytest.mark.parametrize("has_provenance", [False, True])
 def test_tokens_whose_names_are_unknown_are_named(has_provenance):
     mill(f"run pairs.yaml --run-dir runs/p --set jobs.tokens.config.provenance={has_provenance}")

@@ -86,6 +86,7 @@ def drop_lineage(run):
         path.write_text("\n".join([json.dumps(kept), *rest, ""]))
 
 
+@pytest.mark.slow_except("False-False", "True-True")
 @pytest.mark.not_quick
 @pytest.mark.parametrize("is_old", [False, True])
 @pytest.mark.parametrize("is_copy", [False, True])
@@ -214,6 +215,7 @@ def test_a_publication_keeps_its_files_while_it_cannot_make_them_again(project):
     assert list(Path("runs/p").glob("jobs/parquet-*/data/**/*.parquet"))
 
 
+@pytest.mark.slow_except("False")
 @pytest.mark.not_quick
 @pytest.mark.parametrize("is_copy", [False, True])
 def test_a_data_set_is_published_again_where_its_project_is_now(project, is_copy):
@@ -252,6 +254,7 @@ def test_the_other_parts_of_a_page_are_named_and_rows_of_one_file_are_no_parts(p
     assert wholes == {"pages.jsonl", *(f"page{number}" for number in range(1, 12))}
 
 
+@pytest.mark.slow_except("False")
 @pytest.mark.not_quick
 @pytest.mark.parametrize("is_deleted", [False, True])
 def test_runs_in_another_project_leave_its_data_set_alone(project, is_deleted):

@@ -149,6 +149,7 @@ def assert_silent(run: Path, *outputs: str) -> None:
             assert part not in text, (name, text)
 
 
+@pytest.mark.slow_except("local-False")
 @pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("executor", "fail"),

@@ -8,6 +8,7 @@ import os
 import types
 
 import pytest
+from lib.command_cache import read_options_once
 
 from tokenmill.executors.frozen import archives
 from tokenmill.object_store import lookup
@@ -20,6 +21,7 @@ def pytest_configure(config):
     config.add_cleanup(patch.undo)
     # Every child that compiles a kernel would build Numba's own functions again, and copy a large heap.
     patch.setattr("tokenmill.native.compiling.system", types.SimpleNamespace(CAN_FORK=False))
+    read_options_once()
 
 
 @pytest.hookimpl(wrapper=True)

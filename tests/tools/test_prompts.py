@@ -41,6 +41,7 @@ def test_a_consumer_builds_the_prompt_of_the_training_or_says_how_to(models, sta
     assert judge(name, CONSUMERS[name], models[state], tmp_path) == expected
 
 
+@pytest.mark.slow_except("finished-names0")
 @pytest.mark.parametrize(("state", "names"), [("finished", CONSUMERS), ("gguf", ("chat", "batch"))])
 def test_a_consumer_says_that_the_training_had_tools(state, names, tmp_path):
     model = make_model(tmp_path, "family", state, "tools")

@@ -109,6 +109,7 @@ def test_skipped(): pytest.skip("no peer")
 """
 
 
+@pytest.mark.slow_except("1")
 @pytest.mark.parametrize("num_cores", [1, 2])
 def test_pytest_continues_with_the_tests_that_have_not_passed(runner, tmp_path, capsys, num_cores):
     (tmp_path / "conftest.py").write_text(SAMPLE_CONFTEST)

@@ -112,6 +112,7 @@ def test_measuring_and_keeping_the_start_changes_no_weight(tmp_path, inputs, par
     assert checkpoint.open_folder(str(tmp_path / "measured/progress/initial")).state.step == 0
 
 
+@pytest.mark.slow_except("weights")
 @pytest.mark.not_quick
 @pytest.mark.parametrize("start", ["weights", "state"])
 def test_the_initial_weights_of_a_training_from_a_checkpoint_are_that_checkpoint_s(tmp_path, inputs, start):

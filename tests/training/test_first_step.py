@@ -98,7 +98,7 @@ def test_the_loss_of_few_tokens_may_deviate_more(num_tokens, deviation):
 
 
 @pytest.mark.not_quick
-@pytest.mark.slow_except("last row", "raises in backward")
+@pytest.mark.slow_except("last row")
 @pytest.mark.parametrize(
     "fault", ["forward", "backward", "direction", "last row", "nan", "raises", "raises in backward"]
 )

@@ -78,7 +78,7 @@ MOMENTS: dict[str, tuple[Any, str, int]] = {
 
 
 @pytest.mark.not_quick
-@pytest.mark.slow_except("warm-up-True", "a step-False", "an evaluation-True", "a save-False")
+@pytest.mark.slow_except("warm-up-True", "a save-False")
 @pytest.mark.parametrize("in_background", [True, False])
 @pytest.mark.parametrize("moment", MOMENTS)
 def test_a_signal_at_any_moment_saves_and_costs_no_bit(

@@ -71,6 +71,7 @@ def test_a_plan_refuses_fp8_for_an_older_gpu(tmp_path):
     assert "no FP8 matmuls" in CliRunner().invoke(app, [*words, "--hardware=a100"]).output
 
 
+@pytest.mark.slow_except("gh200")
 @pytest.mark.not_quick
 @pytest.mark.parametrize("hardware", ["gh200", "h100"])
 def test_a_plan_notes_experts_that_cross_nodes(hardware, tmp_path):
@@ -109,6 +110,7 @@ def test_auto_recomputes_as_few_blocks_as_fit():
     ).parallel.recompute_layers
 
 
+@pytest.mark.slow_except("ep")
 @pytest.mark.not_quick
 @pytest.mark.parametrize("layout", ["ep", "cp-zigzag"])
 def test_selective_recomputation_repeats_no_exchange(layout):
@@ -164,7 +166,7 @@ def test_full_collections_come_at_fixed_steps(monkeypatch):
 
 
 @pytest.mark.not_quick
-@pytest.mark.slow_except("tp+sp", "fsdp")
+@pytest.mark.slow_except("tp+sp")
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_fp8_in_every_layout(layout):
     """Each rank scales its own pieces, so layouts differ by rounding: the gradient keeps its direction."""

@@ -64,6 +64,7 @@ VARIANTS = {
 }
 
 
+@pytest.mark.slow_except("plain", "no clipping, no decay")
 @pytest.mark.not_quick
 @pytest.mark.parametrize("config", VARIANTS.values(), ids=VARIANTS.keys())
 def test_two_ranks_equal_one(tokens: list[str], config: TrainerConfig) -> None:

@@ -190,10 +190,7 @@ def test_longrope_over_ranks() -> None:
 
 @pytest.mark.not_quick
 @pytest.mark.slow_except(
-    "norms after, of all heads-pp-interleaved",
-    "windows, norms of heads, factors-pp-interleaved",
-    "soft caps, sinks, experts with biases-cp-zigzag",
-    "short vectors, groups of experts-pp-interleaved",
+    "norms after, of all heads-pp-interleaved", "short vectors, groups of experts-pp-interleaved"
 )
 @pytest.mark.parametrize("layout", ["tp+sp", "pp-interleaved", "cp-zigzag"])
 @pytest.mark.parametrize("model", OPTIONS)
@@ -202,7 +199,7 @@ def test_options_of_relatives(model: str, layout: str) -> None:
 
 
 @pytest.mark.not_quick
-@pytest.mark.slow_except("gemma3_text-pp-1f1b", "deepseek_v3-tp+sp")
+@pytest.mark.slow_except("gemma3_text-pp-1f1b")
 @pytest.mark.parametrize("layout", ["tp+sp", "pp-1f1b", "cp-zigzag"])
 @pytest.mark.parametrize("family", FAMILIES)
 def test_every_family(family: str, layout: str) -> None:
@@ -210,7 +207,7 @@ def test_every_family(family: str, layout: str) -> None:
 
 
 @pytest.mark.not_quick
-@pytest.mark.slow_except("gemma4-pp-interleaved", "gemma4-fsdp", "gemma4 experts-tp+sp")
+@pytest.mark.slow_except("gemma4-pp-interleaved")
 @pytest.mark.parametrize(
     ("model", "layout"),
     [(model, name) for model in GEMMAS for name, case in TWO_RANKS.items() if case.fits(GEMMAS[model])],
@@ -267,7 +264,7 @@ LAYOUTS = {**TWO_RANKS, **FOUR_RANKS, **SIX_RANKS, **EIGHT_RANKS}
 
 
 @pytest.mark.not_quick
-@pytest.mark.slow_except("tp+sp", "cp-zigzag", "pp-1f1b", "fsdp", "ep")
+@pytest.mark.slow_except("tp+sp", "ep")
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_muon_and_masked_documents(layout: str) -> None:
     """The hybrid has matrices of attention, of Mamba-2 and in stacks of experts."""
@@ -276,7 +273,7 @@ def test_muon_and_masked_documents(layout: str) -> None:
 
 
 @pytest.mark.not_quick
-@pytest.mark.slow_except("tp+sp", "fsdp", "ep")
+@pytest.mark.slow_except("tp+sp")
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_the_buckets_and_messages_of_gpus(layout: str) -> None:
     """The one process adds its gradients in another order, so not even a pipeline has its bits."""
@@ -284,7 +281,7 @@ def test_the_buckets_and_messages_of_gpus(layout: str) -> None:
 
 
 @pytest.mark.not_quick
-@pytest.mark.slow_except("llama tied-dp+zero1-full", "llama tied-zero2-selective", "gemma4 experts-ep-full")
+@pytest.mark.slow_except("llama tied-dp+zero1-full")
 @pytest.mark.parametrize("kind", ["selective", "full"])
 @pytest.mark.parametrize(
     ("model", "layout"),

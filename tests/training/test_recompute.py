@@ -36,6 +36,7 @@ def assert_equal(got: Trace, want: Trace) -> None:
         assert torch.equal(ours.values, other.values), ours.name
 
 
+@pytest.mark.slow_except("llama untied-selective", "hybrid-full")
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("model", ["llama untied", "hybrid"])
 def test_bit_by_bit(model: str, kind: Recompute) -> None:

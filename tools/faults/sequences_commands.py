@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from lib.command_cache import read_options_once
 from typer.testing import CliRunner, Result
 
 from tokenmill.cli import app
@@ -51,6 +52,7 @@ class Terminal:
         self._interrupts = False
         self._actions: dict[str, Callable[[], None]] = {}
         sys.addaudithook(self._on_event)
+        read_options_once()
 
     @contextlib.contextmanager
     def on_a_copy(self) -> Iterator[None]:

@@ -277,6 +277,7 @@ def test_the_calculator():
             calculate(text)
 
 
+@pytest.mark.slow_except("loss0")
 @pytest.mark.not_quick
 @pytest.mark.parametrize("loss", [{}, {"loss_type": "bnpo", "bnpo_set_size": 3, "bnpo_shuffled_sets": 2}])
 def test_a_training_learns_from_sampled_tokens_and_resumes(small, tmp_path, loss):

@@ -91,6 +91,7 @@ def texts_of(episode):
     return [each["content"] for each in (*episode.prompt, *episode.messages)]
 
 
+@pytest.mark.slow_except("chain_sum")
 @pytest.mark.parametrize("dataset", ["chain_sum", "countdown"])
 def test_reasoning_gym_scores_as_it_does_itself(dataset, play):
     gym = pytest.importorskip("reasoning_gym")

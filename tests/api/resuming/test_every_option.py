@@ -199,6 +199,38 @@ def test_every_config_of_a_loop_is_among_the_kinds():
     assert [cls for cls in own if not any(isinstance(config, cls) for config in configs)] == []
 
 
+def test_every_field_gets_another_value():
+    """CI runs only some of the cases below, but a field that none of them could change fails here."""
+    for case in list_cases():
+        _, key, annotation, value = case.values
+        assert choose_value(key, annotation, value) != value, key
+
+
+@pytest.mark.slow_except(
+    "pretraining-dtype",
+    "pretraining-parallel.tp",
+    "pretraining-seed",
+    "pretraining-num_steps",
+    "pretraining-optimizer.beta2",
+    "pretraining-heldout_every_steps",
+    "pretraining-checkpoint_every_steps",
+    "pretraining-preset",
+    "pretraining-seq_len",
+    "pretraining-batch_size",
+    "pretraining-microbatch_size",
+    "pretraining-mixture",
+    "pretraining-schedule.shape",
+    "pretraining-skip_steps",
+    "sft-checkpoint_every_steps",
+    "sft-heldout_every_steps",
+    "sft-batch_size",
+    "sft-schedule",
+    "sft-lora",
+    "lora-learning_rate",
+    "lora-lora.rank",
+    "dpo-beta",
+    "grpo-clip",
+)
 @pytest.mark.parametrize(("kind", "key", "annotation", "value"), list_cases())
 def test_a_change_at_resume(kind, key, annotation, value, runs, tmp_path):
     stopped, undisturbed = runs(kind, spell(SETTINGS.get(key, {})))

@@ -52,6 +52,7 @@ def test_tasks_are_spawned_if_the_server_has_a_thread(tmp_path, monkeypatch):
     assert {each["parent"] for each in run_two_jobs(tmp_path, ProcessesExecutor(1))} == {os.getpid()}
 
 
+@pytest.mark.slow_except("")
 @pytest.mark.not_quick
 @pytest.mark.parametrize("obstacle", ["", "variable", "secret"])
 def test_a_server_that_was_started_ahead_serves_only_a_run_that_it_fits(tmp_path, monkeypatch, obstacle):
@@ -100,6 +101,7 @@ def test_a_task_gets_its_gpus_before_torch_is_imported():
     assert [choose_family(job, has_gpus=each) for each in (False, True)] == ["models", ""]
 
 
+@pytest.mark.slow_except("tokenmill.training.trainer.run-torch", "tokenmill.data.pipeline.run-numba")
 @pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("entry", "module"),

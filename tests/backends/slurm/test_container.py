@@ -303,6 +303,7 @@ def start(job: Job, site: Site, here: Path) -> tuple[Launch, "subprocess.Popen[s
         )
 
 
+@pytest.mark.slow_except("array", "pyxis")
 @pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("runtime", "job", "number"),

@@ -130,6 +130,7 @@ ENDS = {
 }
 
 
+@pytest.mark.slow_except("namespaces")
 def test_how_programs_end(make: MakeSandbox, mark: str, isolation: Isolation) -> None:
     results = make().run_many([f"{program}\nassert True" for program in ENDS])
     for (program, (outcome, error)), result in zip(ENDS.items(), results, strict=True):

@@ -33,6 +33,7 @@ def test_segments_and_parts_are_shown(
     assert sum("#SBATCH hetjob" in script for script in found.scripts) == scripts * bool(resources.parts)
 
 
+@pytest.mark.slow_except("inputs0-sharding0-many", "inputs3-sharding3-None")
 @pytest.mark.parametrize(
     ("inputs", "sharding", "shards"),
     [

@@ -40,6 +40,7 @@ def check(options, config):
     assert written(options, replace(config, compile=True)) == (ids, pytest.approx(logprobs, abs=limit))
 
 
+@pytest.mark.slow_except("options0-int4")
 @pytest.mark.parametrize(("options", "weights"), [({}, "int4"), (GEMMA, "")])
 def test_one_graph_serves_all_sizes(options, weights, monkeypatch):
     calls = []

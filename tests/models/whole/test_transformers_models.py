@@ -409,6 +409,7 @@ def test_a_fresh_process_fetches_no_kernels_and_runs_beside_those_of_fla(publish
     assert output.split() == ["counts", "NO"]
 
 
+@pytest.mark.slow_except("kimi_k25")
 @pytest.mark.not_quick
 @pytest.mark.parametrize("name", ["kimi_k25", "zamba2"])
 def test_the_first_step_check_pins_experts_and_names_a_fault(name, publish, tmp_path, monkeypatch):

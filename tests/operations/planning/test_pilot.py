@@ -197,6 +197,7 @@ def test_the_range_holds_for_dumps_of_the_same_texts(suffix, is_shuffled, share,
         assert share < 0.05 or kept.low > 20_000 / 5, num_dumps
 
 
+@pytest.mark.slow_except("4-0.05-True")
 @pytest.mark.parametrize(("num_dumps", "share", "is_off"), [(4, 0.05, True), (1, 0.2, False)])
 def test_a_warning_says_when_duplicates_may_make_the_estimate_far_too_high(
     num_dumps, share, is_off, tmp_path

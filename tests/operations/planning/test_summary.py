@@ -97,6 +97,7 @@ def test_a_terminal_gets_the_summary_alone() -> None:
     assert not Path("run").exists()
 
 
+@pytest.mark.slow_except("command0")
 @pytest.mark.parametrize("command", [("plan", "--details"), ("run", "--dry-run", "--details")])
 def test_scripts_follow_at_a_terminal_on_request(command: tuple[str, ...]) -> None:
     text = "\n".join(at_terminal(*command, *DATA, *SLURM))

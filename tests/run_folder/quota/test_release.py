@@ -48,6 +48,7 @@ def num_attempts() -> dict[str, int]:
     return {name: len(folder.attempts()) for name, folder in folders_of("run").items()}
 
 
+@pytest.mark.slow_except("disk")
 @pytest.mark.parametrize("store", ["disk", "memory", pytest.param("s3", marks=pytest.mark.slow)])
 def test_a_job_that_changes_nothing_refers_to_its_input(
     mill: Mill, store: str, request: pytest.FixtureRequest
@@ -241,6 +242,7 @@ def test_the_shipped_recipes_keep_their_results() -> None:
     assert released("tokens") == {}
 
 
+@pytest.mark.slow_except("/data/-28")
 @pytest.mark.parametrize(("full", "code"), [("/data/", errno.ENOSPC), ("/", errno.EDQUOT)])
 def test_a_full_quota_says_what_to_do_and_loses_nothing(
     mill: Mill, monkeypatch: pytest.MonkeyPatch, code: int, full: str

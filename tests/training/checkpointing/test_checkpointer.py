@@ -17,6 +17,7 @@ from tokenmill.training.checkpointing import checkpointer
 from tokenmill.training.parallel_config import ParallelConfig
 
 
+@pytest.mark.slow_except("float32")
 @pytest.mark.not_quick
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float64"])
 def test_stop_and_resume_equal_a_straight_run(tmp_path: Path, inputs: Inputs, dtype: Any) -> None:

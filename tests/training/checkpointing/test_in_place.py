@@ -161,6 +161,7 @@ def run_python(code: str, folder: Path) -> None:
     assert not done.returncode, done.stdout + done.stderr
 
 
+@pytest.mark.slow_except("evaluate --items rows.jsonl")
 @pytest.mark.not_quick
 @pytest.mark.parametrize(
     "words", ["evaluate --items rows.jsonl", "sft --data rows.jsonl --chat-template plain"]

@@ -44,6 +44,7 @@ def read(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return found
 
 
+@pytest.mark.slow_except("4-2-sizes0", "0:8 600:16-4-sizes3")
 @pytest.mark.parametrize(
     ("batch_size", "microbatch_size", "sizes"),
     [
@@ -112,6 +113,7 @@ def test_a_branch_of_an_earlier_release_continues_as_it_began(
     assert read == list(range(6 * 4, 8 * 4))
 
 
+@pytest.mark.slow_except("alike")
 @pytest.mark.not_quick
 @pytest.mark.parametrize("resumed", ["alike", "on two ranks", "from an earlier release"])
 def test_a_stage_keeps_its_positions_when_it_resumes(tmp_path, branched, monkeypatch, resumed):
@@ -181,6 +183,7 @@ def test_more_steps_continue_from_the_end(tmp_path: Path, inputs: Inputs, read: 
     assert all(torch.equal(opened.read(name), straight.read(name)) for name in straight.names)
 
 
+@pytest.mark.slow_except("values0-num_steps is only 2")
 @pytest.mark.parametrize(
     ("values", "reason"),
     [

@@ -58,7 +58,7 @@ def files(folder: Path) -> dict[str, bytes]:
 
 
 @pytest.mark.not_quick
-@pytest.mark.slow_except("0", "1", "4", "5", "8", "11")
+@pytest.mark.slow_except("0", "5")
 @pytest.mark.parametrize("seed", range(12))
 def test_any_layout_writes_and_any_other_reads(tmp_path: Path, seed: int) -> None:
     draw = random.Random(seed)
@@ -123,6 +123,7 @@ def same(first: dict[str, Tensor], second: dict[str, Tensor]) -> bool:
     return all(torch.equal(value, second[name]) for name, value in first.items())
 
 
+@pytest.mark.slow_except("float64")
 @pytest.mark.not_quick
 @pytest.mark.parametrize("dtype", ["float64", "float32", "bfloat16"])
 def test_divided_optimizer_states_give_the_same_bits(tmp_path: Path, dtype: str) -> None:

@@ -35,6 +35,7 @@ def train(folder, inputs, model, **values):
     return train_with(0, str(folder), inputs, {"model": plain(model), **FAST, **values}, 0, 1)
 
 
+@pytest.mark.slow_except("held out")
 @pytest.mark.parametrize("names", [["tokens", "heldout"], ["tokens"]], ids=["held out", "none held out"])
 def test_a_leak_that_only_training_opens_ends_it(names, tmp_path, inputs):
     assert try_layers(OPENING) == ()
@@ -62,6 +63,7 @@ def test_experts_in_bfloat16_raise_no_alarm(capacity, tmp_path, inputs):
     train(tmp_path, inputs, replace(SOUND, experts=experts), dtype="bfloat16", heldout_every_steps=1)
 
 
+@pytest.mark.slow_except("bfloat16")
 @pytest.mark.parametrize("dtype", ["bfloat16", "float32"])
 def test_rounding_that_depends_on_later_tokens_raises_no_alarm(dtype, tmp_path, inputs):
     """A CPU rounds each token alike whatever follows, so the layer adds such errors; the batch is tiny."""

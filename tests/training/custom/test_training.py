@@ -84,7 +84,7 @@ def test_a_class_of_torch_is_sharded_and_resumed_on_one_process(name, tmp_path, 
     assert_is_plain_torch(tmp_path, inputs, values, 1e-3 if name == "Muon" else 1e-9)
 
 
-@pytest.mark.slow_except("whole-tp", "ideas-pp")
+@pytest.mark.slow_except("ideas-pp")
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("case", ["ideas", "whole"])
 def test_every_layout_equals_plain_torch_and_resumes_in_another(case, layout, tmp_path, inputs):

@@ -63,7 +63,7 @@ def heldout_loss(folder, inputs, values, tensors):
     return learner.evaluate(data.heldout, config.heldout_sequences)
 
 
-@pytest.mark.slow_except("Remembering", "ScheduleFreeRAdam")
+@pytest.mark.slow_except("Remembering")
 @pytest.mark.parametrize(
     "optimizer",
     [

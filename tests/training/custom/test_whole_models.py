@@ -115,6 +115,7 @@ def assert_is_plain(folder, inputs, values):
     return losses
 
 
+@pytest.mark.slow_except("values-1-full", "streams-4-none", "multi-token-1-full", "plain-4-none")
 @pytest.mark.parametrize(("microbatch_size", "recompute"), [(1, "full"), (4, "none")])
 @pytest.mark.parametrize("name", KINDS)
 def test_any_microbatch_size_equals_a_plain_loop(name, microbatch_size, recompute, tmp_path, inputs):
@@ -126,7 +127,7 @@ def test_any_microbatch_size_equals_a_plain_loop(name, microbatch_size, recomput
     assert logged == pytest.approx({f"loss/{key}": value.item() for key, value in losses.items()})
 
 
-@pytest.mark.slow_except("looped-fsdp", "plain-fsdp")
+@pytest.mark.slow_except("looped-fsdp")
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("name", KINDS)
 def test_two_ranks_equal_a_plain_loop_and_resume_on_one(name, layout, tmp_path, inputs):
@@ -175,6 +176,7 @@ def test_decoding_and_scoring_equal_the_module(name):
         assert score.logprob == pytest.approx(scores.amax(-1).sum().item(), abs=1e-9)
 
 
+@pytest.mark.slow_except("values", "multi-token")
 @pytest.mark.parametrize("name", KINDS)
 def test_sound_models_pass_the_trial(name):
     assert try_whole_model(sizes_of(KINDS[name]), 32) == ()

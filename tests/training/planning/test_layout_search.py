@@ -109,14 +109,14 @@ def assert_near(model: str, parallel: ParallelConfig, mesh: Mesh, dtype: str = "
         assert estimated == pytest.approx(measured, rel=0.1)
 
 
-@pytest.mark.slow_except("moe-float32-full", "mamba-bfloat16-none")
+@pytest.mark.slow_except("moe-float32-full")
 @pytest.mark.parametrize(("model", "dtype", "recompute"), ONE_RANK)
 def test_one_rank_holds_what_is_estimated(model: str, dtype: str, recompute: Recompute) -> None:
     _dead_proxy = weakref.proxy(set())  # as other tests leave them in the memory that is searched
     assert_near(model, ParallelConfig(recompute=recompute), Mesh(), dtype)
 
 
-@pytest.mark.slow_except("llama tied-zero2", "llama tied-fsdp", "moe-ep", "llama untied-tp+sp")
+@pytest.mark.slow_except("llama tied-zero2", "moe-ep")
 @pytest.mark.parametrize(
     ("model", "layout"),
     [

@@ -90,6 +90,7 @@ def attempt(request, allocator, monkeypatch, tmp_path, caplog):
     return run
 
 
+@pytest.mark.slow_except("train")
 @pytest.mark.not_quick
 def test_every_restart_takes_less_until_a_fix_is_named(attempt):
     tried = [attempt(FULL)]
