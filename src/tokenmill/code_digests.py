@@ -41,8 +41,10 @@ def module_digests(cls: type) -> dict[str, str]:
             continue
         seen.add(name)
         members = getattr(sys.modules.get(name), "__dict__", {})
+        # A frozen module runs the file of its loader, while its __file__ is the original.
+        file = getattr(members.get("__loader__"), "path", None) or members.get("__file__") or ""
         with contextlib.suppress(OSError):  # a module without a readable file cannot be compared
-            digests[name] = hashlib.sha256(Path(members.get("__file__") or "").read_bytes()).hexdigest()
+            digests[name] = hashlib.sha256(Path(file).read_bytes()).hexdigest()
         for value in members.values():
             if inspect.isclass(value) or inspect.isfunction(value):
                 waiting.append(str(value.__module__))

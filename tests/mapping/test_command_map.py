@@ -12,6 +12,7 @@ from typer.testing import CliRunner
 
 from tokenmill.cli import app
 from tokenmill.errors import ItemError
+from tokenmill.mapping import live_output
 from tokenmill.mapping.command import CommandResult
 from tokenmill.mapping.command_context import build_command
 from tokenmill.mapping.placeholders import parse_command
@@ -112,15 +113,38 @@ def test_stored_values_are_announced(monkeypatch):
     assert "holds the secret of $MY_KEY" in said
 
 
-def test_ctrl_c_reaches_the_command_and_leaves_no_result():
-    script = "trap 'touch cleaned; exit 0' INT; echo begun; for _ in {1..300}; do sleep 0.1; done"
-    previous = signal.signal(signal.SIGINT, lambda *_: None)
-    try:
-        code = run_script(script, ".", os.environ, [lambda _: signal.raise_signal(signal.SIGINT), len])
-    finally:
-        signal.signal(signal.SIGINT, previous)
-    assert code == -signal.SIGINT
-    assert Path("cleaned").exists()
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_a_signal_reaches_the_command_and_leaves_no_result(number):
+    script = (
+        "trap 'sleep 0.3; touch saved; exit 0' INT TERM; echo begun; for _ in {1..300}; do sleep 0.1; done"
+    )
+    code = run_script(script, ".", os.environ, [lambda _: signal.raise_signal(number), len])
+    assert code == -number
+    assert Path("saved").exists()
+
+
+def test_the_log_has_the_output_of_a_command_while_it_runs():
+    wait = "for _ in {1..600}; do grep -qs loss$((6*7)) run/jobs/*/logs/* && exit 0; sleep 0.1; done; exit 1"
+    assert run_map(f"echo {{}}$((6*7)); {wait}", "loss").stdout == "loss42\n"
+
+
+@pytest.mark.parametrize(
+    ("blocks", "logged"),
+    [
+        ([b"one\ntw", b"o\rthree"], b"one\ntwo\rthree\n"),
+        ([b"\x1f\x8b\0\n"], b""),
+        ([b"x" * 10**6, b"\n"], b""),
+        ([b"data\n" * 10**6 + b"la", b"st\n"], b"(5000000 bytes of stdout are not logged)\nlast\n"),
+    ],
+    ids=["text", "binary", "one line", "much"],
+)
+def test_the_log_gets_whole_lines_and_no_data(blocks, logged, monkeypatch, capsysbinary):
+    monkeypatch.setattr(live_output, "DELAY_SECONDS", 0)
+    output = live_output.LiveOutput()
+    for block in blocks:
+        output.add(block)
+    output.flush(is_last=True)
+    assert capsysbinary.readouterr().err == logged
 
 
 def test_the_dry_run_shows_commands():
@@ -136,15 +160,14 @@ def test_a_line_with_two_meanings_is_refused(line):
     run_map(*line.split(), code=2)
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
-def test_children_end_with_the_worker(number):
+def test_children_end_with_the_worker():
     os.mkfifo("alive")
     script = "(trap '' TERM; echo begun; sleep 30; echo survived) >alive & wait"
     code = "import os, sys; from tokenmill.mapping.shell_process import run_script; "
     code += "run_script(sys.argv[1], '.', os.environ, [len, len])"
     with subprocess.Popen([sys.executable, "-c", code, script]) as worker, open("alive") as alive:
         assert alive.readline() == "begun\n"
-        worker.send_signal(number)
+        worker.kill()
         assert not alive.read()
 
 

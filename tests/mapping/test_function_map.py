@@ -2,6 +2,7 @@
 
 import ctypes
 import os
+import random
 import resource
 import signal
 import subprocess
@@ -17,6 +18,7 @@ from run_folders import attempts as read_attempts
 import tokenmill
 from tokenmill.errors import ConfigError, FormatError, IdentityError, MapError
 from tokenmill.executors.control import trust
+from tokenmill.executors.frozen.pickles import Digester
 from tokenmill.mapping import job, surroundings
 from tokenmill.run_folder.reading import folders_of
 
@@ -78,6 +80,8 @@ def test_only_new_items_run_until_the_function_changes(capsys):
     assert "2 of 4 items to run" in capsys.readouterr().err
     assert run_map(lambda x: -x, [3, 1, 9, 1], batch_size=3) == [-3, -1, -9, -1]
     assert take_calls() == [1, 9]
+    assert run_map(lambda x: -x, [2, 9, 3]) == [-2, -9, -3]  # the call before the last one has the 2
+    assert take_calls() == []
     assert run_map(lambda x: 2 * x, [3, 1, 9, 1]) == [6, 2, 18, 2]
 
 
@@ -127,11 +131,10 @@ def test_an_item_that_hangs_fails():
 def test_a_stopped_batch_repeats_neither_results_nor_failures(monkeypatch):
     def work(item):
         if item == 2:
-            signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+            signal.signal(signal.SIGUSR1, lambda *_: Path("signalled").touch())
             Path("notice").touch()
-            while not signal.sigpending():
+            while not os.path.exists("asked"):
                 time.sleep(0.01)
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
         return 12 // item
 
     attempts = []
@@ -143,9 +146,15 @@ def test_a_stopped_batch_repeats_neither_results_nor_failures(monkeypatch):
                 task.stop_requested = lambda: bool(self.results) and os.path.exists("notice")
             attempts.append(list(self._left))
 
+        def _pass_stop_on(self, process):
+            super()._pass_stop_on(process)
+            Path("asked").touch()
+
     monkeypatch.setattr(job, "_Batch", Stopped)
+    monkeypatch.setattr(job, "is_queued", lambda *_: True)  # so the request may be an early notice
     assert run_map(work, range(5), batch_size=5, return_exceptions=True)[1:] == [12, 6, 4, 3]
     assert attempts == [[0, 1, 2, 3, 4], [3, 4]]
+    assert not os.path.exists("signalled")
     assert take_calls() == list(range(5))
     run_map(work, range(5), return_exceptions=True)
     assert take_calls() == [0]
@@ -362,3 +371,29 @@ def test_a_batch_reports_its_first_failure_before_it_ends(monkeypatch):
     monkeypatch.setattr(job.Task, "report_phase", lambda _, text: told.append(text))
     run_map(lambda x: 1 / x, [0, 0, 1], batch_size=3, return_exceptions=True)
     assert told == ["goes on after the failure of item 0: ZeroDivisionError: division by zero"]
+
+
+@pytest.mark.not_quick
+def test_a_copied_generator_is_named(capsys):
+    own = random.Random(0)
+    run_map(lambda _: own.random(), [1], dry_run=True)
+    assert "COPY of the random generator own," in capsys.readouterr().err
+    draw = random.random  # each task has its own global generator
+    run_map(lambda x: draw() + random.Random(x).random(), [1], dry_run=True)
+    assert "generator" not in capsys.readouterr().err
+
+
+@pytest.mark.not_quick
+def test_a_numba_function_counts_by_its_code():
+    numba = pytest.importorskip("numba")
+    digests = [
+        Digester().digest(numba.njit(**options)(function))
+        for function, options in [
+            (lambda x: x, {}),
+            (lambda x: x, {}),
+            (lambda x: -x, {}),
+            (lambda x: x, {"fastmath": True}),
+        ]
+    ]
+    assert digests[0] == digests[1]
+    assert len(set(digests)) == 3

@@ -4,6 +4,7 @@ import difflib
 import itertools
 import math
 import os
+import shlex
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
@@ -23,13 +24,13 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.control.trust import confirm_pickles, confirm_remote_modules, confirm_run
 from tokenmill.executors.frozen.assignments import find_reassigned
 from tokenmill.executors.frozen.pickles import Digester, dump_pickle, hash_bytes, pickling_errors
-from tokenmill.executors.launch import Executor
+from tokenmill.executors.launch import Executor, is_queued, launches_of
 from tokenmill.executors.sites.expansion import predict_variables
 from tokenmill.mapping import batches, job
 from tokenmill.mapping.batches import MapConfig
 from tokenmill.mapping.outcomes import build_item_error, list_outcome_files, load_outcomes, request_retry
 from tokenmill.mapping.records import Codec, ItemRecord, RecordKind, failure_record
-from tokenmill.mapping.reuse import match_results, save_reused
+from tokenmill.mapping.reuse import match_results, save_reused, shares_items
 from tokenmill.mapping.surroundings import compare_surroundings, find_variable_names
 from tokenmill.object_store.names import PICKLES
 from tokenmill.recipes.flags.typed import TypedFlag
@@ -40,7 +41,7 @@ from tokenmill.run_folder.graph import lay_out, refuse_foreign
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.jobs.ports import entry_name
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.reading import folders_of, read_run
+from tokenmill.run_folder.reading import folders_of, list_job_folders, read_run
 from tokenmill.run_folder.secrets import secret_values
 
 __all__: list[str] = []
@@ -77,6 +78,8 @@ class MapRun:
     function: bytes
     module_places: Sequence[str]
     variable_names: Collection[str]
+    generators: Collection[str]
+    """The function's variables that are random generators."""
     items: Sequence[Any]
     item_digests: bytes
     codec: Codec
@@ -129,6 +132,7 @@ def load_map(
         function=data,
         module_places=code.places,
         variable_names=find_variable_names(digester.code_objects, code.files),
+        generators=digester.generators,
         items=listed,
         item_digests=item_digests,
         codec=Codec(digester.definitions),
@@ -227,6 +231,7 @@ def start_map(
         refuse_foreign(work.recipe, run_url)
         confirm_run(run_url)
         confirm_remote_modules(run_url, ["its pickles"] if storage.list_names(run_url) else [])
+        _refuse_running_items(work, placement)
     reused = _find_reusable(work, may_ask=not manner.dry_run)
     kinds = [record.kind if record else None for record in _read_records(work, may_ask=False)]
     done = list(reused) or [index for index, kind in enumerate(kinds) if kind == RecordKind.RESULT]
@@ -283,6 +288,11 @@ def _warn_of_differences(
             f"warning: OLD results are used, although {'; '.join(changes[:_MAX_NAMED])}{more}. "
             "To run all items again, choose another run folder"
         )
+    if work.generators:
+        print_warning(
+            f"warning: each task gets a COPY of the random generator {', '.join(sorted(work.generators))}, "
+            "so items may draw the same numbers. Create it inside the function, with a seed for each item"
+        )
     if names := find_reassigned(work.module_places):
         print_warning(
             "warning: tasks import your modules anew, and do NOT get this process's value of "
@@ -312,18 +322,50 @@ def _store(work: MapRun, run_url: str) -> None:
     _warn_of_secrets([work.function, *pickled], run_url)
 
 
-def _find_reusable(work: MapRun, *, may_ask: bool) -> dict[int, bytes]:
+def _list_earlier_maps(work: MapRun) -> list[tuple[MapConfig, JobFolder]]:
+    """Return the run's maps of the same function with other items or batches, the last one first."""
     last = _find_last_map(work.run_dir)
     if last is None:
+        return []
+    own_url = work.open_folder().url
+    folders = [folder for folder in list_job_folders(last[1].run_url, JOB) if folder.url != own_url]
+    folders.sort(key=lambda folder: folder.url != last[1].url)
+    return [
+        (config.build(MapConfig, folder.job.config, folder.url), folder)
+        for folder in folders
+        if folder.job.config.get("function_digest") == work.config.function_digest
+    ]
+
+
+def _refuse_running_items(work: MapRun, placement: PlacementOptions) -> None:
+    """Two copies of an item could write the same files, such as the checkpoints of a training."""
+    for earlier, folder in _list_earlier_maps(work):
+        launches = [] if folder.manifest() else launches_of(folder)
+        if not any(is_queued(folder, launch.token) for launch in launches):
+            continue
+        executor = make_executor(placement)
+        is_live = executor.queues and executor.live(launches) != set()
+        if is_live and shares_items(folder.run_url, earlier, work.item_digests):
+            run = shlex.quote(work.run_dir)
+            raise ConfigError(
+                "some of these items are still queued or running, for an earlier call with other items",
+                where=work.run_dir,
+                fix=f"repeat this call once `tokenmill status {run}` shows that they have ended, or stop "
+                f"them with `tokenmill cancel {run}`; their results are kept. Or map only the new items",
+            )
+
+
+def _find_reusable(work: MapRun, *, may_ask: bool) -> dict[int, bytes]:
+    if is_job(work.open_folder().url):
         return {}
-    earlier, folder = last
-    is_usable = is_job(folder.url) and earlier.function_digest == work.config.function_digest
-    files = list_outcome_files(folder) if is_usable else {}
-    if may_ask:  # before this call copies them, which would hide their author
-        confirm_pickles(folder.run_url, itertools.chain(*files.values()))
-    if not files or is_job(work.open_folder().url):
-        return {}
-    return match_results(folder.run_url, earlier, files, work.item_digests)
+    reused: dict[int, bytes] = {}
+    for earlier, folder in _list_earlier_maps(work):
+        files = list_outcome_files(folder)
+        if may_ask:  # before this call copies them, which would hide their author
+            confirm_pickles(folder.run_url, itertools.chain(*files.values()))
+        if files and len(reused) < work.config.num_items:
+            reused = match_results(folder.run_url, earlier, files, work.item_digests) | reused
+    return reused
 
 
 def _describe_start(work: MapRun, num_done: int, num_failed: int) -> str:

@@ -7,9 +7,7 @@ import io
 import os
 import pickle
 import resource
-import signal
 import sys
-import threading
 import traceback
 from collections.abc import Callable
 from typing import Any, BinaryIO, NamedTuple
@@ -17,6 +15,7 @@ from typing import Any, BinaryIO, NamedTuple
 from tokenmill import system
 from tokenmill.errors import ItemError
 from tokenmill.mapping.records import Codec, ItemRecord, RecordKind, failure_record
+from tokenmill.mapping.signals import SignalWatch
 
 __all__: list[str] = []
 
@@ -42,35 +41,35 @@ def current_run_url() -> str:
     return _setups[-1].run_url
 
 
-def serve(parent: int, requests_descriptor: int, answers_descriptor: int) -> None:
+def serve(parent: int, requests_descriptor: int, answers_descriptor: int, stop_descriptor: int) -> None:
     """Answer batches until the worker closes the pipe."""
     system.end_with_parent(parent)
     faulthandler.enable()
     gc.freeze()  # the collections at exit then visit only the function's own objects
-    stop = threading.Event()
-    # These reach all processes of a task. SIGTERM keeps its default, on which a function's own pool relies.
-    for number in (signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2):
-        signal.signal(number, lambda *_: stop.set())
-    for descriptor in (requests_descriptor, answers_descriptor):
+    watch = SignalWatch(stop_descriptor)
+    for descriptor in (requests_descriptor, answers_descriptor, stop_descriptor):
         os.set_inheritable(descriptor, False)
     with open(requests_descriptor, "rb") as requests, open(answers_descriptor, "wb") as answers:
         try:
-            _answer(requests, answers, stop)
+            _answer(requests, answers, watch)
         except Exception as error:
             _send(answers, _describe(error, 0))
 
 
-def _answer(requests: io.BufferedReader, answers: BinaryIO, stop: threading.Event) -> None:
+def _answer(requests: io.BufferedReader, answers: BinaryIO, watch: SignalWatch) -> None:
     function, codec = _load(pickle.load(requests))  # noqa: S301 - the run is trusted
     while requests.peek(1):
         batch, positions = pickle.load(requests)  # noqa: S301 - the run is trusted
         items = codec.loads(batch)
         _send(answers, ItemRecord(RecordKind.LOADED))
         for position in positions:
-            _send(answers, _call(function, items[position], position, codec))
-            if stop.is_set():
+            record = _call(function, items[position], position, codec)
+            signals, should_end = watch.take()
+            if signals:
+                _send(answers, ItemRecord(RecordKind.SIGNALLED, position, bytes(signals)))
+            _send(answers, record)
+            if should_end:
                 break
-        stop.clear()
         _send(answers, ItemRecord(RecordKind.ENDED, data=b"%f %d" % (_cpu_seconds(), _peak_bytes())))
 
 

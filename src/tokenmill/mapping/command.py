@@ -16,6 +16,7 @@ from tokenmill import storage
 from tokenmill.environment import variables
 from tokenmill.errors import FormatError, ItemError
 from tokenmill.mapping.calls import current_run_url
+from tokenmill.mapping.live_output import LiveOutput
 from tokenmill.mapping.placeholders import CommandTemplate
 from tokenmill.mapping.shell_process import run_script
 
@@ -76,7 +77,8 @@ class ShellCommand:
         self._check_node(environment)
         with _Capture() as capture:
             sinks = (capture.add_stdout, capture.add_stderr)
-            code = run_script(self.template.script, self.folder, environment, sinks)
+            code = run_script(self.template.script, self.folder, environment, sinks, capture.live.flush)
+            capture.live.flush(is_last=True)
         if code:
             if code < 0 or code > 128:  # the worker may be about to get the same signal from SLURM
                 time.sleep(_SIGNAL_SECONDS)
@@ -123,8 +125,10 @@ class _Capture(contextlib.ExitStack):
         self.stderr = b""
         self.path = ""
         self.file: storage.OutputFile | None = None
+        self.live = LiveOutput()
 
     def add_stdout(self, data: bytes) -> None:
+        self.live.add(data)
         self.stdout += data
         if self.file or len(self.stdout) > _MAX_INLINE_BYTES:
             self._spill()

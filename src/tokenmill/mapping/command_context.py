@@ -17,7 +17,7 @@ from tokenmill.run_folder.secrets import secret_values
 __all__: list[str] = []
 
 NODE_VARIABLE = re.compile(
-    r"(SLURM|TOKENMILL|OMPI|PMIX?|XDG)_.*|.*_(VISIBLE_DEVICES|NUM_THREADS)|"
+    r"(SLURMD?|TOKENMILL|OMPI|PMIX?|XDG)_.*|.*_(VISIBLE_DEVICES|NUM_THREADS)|"
     r"(PYTHON|LD_LIBRARY_)?PATH|TMPDIR|HOSTNAME|(OLD)?PWD|SHLVL|_"
 )
 _SCRIPT_NAME = re.compile(

@@ -7,6 +7,7 @@ import threading
 import time
 from collections import deque
 
+from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, InputError, JobError
 from tokenmill.executors.launch import is_queued
 from tokenmill.mapping.batches import MapConfig, read_function, read_part
@@ -22,6 +23,8 @@ __all__: list[str] = []
 SAVE_SECONDS = 30.0
 KILL_WAIT_SECONDS = 60.0
 """Twice SLURM's default for the time between SIGTERM and SIGKILL."""
+NOTICE_WAIT_SECONDS = 3.0
+"""Time in which a pool passes SLURM's notice on to a worker, whose function has got it directly."""
 _MAX_NAMED = 5
 _FROM_OUTSIDE = (-signal.SIGKILL, -signal.SIGTERM)
 _idle: dict[int, tuple[str, FunctionProcess]] = {}
@@ -75,6 +78,8 @@ class _Batch:
         self._unsaved: list[ItemRecord] = []
         self._saved_at = time.monotonic()
         self._killed_at: set[int] = set()
+        self._signals: dict[int, set[int]] = {}
+        """By position, the signals that have come during an item."""
         self._is_interrupted = False
 
     def work(self) -> None:
@@ -93,8 +98,7 @@ class _Batch:
             # The item may need more than a whole time limit. An orderly stop would be repeated for ever,
             # whereas a task that the scheduler has to kill gets more time.
             self.save()
-            folder = open_job_folder(self._task)
-            if any(is_queued(folder, launch) for launch in folder.launch_order()[-1:]):
+            if self._has_scheduler():
                 time.sleep(KILL_WAIT_SECONDS)
         if self._left or self._is_interrupted:
             raise TaskStopped
@@ -103,6 +107,10 @@ class _Batch:
             more = "\n  the logs have the others" if len(self._failures) > _MAX_NAMED else ""
             named = "\n  ".join(map(self._name_failure, self._failures[:_MAX_NAMED])) + more
             raise InputError(count + named if len(self._indices) > 1 else named)
+
+    def _has_scheduler(self) -> bool:
+        folder = open_job_folder(self._task)
+        return any(is_queued(folder, launch) for launch in folder.launch_order()[-1:])
 
     def _name_failure(self, failure: ItemRecord) -> str:
         return f"item {self._indices[failure.position]}: {json.loads(failure.data)[0]}"
@@ -138,13 +146,15 @@ class _Batch:
                     return True
                 if record.kind == RecordKind.LOADED:
                     is_loaded = True
+                elif record.kind == RecordKind.SIGNALLED:
+                    self._signals[record.position] = set(record.data)
                 elif is_loaded:
                     self._add(record)
                 else:
                     raise self._load_error(*json.loads(record.data))
             if is_loaded and not is_stopping and task.stop_requested():
                 is_stopping = True
-                process.request_stop()
+                self._pass_stop_on(process)
             if self._left and (is_stopping or time.monotonic() - self._saved_at >= SAVE_SECONDS):
                 self.save()
             if is_loaded and self._left and 0 < hang_seconds < time.monotonic() - last_message_at:
@@ -154,8 +164,35 @@ class _Batch:
             self._note_death(process.exit_code, process.last_output, is_loaded=is_loaded)
         return False
 
+    def _pass_stop_on(self, process: FunctionProcess) -> None:
+        process.request_stop()
+        # A scheduler's request may be only its early notice, and it sends SIGTERM to all processes itself.
+        if not (self._has_scheduler() or variable("SLURM_JOB_ID")):
+            process.terminate()
+
+    def _is_cut_short(self, position: int) -> bool:
+        """Return whether a stop has reached an item, so that whatever it has returned is no result."""
+        signals = self._signals.pop(position, None)
+        if not signals:
+            return False
+        deadline = time.monotonic() + NOTICE_WAIT_SECONDS
+        while signals == {signal.SIGUSR1} and not self._task.stop_requested() and time.monotonic() < deadline:
+            time.sleep(0.05)
+        if self._task.stop_requested():
+            self._is_interrupted = True
+            self._task.log.info("item %d was interrupted, and will start again", self._indices[position])
+            return True
+        # If it happens again, the function is taken to send such signals itself.
+        if signals & {signal.SIGTERM, signal.SIGINT} and position not in self._killed_at:
+            self._killed_at.add(position)
+            self._task.log.warning("item %d gets a second try: it got a signal", self._indices[position])
+            return True
+        return False
+
     def _add(self, record: ItemRecord) -> None:
-        self._left.popleft()
+        if self._is_cut_short(record.position):
+            return
+        self._left.remove(record.position)
         if record.kind == RecordKind.RESULT:
             self.results.append(record)
             self._unsaved.append(record)

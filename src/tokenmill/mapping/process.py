@@ -9,7 +9,6 @@ import contextlib
 import os
 import pickle
 import selectors
-import signal
 import subprocess
 import sys
 import time
@@ -37,10 +36,11 @@ class FunctionProcess:
         their_requests, self._requests = os.pipe()
         self._answers, their_answers = os.pipe()
         self._output, their_output = os.pipe()
+        their_stop, self._stop = os.pipe()
         program = (
             f"import sys; sys.path[:] = {[os.path.abspath(entry) for entry in sys.path]!a}; "
             f"from {ChildSetup.__module__} import serve; "
-            f"serve({os.getpid()}, {their_requests}, {their_answers})"
+            f"serve({os.getpid()}, {their_requests}, {their_answers}, {their_stop})"
         )
         # One of these tells frozen code that tokenmill comes from a container's image.
         flags = [f"-X{key}" if value is True else f"-X{key}={value}" for key, value in sys._xoptions.items()]
@@ -50,9 +50,9 @@ class FunctionProcess:
             stdin=subprocess.DEVNULL,
             stdout=their_output,
             stderr=their_output,
-            pass_fds=(their_requests, their_answers),
+            pass_fds=(their_requests, their_answers, their_stop),
         )
-        for descriptor in (their_requests, their_answers, their_output):
+        for descriptor in (their_requests, their_answers, their_output, their_stop):
             os.close(descriptor)
         os.set_blocking(self._requests, False)  # the child may be printing instead of reading
         self._unsent = bytearray(pickle.dumps(setup))
@@ -121,8 +121,13 @@ class FunctionProcess:
             self.last_output = (self.last_output + text)[-_SMALL_BYTES:]
 
     def request_stop(self) -> None:
-        """Let the batch end after the current item."""
-        self._process.send_signal(signal.SIGUSR1)
+        """Let the batch end after the current item. A signal would reach the function's own handlers."""
+        with contextlib.suppress(BrokenPipeError):
+            os.write(self._stop, b"\0")
+
+    def terminate(self) -> None:
+        """Send SIGTERM, on which the current item may save its progress."""
+        self._process.terminate()
 
     def close(self, task: Task | None, *, is_idle: bool) -> None:
         """End the child; an idle one gets time to close its files."""
@@ -134,5 +139,5 @@ class FunctionProcess:
             task.helper_cpu_seconds -= self._counted_seconds  # the system counts all time of an ended child
         self._process.kill()
         self._process.wait()
-        os.close(self._answers)
-        os.close(self._output)
+        for descriptor in (self._answers, self._output, self._stop):
+            os.close(descriptor)

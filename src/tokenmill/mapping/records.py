@@ -29,6 +29,8 @@ class RecordKind(enum.IntEnum):
     """The child has loaded the function and the batch, so from now on a crash is an item's."""
     ENDED = 3
     """The child waits for another batch. The data is its CPU time and peak memory so far."""
+    SIGNALLED = 4
+    """Signals have come during the item whose record follows. The data has a byte for each."""
 
 
 class ItemRecord(NamedTuple):

@@ -1,4 +1,4 @@
-"""Results that a map takes over from the last map of its run, if only the items have changed."""
+"""Results that a map takes over from earlier maps of its run, if only the items have changed."""
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -34,6 +34,11 @@ def match_results(
             if position in outcomes and outcomes[position].kind == RecordKind.RESULT:
                 matched[index] = outcomes[position].data
     return matched
+
+
+def shares_items(run_url: str, earlier: MapConfig, digests: bytes) -> bool:
+    """Return whether an earlier map has any item among ``digests``."""
+    return not set(_split(digests)).isdisjoint(_split(read_part(run_url, earlier, earlier.num_batches)))
 
 
 def save_reused(folder: JobFolder, config: MapConfig, results: Mapping[int, bytes]) -> None:

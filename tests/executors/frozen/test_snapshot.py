@@ -73,11 +73,44 @@ def test_the_snapshot_precedes_the_working_directory_and_outlives_it(home: Path)
     (home / "tokenmill.py").write_text("raise SystemExit('the working directory came first')")
     (home / "sitecustomize.py").write_text("print('customized')")
     code = "import thawed; print(thawed.VALUE, thawed.words(), thawed.size())"
-    assert output(snapshot, home, code).split() == ["customized", "old", "first", str(MAX_DATA_BYTES + 1)]
+    assert output(snapshot, home, code).split() == ["customized", "old", "second", str(MAX_DATA_BYTES + 1)]
     shutil.rmtree(home)
     assert output(snapshot, home, "import thawed; print(thawed.VALUE, thawed.words())") == "old first"
     code = "from tokenmill.inputs.named_files import find; print(find('recipe', 'web', 'configs/recipes'))"
     assert output(snapshot, home, code).startswith(str(home.parent / "node"))
+
+
+@pytest.mark.parametrize("has_init", [True, False])
+def test_a_frozen_package_sees_the_paths_that_plain_python_gives_it(home, has_init):
+    (home / "thawed.py").unlink()
+    (home / "thawed/inner").mkdir(parents=True)
+    for folder in ("thawed", "thawed/inner") if has_init else ():
+        (home / folder / "__init__.py").touch()
+    (home / "thawed/run.py").write_text("import thawed.inner.fit")
+    (home / "thawed/inner/fit.py").write_text("VALUE = 'old'")
+    snapshot = freeze(home)
+    (home / "thawed/inner/later.txt").write_text("data")
+    code = (
+        "import importlib.resources, thawed.run, thawed.inner.fit as fit; "
+        "print(fit.VALUE, fit.__file__, list(thawed.__path__), list(thawed.inner.__path__))"
+    )
+    if has_init:
+        code += "; print(importlib.resources.files('thawed.inner').joinpath('later.txt').read_text())"
+    plain = start("", home, "-P", "-B", "-c", code).stdout.strip()
+    assert str(home / "thawed/inner/fit.py") in plain
+    (home / "thawed/inner/fit.py").write_text("VALUE = 'newer'")
+    assert start(snapshot, home, "-P", "-c", code).stdout.strip() == plain
+    (home / "thawed/inner/fit.py").unlink()
+    assert start(snapshot, home, "-P", "-c", code).stdout.strip() == plain
+
+
+def test_the_digest_of_a_frozen_class_ignores_later_edits(home):
+    (home / "thawed.py").write_text("class Layer: pass")
+    snapshot = freeze(home)
+    code = "import thawed, tokenmill.code_digests as own; print(own.module_digests(thawed.Layer))"
+    before = output(snapshot, home, code)
+    edit(home)
+    assert output(snapshot, home, code) == before
 
 
 def test_a_snapshot_is_addressed_by_content_and_has_four_files(home: Path) -> None:
@@ -119,8 +152,9 @@ def test_a_loaded_module_gets_bytecode_where_python_caches_none(
 
 def test_a_node_unpacks_once_and_repairs_what_it_has_lost(home: Path) -> None:
     snapshot = freeze(home)
-    copy = Path(output(snapshot, home, "import thawed; print(thawed.__file__)"))
+    copy = Path(output(snapshot, home, "import thawed; print(thawed.__loader__.path)"))
     inode = copy.stat().st_ino
+    shutil.rmtree(home)
     copy.with_name("words.txt").write_text("")
     assert output(snapshot, home, "import thawed; print(thawed.words())") == "first"
     assert copy.stat().st_ino == inode

@@ -16,7 +16,7 @@ import sys
 import time
 import zipimport
 from collections.abc import Mapping, Sequence
-from importlib.machinery import ModuleSpec, PathFinder
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import module_from_spec, spec_from_file_location
 
 __all__ = [
@@ -36,8 +36,6 @@ PACKAGE_OPTION = "tokenmill_package"
 _LISTING = ".unpacked"
 _REFRESH_SECONDS = 86_400
 """Age at which unpacked files are marked as used, since nodes remove temporary files after some days."""
-_MAX_LINKS = 1000
-"""Entries of a folder above which it is taken for data or for the homes of all users, and gets no links."""
 
 
 def is_snapshot(path: str) -> bool:
@@ -158,48 +156,81 @@ def _write(path: str, data: bytes, mode: int) -> None:
     os.replace(partial, path)
 
 
-def _link_others(original: str, copy: str) -> None:
-    """Link what is not frozen of a folder, so that a module still finds the data beside it."""
-    try:
-        names = set(os.listdir(original)) - set(os.listdir(copy)) - {"__pycache__"}
-    except OSError:  # the checkout is gone; a module that needs its data reports the file
-        return
-    for name in names if len(names) <= _MAX_LINKS else ():
-        with contextlib.suppress(FileExistsError):
-            os.symlink(os.path.join(original, name), os.path.join(copy, name))
+class _ProjectLoader(SourceFileLoader):
+    """Runs the frozen copy of a module, whose resources are the files beside its original."""
+
+    original = ""
+
+    def get_resource_reader(self, name: str | None = None) -> object:  # type: ignore[override]
+        return SourceFileLoader(self.name, self.original).get_resource_reader(name)
 
 
 class SnapshotFinder:
-    """Entry of ``sys.meta_path`` for the top-level modules and packages of one archive.
+    """Entry of ``sys.meta_path`` for the modules and packages of one archive.
+
+    The code comes from the archive, but ``__file__`` and ``__path__`` are those of the project, as under
+    sbatch. What a module writes beside itself would otherwise be lost with the node's temporary folder.
+    Only on a node that lacks the project, as in some containers, they name the node's copy.
 
     Args:
         archive: its path.
-        places: name -> the file or folder in the archive, from its root ``/``.
-        linked: folders whose other files stay reachable; they have the same paths in the archive.
+        places: top-level name -> the file or folder in the archive, from its root ``/``.
+        linked: has no effect.
     """
 
     def __init__(self, archive: str, places: Mapping[str, str], linked: Sequence[str] = ()) -> None:
         self._archive = archive
         self._places = places
-        self._linked = linked
         self._folder = ""
 
-    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        """Spec of a frozen module; its submodules are found through its own path."""
-        if name not in self._places:
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, target: object = None
+    ) -> ModuleSpec | None:
+        """Return the spec of a frozen module; None for any other, which Python then reads in place."""
+        top, _, rest = name.partition(".")
+        if top not in self._places or (rest and top == "tokenmill"):
             return None
-        if not self._folder:
-            self._folder = unpack(self._archive)
-            for original in self._linked:
-                _link_others(original, self._folder + original)
-        place = self._folder + self._places[name]
-        file = os.path.join(place, "__init__.py") if os.path.isdir(place) else place
-        if os.path.exists(file):
-            return spec_from_file_location(name, file)
+        self._folder = self._folder or unpack(self._archive)
+        if rest:
+            return self._find_submodule(name, path or ())
+        place = self._places[name]
+        is_in_project = name != "tokenmill" and os.path.exists(place)
+        if spec := self._load_file(name, place, is_in_project=is_in_project):
+            return spec
         others = PathFinder.find_spec(name)  # a namespace package may have installed parts too
-        spec = ModuleSpec(name, None, is_package=True)
-        spec.submodule_search_locations = [place, *((others and others.submodule_search_locations) or ())]
-        return spec
+        own = place if is_in_project else self._folder + place
+        return _make_namespace(name, [own, *((others and others.submodule_search_locations) or ())])
+
+    def _find_submodule(self, name: str, path: Sequence[str]) -> ModuleSpec | None:
+        places = [os.path.join(folder, name.rpartition(".")[2]) for folder in path]
+        for place in (*places, *(f"{place}.py" for place in places)):
+            if spec := self._load_file(name, place, is_in_project=True):
+                return spec
+        frozen = [place for place in places if os.path.isdir(self._folder + place)]
+        if not frozen:
+            return None
+        live = PathFinder.find_spec(name, list(path))
+        if live and live.origin:  # the frozen folder has only data, and this module was not frozen
+            return live
+        return _make_namespace(name, [*frozen, *((live and live.submodule_search_locations) or ())])
+
+    def _load_file(self, name: str, place: str, *, is_in_project: bool) -> ModuleSpec | None:
+        """Return the spec of a frozen file or of a package with ``__init__.py``; None if there is neither."""
+        original = place if place.endswith(".py") else os.path.join(place, "__init__.py")
+        copy = self._folder + original
+        if not os.path.isfile(copy):
+            return None
+        if not is_in_project:
+            return spec_from_file_location(name, copy)
+        loader = _ProjectLoader(name, copy)
+        loader.original = original
+        return spec_from_file_location(name, original, loader=loader)
+
+
+def _make_namespace(name: str, folders: Sequence[str]) -> ModuleSpec:
+    spec = ModuleSpec(name, None, is_package=True)
+    spec.submodule_search_locations = list(dict.fromkeys(folders))
+    return spec
 
 
 def import_modules_from(snapshot: str) -> None:
@@ -211,10 +242,10 @@ def import_modules_from(snapshot: str) -> None:
     exec(code, {"__name__": "snapshot", "__file__": code.co_filename})  # noqa: S102 - the copy of this file
 
 
-def _start(file: str, package: str, modules: str, places: Mapping[str, str], linked: Sequence[str]) -> None:
+def _start(file: str, package: str, modules: str, places: Mapping[str, str]) -> None:
     """Install the finders; each snapshot's copy of this file ends with a call."""
     folder = file.rpartition("/snapshot-")[0]
-    finders = [SnapshotFinder(os.path.join(folder, modules), places, linked)]
+    finders = [SnapshotFinder(os.path.join(folder, modules), places)]
     if package and IMAGE_OPTION not in sys._xoptions:
         finders.append(SnapshotFinder(os.path.join(folder, package), {"tokenmill": "/tokenmill"}))
     sys.meta_path[:0] = finders

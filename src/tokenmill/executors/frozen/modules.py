@@ -31,8 +31,6 @@ __all__ = ["MAX_PACKAGE_BYTES", "MAX_PACKAGE_FILES", "UserModules"]
 MAX_PACKAGE_FILES = 2000
 MAX_PACKAGE_BYTES = 32 << 20
 """Limits of a top-level package, beyond which it is not frozen: every node keeps a copy."""
-_LINKED_LEVELS = 2
-"""Folders above a top-level module that it can reach through ``__file__``, such as the root above src/."""
 _DOTTED = re.compile(r"[^\W\d]\w*([.:][^\W\d]\w*)+")
 _FILE_NAME = re.compile(r"[\w.-][\w ./-]{0,200}")
 _READS_FILES = re.compile(rb"__file__|__path__|importlib|pkgutil")
@@ -58,7 +56,6 @@ class UserModules:
         self._located: dict[str, list[str]] = {}
         self._files: dict[str, SourceFile] = {}
         self._needs: dict[str, tuple[list[str], list[str]]] = {}
-        self._with_private: set[str] = set()
         self.places: dict[str, str] = {}
         self.skipped: dict[str, str] = {}
 
@@ -115,13 +112,8 @@ class UserModules:
         }
 
     def linked_folders(self, files: Mapping[str, SourceFile]) -> list[str]:
-        """Return the folders in which frozen modules may search for files that are not frozen."""
-        readers = {os.path.dirname(path) for path, file in files.items() if _READS_FILES.search(file.data)}
-        depth = min((place.count("/") for place in self.places.values()), default=0) - 1 - _LINKED_LEVELS
-        folders = {folder for path in files for folder in _folders_above(path) if folder.count("/") >= depth}
-        above = {folder for reader in readers for folder in _folders_above(f"{reader}/")}
-        above |= self._with_private
-        return sorted(one for one in folders if one in above or readers.intersection(_folders_above(one)))
+        """Return no folders, since a frozen module finds its data beside its original."""
+        return []
 
     def _follow(self, names: Iterable[str], *, with_siblings: bool) -> dict[str, str]:
         """Return the files that some dotted names lead to, each with its top-level name."""
@@ -182,9 +174,7 @@ class UserModules:
             if not stem.isidentifier() or not os.path.isfile(source):
                 continue
             # With umask 077 every file is private, and so is their archive.
-            if is_private(os.stat(source)) and not is_private(module.status):
-                self._with_private.add(folder)
-            else:
+            if is_private(module.status) or not is_private(os.stat(source)):
                 names.append(f"{package}.{stem}")
         return names
 
@@ -259,6 +249,9 @@ def _locate(top: str, path: Sequence[str]) -> list[str]:
     if spec is None:
         return []
     places = list(spec.submodule_search_locations or [spec.origin or ""])
+    loaded = getattr(spec.loader, "path", spec.origin)
+    if loaded != spec.origin:  # this process runs a frozen copy, and the original may have changed
+        places = [os.path.dirname(str(loaded)) if spec.submodule_search_locations else str(loaded)]
     return [os.path.abspath(place) for place in places if os.path.exists(place) and not _is_installed(place)]
 
 
@@ -331,8 +324,3 @@ def _may_be_copied(path: str) -> bool:
     status = os.stat(path)
     is_hidden = os.path.basename(path).startswith(".")
     return status.st_size <= MAX_DATA_BYTES and not is_private(status) and not is_hidden
-
-
-def _folders_above(path: str) -> Iterator[str]:
-    while (path := os.path.dirname(path)) != "/":
-        yield path

@@ -35,7 +35,7 @@ _PROTOCOL = 5
 _ATOMS = frozenset({str, bytes, int, float, bool, type(None)})
 _CLASS_ACCIDENTS = frozenset(
     {"__dict__", "__weakref__", "__slotnames__", "__firstlineno__", "_abc_impl", "_value2member_map_"}
-    | {"__annotations_cache__", "__signature__", "__pydantic_parent_namespace__"}
+    | {"__annotate_func__", "__annotations_cache__", "__signature__", "__pydantic_parent_namespace__"}
     | {"__pydantic_core_schema__", "__pydantic_validator__", "__pydantic_serializer__"}
 )
 """Attributes of a class that are caches or hold addresses, and follow from its other attributes."""
@@ -50,6 +50,9 @@ _PROCESS_OBJECTS = (
 )
 """Objects of which each task uses its own. With copies, ``from random import random`` would give all tasks
 the same numbers, and ``from os import environ`` would store the user's secrets."""
+_GENERATORS = frozenset(
+    {("random", "Random"), ("numpy", "Generator"), ("numpy", "RandomState"), ("torch", "Generator")}
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -103,6 +106,12 @@ def _name_process_object(value: object) -> str:
     return ""
 
 
+def _is_generator(value: object) -> bool:
+    """Return whether an object draws random numbers from a state of which each task would get a copy."""
+    names = {(kind.__module__.partition(".")[0], kind.__name__) for kind in type(value).__mro__}
+    return not _GENERATORS.isdisjoint(names) and not _name_process_object(value)
+
+
 def _cache(function: Any, parameters: dict[str, Any]) -> object:
     return functools.lru_cache(**parameters)(function)
 
@@ -150,11 +159,13 @@ class Digester:
     Attributes:
         definitions: by their digests, the classes that no task can import, and the script's functions.
         code_objects: the compiled code that the objects hold.
+        generators: the names of the functions' variables that are random generators.
     """
 
     def __init__(self) -> None:
         self.definitions: dict[bytes, Any] = {}
         self.code_objects: list[types.CodeType] = []
+        self.generators: set[str] = set()
         self._modules: set[str] = set()
         self._known: dict[int, tuple[bytes, object]] = {}  # the object is kept, or its id would be reused
         # Tarjan's search for cycles: an object stays open, with its index, until all that it reaches is read.
@@ -259,6 +270,11 @@ class Digester:
 
     def _reduce(self, value: Any) -> Iterable[Any]:
         kind = type(value)
+        if kind.__module__ == "numba.core.registry" and hasattr(value, "py_func"):
+            # The pickle of a Numba function has a random id.
+            has_fixed_types = not getattr(value, "_can_compile", True)
+            signatures = list(map(str, value.nopython_signatures)) if has_fixed_types else []
+            return [value.py_func, value.targetoptions, signatures]
         reducer = cloudpickle.Pickler.dispatch_table.get(kind)
         reduced = reducer(value) if reducer else value.__reduce_ex__(_PROTOCOL)
         if isinstance(reduced, str):
@@ -303,6 +319,8 @@ class Digester:
                 variables.append((name, cell.cell_contents))
         for name, value in variables:
             self._add_submodules(value, attributes)
+            if _is_generator(value):
+                self.generators.add(name)
             try:
                 yield name, self.digest(value)
             except Exception as error:

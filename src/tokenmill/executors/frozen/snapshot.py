@@ -106,19 +106,20 @@ class Snapshot:
         self._package = tokenmill_files()
         self._modules = {path.removeprefix("/"): file for path, file in own.items()}
         package = archive_name("tokenmill", self._package)
-        arguments = (archive_name("modules", self._modules), places, modules.linked_folders(own))
+        arguments = (archive_name("modules", self._modules), places)
         source = self._package["tokenmill/executors/frozen/loader.py"].data
         self._members = {
             "sitecustomize.py": source + f"\n_start(__file__, {package!r}, *{arguments!a})\n".encode(),
             "modules/sitecustomize.py": source + f"\n_start(__file__, '', *{arguments!a})\n".encode(),
             PACKAGES: _dump_versions(site),
         }
+        sources = [file for path, file in own.items() if path.endswith(".py")]  # data is read in place
         self.record = FrozenCode(
             snapshot=f"snapshot-{hashlib.sha256(b''.join(self._members.values())).hexdigest()[:16]}.zip",
             tokenmill=package,
             files={
                 file.path: (file.status.st_size, file.status.st_mtime_ns, file.digest)
-                for file in (*own.values(), *self._package.values())
+                for file in (*sources, *self._package.values())
             },
             jobs={job.name: modules.digests(job, jobs) for job in jobs},
         )
