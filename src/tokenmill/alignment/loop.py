@@ -26,7 +26,12 @@ from tokenmill.alignment.session import Session
 from tokenmill.alignment.stages import add_history
 from tokenmill.alignment.verdict.answers import has_long_answers
 from tokenmill.alignment.verdict.assessor import Assessed
-from tokenmill.alignment.verdict.summary import describe_start, describe_tuning, report_verdict
+from tokenmill.alignment.verdict.summary import (
+    describe_start,
+    describe_tuning,
+    list_earlier_options,
+    report_verdict,
+)
 from tokenmill.alignment.weights import merged_weights, owned, write_weights
 from tokenmill.checkpoint_index import TUNING_KEY
 from tokenmill.errors import DivergenceError
@@ -194,7 +199,9 @@ def _conclude(
         if method.subject.config.keep_best:  # a sweep reads it, also after the weights are released
             session.task.counters.add("result_step", evidence.result_step)
     source = method.updaters[0].model.source.state
-    return evidence.result_step, describe_tuning(method.subject, evidence, source)
+    tuning = describe_tuning(method.subject, evidence, source)
+    tuning["options"] |= list_earlier_options(session.task, tuning["options"])
+    return evidence.result_step, tuning
 
 
 def _describe_start(method: Method) -> dict[str, Any] | None:

@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import os
+import re
 import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
@@ -44,6 +45,7 @@ from tokenmill.run_folder.removals import refuse_unfinished
 __all__: list[str] = []
 
 _MAX_SHOWN = 5
+_CHECKPOINT_INDEX = re.compile(r"/progress/step-(\d+)/index\.json$")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -105,8 +107,9 @@ def gc(
 ) -> None:
     """Free disk space, and show the sizes of runs and caches.
 
-    The command deletes the files that dead attempts have left. It also packs the records and logs of finished
-    shards into fewer files. Without a run, it looks only at the caches.
+    The command deletes the files that dead attempts have left, and the checkpoints of finished trainings that
+    are neither their result nor kept for good. It also packs the records and logs of finished shards into
+    fewer files. Without a run, it looks only at the caches.
     """
     if not run_dir:
         _collect_caches(options, output, dry_run=dry_run, needs_run=release or superseded)
@@ -307,6 +310,8 @@ def _print_results(
             (_label(each["run"]), units.size(each["bytes"]), _size_label(each["size"])) for each in results
         ]
         print_table(["run", removed, "size now"], rows)
+    for result in results:
+        _print_checkpoints(result, removed)
     if total.num_files:
         print(f"on disk now: {_size_label(asdict(total))}")
     earlier = [each for result in results for each in result["superseded"]]
@@ -319,6 +324,18 @@ def _print_results(
     if num_bytes := request.releasable.total().freed_bytes:
         fix = f"tokenmill gc {shlex.quote(run_dir)} --release"
         print(f"imported models take {units.size(num_bytes)}, and can be imported again; to free that: {fix}")
+
+
+def _print_checkpoints(result: Mapping[str, Any], removed: str) -> None:
+    """Name the checkpoints among the files, since a training can neither go back to them nor be extended."""
+    steps: dict[str, list[int]] = {}
+    for orphan in result["orphans"]:
+        if match := _CHECKPOINT_INDEX.search(orphan["url"]):
+            steps.setdefault(orphan["job"], []).append(int(match[1]))
+    for job, numbers in steps.items():
+        listed = ", ".join(map(str, sorted(numbers)))
+        name = f"{_label(result['run'])}:{job}"
+        print(f"checkpoints of {name} {removed}, from which `resume` could go on: {listed}")
 
 
 def _label(url: str) -> str:

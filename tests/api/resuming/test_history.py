@@ -84,7 +84,7 @@ def test_a_stop_a_return_and_a_copy_end_with_the_weights_of_an_undisturbed_run(k
         printed = start(kind, "--resume-from-checkpoint copied", run="again")
     assert steps == [4, 5, 6]
     assert "it resumes after step 3" in printed
-    assert "and has its options" in printed
+    assert "and learns with the same options" in printed
     torch.testing.assert_close(read_weights("again"), read_weights("whole"), rtol=0, atol=0)
 
 
@@ -260,6 +260,20 @@ def test_gc_leaves_a_superseded_checkpoint_that_a_command_reads():
     release_command_holds()
     tokenmill("gc run --superseded")
     assert not index.exists()
+
+
+def test_the_card_has_the_changes_and_gc_names_the_checkpoints_that_it_takes():
+    start("sft", "--schedule constant --stop-at-step 2")
+    tokenmill("resume run --lr 0.002")
+    tokenmill("export run exported")
+    rows = Path("exported/README.md").read_text().replace("\\", "")
+    assert "| learning_rate | 0.002 |" in rows
+    assert "| learning_rate up to step 2 | 0.01 |" in rows
+    assert "run:train would be removed, from which `resume` could go on: 4, 6" in tokenmill(
+        "gc run --dry-run"
+    )
+    tokenmill("gc run")
+    assert "the steps after 2 are trained again" in tokenmill("resume run --steps 8 --dry-run")
 
 
 def test_a_step_that_is_to_be_kept_is_saved():

@@ -1,5 +1,6 @@
 """The verdict for its readers: as figures of the report, and as ``state.extra["tuning"]`` of the result."""
 
+from collections.abc import Mapping
 from typing import Any
 
 from tokenmill.alignment.examples import PROMPT_SETTINGS
@@ -17,7 +18,9 @@ from tokenmill.alignment.verdict.wording import (
 from tokenmill.checkpoint import State
 from tokenmill.models.tuning import Tuning
 from tokenmill.operations.results import ANSWERS_TITLE, CHANGES_TITLE, VERDICT_TITLE
+from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.values import plain
 
 __all__: list[str] = []
@@ -54,6 +57,14 @@ def describe_tuning(subject: Subject, evidence: TuningEvidence, source: State) -
     if examples := _pair_answers(evidence):
         tuning["examples"] = examples
     return tuning
+
+
+def list_earlier_options(task: Task, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values that some of these options had before ``resume`` changed them."""
+    if not task.job.branched_from:
+        return {}
+    changes = TrainingHistory(JobFolder(task.job_url)).changes
+    return {f"{each.key} up to step {each.step}": each.old for each in changes if each.key in options}
 
 
 def _record_change(change: Change) -> dict[str, Any]:

@@ -203,10 +203,19 @@ class _Brancher:
         if self._returns_to_earlier_job(saved, obstacle):
             return self._recipe
         if saved and not obstacle:
+            self._warn_of_repeated_steps(saved)
             return self._branch(saved, is_going_back=False)
         if obstacle:
             self._confirm_new_start(obstacle)
         return self._recipe
+
+    def _warn_of_repeated_steps(self, saved: SavedStep) -> None:
+        last = self._history.own_checkpoints[-1:]
+        if last and last[0].step > saved.step and not last[0].has_state:
+            _print(
+                f"warning: job {self._name}: step {last[0].step:,} has no optimizer state, which `gc` may "
+                f"have removed, so the steps after {saved.step:,} are trained again"
+            )
 
     def report_own_checkpoint(self) -> None:
         """Say so if the training has resumed from its given checkpoint before, with the same options."""

@@ -98,7 +98,7 @@ def _describe_resumed(node: Node) -> Iterator[str]:
     _check_fit(node, options, state, url, is_sized=is_sized)
     if node.job.kind.is_tuning:
         _refuse_fixed(options, differences, url)
-    end = ". The command differs from it:" if differences else ", and has its options"
+    end = ". The command differs from it:" if differences else ", and learns with the same options"
     yield f"job {node.job.name}: it resumes after step {state.step:,} of {url}{end}"
     for key, (old, new) in differences.items():
         yield f"  {key} was {shorten(old)}, is {shorten(new)}"
