@@ -123,6 +123,15 @@ def test_a_signal_reaches_the_command_and_leaves_no_result(number):
     assert Path("saved").exists()
 
 
+def test_a_program_whose_output_is_redirected_can_save():
+    Path("train.sh").write_text(
+        "trap 'sleep 0.3; touch saved; exit' TERM; touch began; while :; do sleep 0.1; done"
+    )
+    script = "bash train.sh >log 2>&1 & until [ -e began ]; do sleep 0.02; done; echo begun; wait"
+    run_script(script, ".", os.environ, [lambda _: signal.raise_signal(signal.SIGTERM), len])
+    assert Path("saved").exists()
+
+
 def test_the_log_has_the_output_of_a_command_while_it_runs():
     wait = "for _ in {1..600}; do grep -qs loss$((6*7)) run/jobs/*/logs/* && exit 0; sleep 0.1; done; exit 1"
     assert run_map(f"echo {{}}$((6*7)); {wait}", "loss").stdout == "loss42\n"

@@ -18,7 +18,7 @@ from run_folders import attempts as read_attempts
 import tokenmill
 from tokenmill.errors import ConfigError, FormatError, IdentityError, MapError
 from tokenmill.executors.control import trust
-from tokenmill.executors.frozen.pickles import Digester
+from tokenmill.executors.frozen.pickles import Digester, hash_bytes
 from tokenmill.mapping import job, surroundings
 from tokenmill.run_folder.reading import folders_of
 
@@ -397,3 +397,35 @@ def test_a_numba_function_counts_by_its_code():
     ]
     assert digests[0] == digests[1]
     assert len(set(digests)) == 3
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("is_of_release", [False, True])
+def test_a_file_beside_the_module_does_not_make_another_function(is_of_release, monkeypatch, capsys):
+    source = (
+        "from pathlib import Path\ndef read(_): return Path(__file__).with_name('scores.csv').read_text()"
+    )
+    Path("map_scores.py").write_text(source)
+    Path("scores.csv").write_text("1")
+    monkeypatch.syspath_prepend(Path.cwd())
+    monkeypatch.delitem(sys.modules, "map_scores", raising=False)
+    read = __import__("map_scores").read
+    with monkeypatch.context() as patch:
+        if is_of_release:  # its digest counts the file
+            patch.setattr(
+                "tokenmill.api.mapping._add_code", lambda own, code, _: hash_bytes(own + code.digest)
+            )
+        assert tokenmill.map(read, [1], executor="local") == ["1"]
+    tokenmill.map(read, [1], executor="local")
+    assert "0 of 1 items to run" in capsys.readouterr().err
+    Path("scores.csv").write_text("2")
+    assert tokenmill.map(read, [1], executor="local") == (["2"] if is_of_release else ["1"])
+    assert ("scores.csv' has changed" in capsys.readouterr().err) != is_of_release
+
+
+@pytest.mark.not_quick
+def test_lost_results_of_an_earlier_call_are_computed_again(capsys):
+    run_map(str, [1])
+    next(Path("run").glob("jobs/*/data/results/*")).unlink()
+    assert run_map(str, [1, 2]) == ["1", "2"]
+    assert "results of an earlier call are not used" in capsys.readouterr().err

@@ -28,8 +28,11 @@ def handler(_):
     signal.signal(signal.SIGTERM, lambda *_: stops.append(1))
     return wait(lambda: stops)
 def program(_):
-    line = "printf half; touch began saved; until [ -e go ]; do sleep 0.02; done; printf ,whole"
+    line = "printf half; touch saved began; until [ -e go ]; do sleep 0.02; done; printf ,whole"
     return subprocess.run(line, shell=True, capture_output=True, text=True).stdout.split(",")[-1]
+def native(_):
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+    return wait(signal.sigpending)
 def event_loop(_):
     async def work():
         stops = []
@@ -56,6 +59,7 @@ def wait_for(name, process):
     [
         ("handler", os.kill, signal.SIGTERM),
         ("handler", os.killpg, signal.SIGTERM),
+        ("native", os.kill, signal.SIGTERM),
         ("event_loop", os.kill, signal.SIGTERM),
         ("program", os.killpg, signal.SIGINT),
     ],
@@ -99,6 +103,20 @@ def test_the_signals_of_a_pool_inside_the_function_are_no_stop():
     assert Path("calls").read_text() == "-1\n"
 
 
+def test_the_early_notice_of_a_step_reaches_no_item(monkeypatch):
+    def work(item):
+        signal.signal(signal.SIGUSR1, lambda *_: Path("noticed").touch())
+        signal.raise_signal(signal.SIGUSR1)
+        program = "from signal import *; signal(SIGUSR1, lambda *_: exit(3)); raise_signal(SIGUSR1)"
+        return subprocess.call(
+            ["bash", "-c", 'kill -USR1 $$; "$@"; exit', "bash", sys.executable, "-c", program]
+        )
+
+    monkeypatch.setenv("SLURM_STEP_ID", "0")
+    assert tokenmill.map(work, [1], "run", executor="local") == [0]
+    assert not os.path.exists("noticed")
+
+
 def test_running_items_get_no_second_copy(fake_slurm):
     def work(item):
         while not os.path.exists("go"):
@@ -111,6 +129,8 @@ def test_running_items_get_no_second_copy(fake_slurm):
     try:
         with pytest.raises(tokenmill.errors.ConfigError, match="still queued or running"):
             tokenmill.map(work, [1, 2], "run", detach=True, **options)
+        with pytest.raises(tokenmill.errors.ConfigError, match="still queued or running"):
+            tokenmill.map(work, [1, 2], "run", executor="local")
     finally:
         Path("go").touch()
     assert tokenmill.map(work, [1], "run", **options) == [1]

@@ -17,13 +17,20 @@ from tokenmill.api.driving import RecipeRun, RunMode, start_run
 from tokenmill.api.flags import resolve_flags
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import Output, print_warning
-from tokenmill.api.placement import PlacementOptions, find_unexported, make_executor, site_of
+from tokenmill.api.placement import (
+    PlacementOptions,
+    find_unexported,
+    load_placement,
+    make_executor,
+    make_idle_executor,
+    site_of,
+)
 from tokenmill.api.saved_command import SavedCommand
 from tokenmill.environment import variables
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.executors.control.trust import confirm_pickles, confirm_remote_modules, confirm_run
 from tokenmill.executors.frozen.assignments import find_reassigned
-from tokenmill.executors.frozen.pickles import Digester, dump_pickle, hash_bytes, pickling_errors
+from tokenmill.executors.frozen.pickles import Digester, UsedCode, dump_pickle, hash_bytes, pickling_errors
 from tokenmill.executors.launch import Executor, is_queued, launches_of
 from tokenmill.executors.sites.expansion import predict_variables
 from tokenmill.mapping import batches, job
@@ -78,6 +85,8 @@ class MapRun:
     function: bytes
     module_places: Sequence[str]
     variable_names: Collection[str]
+    data_files: Sequence[str]
+    """The small files that the function's modules name."""
     generators: Collection[str]
     """The function's variables that are random generators."""
     items: Sequence[Any]
@@ -108,8 +117,8 @@ def load_map(
         item_digests = _digest_items(digester, listed)
         data = dump_pickle((function, digester.definitions))
     code = digester.find_code()
-    digest = hash_bytes(digest + code.digest)
-    run_dir = run_dir or f"runs/map-{digest.hex()[:8]}"
+    digest = _add_code(digest, code, run_dir)
+    run_dir = run_dir or _name_run(digest)
     values = MapConfig(
         # A recipe would take ${...} for a reference.
         pickled=options.label.encode(errors="backslashreplace").decode().replace("${", "$ {"),
@@ -132,11 +141,28 @@ def load_map(
         function=data,
         module_places=code.places,
         variable_names=find_variable_names(digester.code_objects, code.files),
+        data_files=code.data_files,
         generators=digester.generators,
         items=listed,
         item_digests=item_digests,
         codec=Codec(digester.definitions),
     )
+
+
+def _name_run(digest: bytes) -> str:
+    return f"runs/map-{digest.hex()[:8]}"
+
+
+def _add_code(digest: bytes, code: UsedCode, run_dir: str) -> bytes:
+    """Return the digest of a function with its modules, but without the data files, which it may write.
+
+    Release 0.6 counted these too, and the maps that it has stored keep their digest.
+    """
+    with_data = hash_bytes(digest + code.digest)
+    last = _find_last_map(run_dir or _name_run(with_data)) if code.digest != code.source_digest else None
+    if last and last[0].function_digest == with_data.hex():
+        return with_data
+    return hash_bytes(digest + code.source_digest)
 
 
 def _digest_items(digester: Digester, items: Sequence[Any]) -> bytes:
@@ -231,7 +257,7 @@ def start_map(
         refuse_foreign(work.recipe, run_url)
         confirm_run(run_url)
         confirm_remote_modules(run_url, ["its pickles"] if storage.list_names(run_url) else [])
-        _refuse_running_items(work, placement)
+        _refuse_running_items(work)
     reused = _find_reusable(work, may_ask=not manner.dry_run)
     kinds = [record.kind if record else None for record in _read_records(work, may_ask=False)]
     done = list(reused) or [index for index, kind in enumerate(kinds) if kind == RecordKind.RESULT]
@@ -281,7 +307,13 @@ def _warn_of_differences(
 ) -> None:
     """Name the reasons why a plain loop in this process might give other results."""
     if changes := compare_surroundings(
-        run_url, work.config, work.items, done, task_variables, may_write=may_write
+        run_url,
+        work.config,
+        work.items,
+        done,
+        task_variables,
+        data_files=work.data_files,
+        may_write=may_write,
     ):
         more = f"; and {len(changes) - _MAX_NAMED:,} more" if len(changes) > _MAX_NAMED else ""
         print_warning(
@@ -337,13 +369,13 @@ def _list_earlier_maps(work: MapRun) -> list[tuple[MapConfig, JobFolder]]:
     ]
 
 
-def _refuse_running_items(work: MapRun, placement: PlacementOptions) -> None:
+def _refuse_running_items(work: MapRun) -> None:
     """Two copies of an item could write the same files, such as the checkpoints of a training."""
     for earlier, folder in _list_earlier_maps(work):
         launches = [] if folder.manifest() else launches_of(folder)
         if not any(is_queued(folder, launch.token) for launch in launches):
             continue
-        executor = make_executor(placement)
+        executor = make_idle_executor(load_placement(work.run_dir, PlacementOptions()))
         is_live = executor.queues and executor.live(launches) != set()
         if is_live and shares_items(folder.run_url, earlier, work.item_digests):
             run = shlex.quote(work.run_dir)
@@ -364,7 +396,12 @@ def _find_reusable(work: MapRun, *, may_ask: bool) -> dict[int, bytes]:
         if may_ask:  # before this call copies them, which would hide their author
             confirm_pickles(folder.run_url, itertools.chain(*files.values()))
         if files and len(reused) < work.config.num_items:
-            reused = match_results(folder.run_url, earlier, files, work.item_digests) | reused
+            try:
+                reused = match_results(folder.run_url, earlier, files, work.item_digests) | reused
+            except (FormatError, InputError) as error:
+                print_warning(
+                    f"warning: the results of an earlier call are not used: {error.what}: {error.where}"
+                )
     return reused
 
 

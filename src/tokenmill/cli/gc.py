@@ -108,7 +108,7 @@ def gc(
     """Free disk space, and show the sizes of runs and caches.
 
     The command deletes the files that dead attempts have left, and the checkpoints of finished trainings that
-    are neither their result nor kept for good. It also packs the records and logs of finished shards into
+    are neither their result nor permanent. It also packs the records and logs of finished shards into
     fewer files. Without a run, it looks only at the caches.
     """
     if not run_dir:

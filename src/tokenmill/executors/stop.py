@@ -17,6 +17,7 @@ __all__ = ["Stop"]
 TIME_MIN_JSON = "time_min.json"
 """In the folder of a launch that SLURM may give less time than it asks for."""
 _QUERY_SECONDS = 20.0
+_installed: list["Stop"] = []
 
 
 def find_seconds_left(launch_url: str, *, may_query: bool = True) -> float:
@@ -47,6 +48,11 @@ def ignore_signal(signum: int, frame: FrameType | None) -> None:
     """Do nothing on a signal, in this process alone."""
 
 
+def is_process_terminated() -> bool:
+    """Return ``Stop.is_terminated`` of the ``Stop`` that handles the signals of this process, if any does."""
+    return any(stop.is_terminated() for stop in _installed)
+
+
 class Stop:
     """Tracks whether a stop was requested or the time limit is near.
 
@@ -64,6 +70,7 @@ class Stop:
         """Treat SIGTERM and SIGUSR1 as stop requests; main thread only."""
         signal.signal(signal.SIGTERM, self.request)
         signal.signal(signal.SIGUSR1, self.request)
+        _installed[:] = [self]
 
     def request(self, signum: int = 0, frame: FrameType | None = None) -> None:
         """Request a stop; usable as a signal handler."""

@@ -7,24 +7,22 @@ import threading
 import time
 from collections import deque
 
-from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, InputError, JobError
 from tokenmill.executors.launch import is_queued
+from tokenmill.executors.stop import is_process_terminated
 from tokenmill.mapping.batches import MapConfig, read_function, read_part
 from tokenmill.mapping.outcomes import list_saved, load_outcomes, pack_outcomes, save_outcomes, select_recent
 from tokenmill.mapping.process import FunctionProcess
 from tokenmill.mapping.records import ItemRecord, RecordKind, failure_record
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.run_folder.jobs.ports import Ports, ports
-from tokenmill.run_folder.ledger import open_job_folder
+from tokenmill.run_folder.ledger import JobFolder, open_job_folder
 
 __all__: list[str] = []
 
 SAVE_SECONDS = 30.0
 KILL_WAIT_SECONDS = 60.0
 """Twice SLURM's default for the time between SIGTERM and SIGKILL."""
-NOTICE_WAIT_SECONDS = 3.0
-"""Time in which a pool passes SLURM's notice on to a worker, whose function has got it directly."""
 _MAX_NAMED = 5
 _FROM_OUTSIDE = (-signal.SIGKILL, -signal.SIGTERM)
 _idle: dict[int, tuple[str, FunctionProcess]] = {}
@@ -59,6 +57,10 @@ def close_idle_process(task: Task | None = None) -> None:
         idle[1].close(task, is_idle=True)
 
 
+def _is_in_allocation(folder: JobFolder, launch: str) -> bool:
+    return bool(folder.intent(launch).get("executor") == "allocation")
+
+
 class _Batch:
     """One attempt at a batch."""
 
@@ -80,6 +82,7 @@ class _Batch:
         self._killed_at: set[int] = set()
         self._signals: dict[int, set[int]] = {}
         """By position, the signals that have come during an item."""
+        self._has_sent_sigterm = False
         self._is_interrupted = False
 
     def work(self) -> None:
@@ -98,7 +101,8 @@ class _Batch:
             # The item may need more than a whole time limit. An orderly stop would be repeated for ever,
             # whereas a task that the scheduler has to kill gets more time.
             self.save()
-            if self._has_scheduler():
+            folder = open_job_folder(self._task)
+            if any(is_queued(folder, launch) for launch in folder.launch_order()[-1:]):
                 time.sleep(KILL_WAIT_SECONDS)
         if self._left or self._is_interrupted:
             raise TaskStopped
@@ -107,10 +111,6 @@ class _Batch:
             more = "\n  the logs have the others" if len(self._failures) > _MAX_NAMED else ""
             named = "\n  ".join(map(self._name_failure, self._failures[:_MAX_NAMED])) + more
             raise InputError(count + named if len(self._indices) > 1 else named)
-
-    def _has_scheduler(self) -> bool:
-        folder = open_job_folder(self._task)
-        return any(is_queued(folder, launch) for launch in folder.launch_order()[-1:])
 
     def _name_failure(self, failure: ItemRecord) -> str:
         return f"item {self._indices[failure.position]}: {json.loads(failure.data)[0]}"
@@ -167,31 +167,27 @@ class _Batch:
     def _pass_stop_on(self, process: FunctionProcess) -> None:
         process.request_stop()
         # A scheduler's request may be only its early notice, and it sends SIGTERM to all processes itself.
-        if not (self._has_scheduler() or variable("SLURM_JOB_ID")):
+        folder = open_job_folder(self._task)
+        launches = folder.launch_order()[-1:]
+        if not any(is_queued(folder, each) or _is_in_allocation(folder, each) for each in launches):
+            self._has_sent_sigterm = True
             process.terminate()
 
-    def _is_cut_short(self, position: int) -> bool:
-        """Return whether a stop has reached an item, so that whatever it has returned is no result."""
-        signals = self._signals.pop(position, None)
-        if not signals:
-            return False
-        deadline = time.monotonic() + NOTICE_WAIT_SECONDS
-        while signals == {signal.SIGUSR1} and not self._task.stop_requested() and time.monotonic() < deadline:
-            time.sleep(0.05)
-        if self._task.stop_requested():
-            self._is_interrupted = True
-            self._task.log.info("item %d was interrupted, and will start again", self._indices[position])
-            return True
-        # If it happens again, the function is taken to send such signals itself.
-        if signals & {signal.SIGTERM, signal.SIGINT} and position not in self._killed_at:
-            self._killed_at.add(position)
-            self._task.log.warning("item %d gets a second try: it got a signal", self._indices[position])
-            return True
-        return False
-
     def _add(self, record: ItemRecord) -> None:
-        if self._is_cut_short(record.position):
-            return
+        """Take the outcome of an item, unless a signal has reached it: then it may be half of the work."""
+        index = self._indices[record.position]
+        signals = self._signals.pop(record.position, set())
+        # The child sees only the signals that Python handles, and not those of native code or asyncio.
+        if self._has_sent_sigterm or is_process_terminated() or (signals and self._task.stop_requested()):
+            self._is_interrupted = True
+            self._task.log.info("item %d was interrupted, and will start again", index)
+        elif signals - {signal.SIGUSR1} and record.position not in self._killed_at:
+            self._killed_at.add(record.position)  # if it happens again, the function sends them itself
+            self._task.log.warning("item %d gets a second try: it got a signal", index)
+        else:
+            self._keep(record)
+
+    def _keep(self, record: ItemRecord) -> None:
         self._left.remove(record.position)
         if record.kind == RecordKind.RESULT:
             self.results.append(record)

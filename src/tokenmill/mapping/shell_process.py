@@ -6,12 +6,12 @@ import os
 import selectors
 import signal
 import subprocess
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import FrameType
 from typing import Any
 
 from tokenmill import system
-from tokenmill.mapping.signals import is_shielded
 
 __all__: list[str] = []
 
@@ -22,8 +22,8 @@ _GUARD = (
 """Its input ends when the worker dies. pkill reaches programs such as timeout, which leave their group."""
 _REGISTER = "echo $$ >&0; exec </dev/null; "
 """The script reports to the guard itself, so that it does not run unguarded for a moment."""
-_IGNORE_NOTICE = "trap '' USR1; "
-"""The early notice would end the script at once, and it would never get the SIGTERM on which it saves."""
+_MAX_SAVE_SECONDS = 600.0
+"""Longer than any KillWait, after which SLURM ends the worker too."""
 _IDLE_SECONDS = 1.0
 _READ_BYTES = 1 << 16
 
@@ -43,8 +43,7 @@ def run_script(
     """
     pipe = subprocess.PIPE
     start = functools.partial(subprocess.Popen, bufsize=0, start_new_session=True)
-    shield = _IGNORE_NOTICE if is_shielded() else ""
-    command = ["bash", "-c", _REGISTER + shield + script]
+    command = ["bash", "-c", _REGISTER + script]
     with (
         start(["/bin/sh", "-c", _GUARD], stdin=pipe) as guard,
         start(command, stdin=guard.stdin, stdout=pipe, stderr=pipe, cwd=folder, env=variables) as process,
@@ -54,12 +53,22 @@ def run_script(
         try:
             _drain(dict(zip((process.stdout, process.stderr), sinks, strict=True)), on_idle)
             process.wait()
+            if received:  # bash ends at once, while a program whose output is redirected may still save
+                _wait_for_group(process.pid)
         finally:
             system.kill_group(process.pid)
         with contextlib.suppress(BrokenPipeError):
             os.write(guard.stdin.fileno(), b"\n")
     # A program that catches a signal may exit with 0 after half of its work.
     return -received[0] if received else process.returncode
+
+
+def _wait_for_group(group: int) -> None:
+    deadline = time.monotonic() + _MAX_SAVE_SECONDS
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        while time.monotonic() < deadline:
+            os.killpg(group, 0)
+            time.sleep(0.05)
 
 
 @contextlib.contextmanager

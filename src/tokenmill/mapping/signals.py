@@ -8,32 +8,31 @@ import os
 import select
 import signal
 
+from tokenmill.environment import variable
+
 __all__: list[str] = []
 
-UNKNOWN = 0
-"""Stands for the signals of an item that has taken the wakeup descriptor, as asyncio does."""
 _STOPPING = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGUSR1})
 _MAX_BYTES = 1 << 16
-_shielded: list[bool] = []
-
-
-def is_shielded() -> bool:
-    """Return whether SLURM sends its early notice to all processes of this task, which should ignore it."""
-    return any(_shielded)
 
 
 class SignalWatch:
     """Watches from its creation on; ``stop_descriptor`` is a pipe through which the worker asks to stop."""
 
     def __init__(self, stop_descriptor: int) -> None:
-        _shielded.append(signal.getsignal(signal.SIGUSR1) == signal.SIG_IGN)
+        is_in_step = variable("SLURM_STEP_ID") or signal.getsignal(signal.SIGUSR1) == signal.SIG_IGN
         # These reach all processes of a task. SIGTERM keeps its default, on which a function's pool relies.
         for number in (signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2):
             signal.signal(number, lambda *_: None)
+        if is_in_step:
+            # SLURM sends its early notice to every process of a step. Subprocesses inherit both settings, so
+            # the running item neither dies of it nor returns early.
+            signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+            signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
         self._stop = stop_descriptor
-        self._signals, self._wakeup = os.pipe()
-        os.set_blocking(self._wakeup, False)
-        signal.set_wakeup_fd(self._wakeup, warn_on_full_buffer=False)
+        self._signals, wakeup = os.pipe()
+        os.set_blocking(wakeup, False)
+        signal.set_wakeup_fd(wakeup, warn_on_full_buffer=False)
         # The signals of a fork, such as those by which a pool ends its workers, are not the item's.
         os.register_at_fork(after_in_child=lambda: signal.set_wakeup_fd(-1))
         self._poll = select.poll()
@@ -44,10 +43,4 @@ class SignalWatch:
         """Return the stopping signals since the last call, and whether the batch should end."""
         ready = {descriptor: os.read(descriptor, _MAX_BYTES) for descriptor, _ in self._poll.poll(0)}
         numbers = set(ready.get(self._signals, b"")) & _STOPPING
-        should_end = bool(numbers) or self._stop in ready
-        other = signal.set_wakeup_fd(self._wakeup, warn_on_full_buffer=False)
-        if other != self._wakeup:
-            numbers.add(UNKNOWN)
-        if other not in (self._wakeup, -1):  # an event loop that outlasts the item still needs it
-            signal.set_wakeup_fd(other)
-        return numbers, should_end
+        return numbers, bool(numbers) or self._stop in ready

@@ -36,6 +36,8 @@ class _Surroundings:
     """The size and modification time of each item that is a file."""
     variables: dict[str, list[dict[str, int]]] = field(default_factory=dict)
     """By the digest of a map, the checksums of the variables in the calls that had items to run."""
+    data_files: dict[str, str] = field(default_factory=dict)
+    """The checksum that each file which the modules name had at the first call."""
 
 
 def find_variable_names(code_objects: Iterable[types.CodeType], files: Iterable[str]) -> set[str]:
@@ -55,6 +57,7 @@ def compare_surroundings(
     done: Sequence[int],
     variables: Mapping[str, str],
     *,
+    data_files: Sequence[str],
     may_write: bool,
 ) -> list[str]:
     """Return what has changed since the items with the indices ``done`` ran, and record the others' files."""
@@ -69,6 +72,8 @@ def compare_surroundings(
     if len(done) < len(items):
         earlier = first.variables.get(config.digest, []) if done else []
         first.variables[config.digest] = earlier if checksums in earlier else [*earlier, checksums]
+    data = {path: storage.sha256_of(path) for path in data_files}
+    first.data_files.update(data | first.data_files if done else data)
     if may_write:
         first.files.update(now.files | answered)
         storage.write_atomic(url, json.dumps(vars(first)).encode())  # file names need not be UTF-8
@@ -79,6 +84,7 @@ def compare_surroundings(
         for path, stamp in answered.items()
         if now.files.get(path, stamp) != stamp
     ]
+    changes += [f"the file {path!r} has changed" for path in data if data[path] != first.data_files[path]]
     changes += [
         f"{name} was {version}, is {now.packages[name]}"
         for name, version in first.packages.items()

@@ -175,7 +175,7 @@ class SnapshotFinder:
     Args:
         archive: its path.
         places: top-level name -> the file or folder in the archive, from its root ``/``.
-        linked: has no effect.
+        linked: has no effect; it stays for the programs that pass it.
     """
 
     def __init__(self, archive: str, places: Mapping[str, str], linked: Sequence[str] = ()) -> None:

@@ -111,8 +111,12 @@ class UserModules:
             if top not in self.skipped
         }
 
+    def list_data_files(self) -> list[str]:
+        """Return the paths of the small files that the modules so far name."""
+        return sorted(path for path in self._files if not path.endswith(".py"))
+
     def linked_folders(self, files: Mapping[str, SourceFile]) -> list[str]:
-        """Return no folders, since a frozen module finds its data beside its original."""
+        """Return no folders, since nothing is linked any more; it stays for the programs that call it."""
         return []
 
     def _follow(self, names: Iterable[str], *, with_siblings: bool) -> dict[str, str]:

@@ -144,6 +144,9 @@ class UsedCode:
     names: tuple[str, ...]
     """As ``Pickled.code_names``."""
     digest: bytes
+    source_digest: bytes
+    """The same without the data files that the modules name."""
+    data_files: tuple[str, ...]
     places: tuple[str, ...]
     """The file or folder of each top-level module."""
     files: tuple[str, ...]
@@ -214,6 +217,8 @@ class Digester:
         return UsedCode(
             names=tuple(name for name in names if name.partition(".")[0] in modules.places),
             digest=self.digest(sorted(files.items())),
+            source_digest=self.digest(sorted(pair for pair in files.items() if pair[0].endswith(".py"))),
+            data_files=tuple(modules.list_data_files()),
             places=tuple(modules.places.values()),
             files=tuple(
                 os.path.join(roots[path.partition("/")[0]], path)
