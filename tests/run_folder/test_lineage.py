@@ -18,6 +18,7 @@ from tokenmill import cli, recipes
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.files.paths import parse_output
 from tokenmill.run_folder.graph import lay_out, write_run
+from tokenmill.run_folder.holds import release_command_holds
 from tokenmill.run_folder.jobs.kinds import ROLE_FACTS, read_kind
 from tokenmill.run_folder.jobs.ports import ROLES, Ports, role_of_entry
 from tokenmill.run_folder.lineage import is_training, list_ancestors
@@ -49,6 +50,7 @@ OTHER_OPTIONS = "--set jobs.clean.sharding.target_bytes=9999"
 def mill(line):
     words = line.split() + (["--executor", "local"] if line.startswith(("run", "resume")) else [])
     result = CliRunner().invoke(cli.app, words)
+    release_command_holds()  # as at the end of its process
     assert result.exit_code == 0, result.output
     return result
 

@@ -115,10 +115,12 @@ WITHOUT_EFFECT = {
 }
 """Options that affect learning only in cases that six steps on a CPU do not meet."""
 _TWO_RANKS = "--set=jobs.train.resources.tasks=2"
-_VLLM = "--set=jobs.train.config.rollouts.sampler=vllm"
+_PROCESSES = "--executor processes"
+_VLLM = f"{_PROCESSES} --set=jobs.train.config.rollouts.sampler=vllm"
 ONLY_PLANNED = {
     **dict.fromkeys(["parallel.tp", "parallel.pp", "parallel.cp"], _TWO_RANKS),
-    **dict.fromkeys(["parallel.compile", "rollouts.num_parts", "rollouts.sampler", "environment"], ""),
+    **dict.fromkeys(["parallel.compile", "rollouts.num_parts", "environment"], ""),
+    "rollouts.sampler": _PROCESSES,
     **dict.fromkeys(["rollouts.max_importance_weight", "rollouts.max_mismatch"], _VLLM),
     "mask_truncated_completions": "",
     "parallel.ep": _TWO_RANKS,
@@ -241,7 +243,8 @@ def test_a_change_at_resume(kind, key, annotation, value, runs, tmp_path):
         assert f"job train cannot continue: {key}" in tokenmill(f"{command} --dry-run")
         return
     if key in ONLY_PLANNED:
-        printed = tokenmill(f"{command} {ONLY_PLANNED[key]} --dry-run")
+        lacks_experts = key == "parallel.ep"  # so the plan ends with that error
+        printed = tokenmill(f"{command} {ONLY_PLANNED[key]} --dry-run", code=int(lacks_experts))
         assert f"it continues from the checkpoint of step {STOP}. From step {STOP + 1} on" in printed
         return
     with watching_steps() as steps:
