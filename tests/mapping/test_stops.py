@@ -119,7 +119,7 @@ def test_the_early_notice_of_a_step_reaches_no_item(monkeypatch):
 
 def test_running_items_get_no_second_copy(fake_slurm):
     def work(item):
-        while not os.path.exists("go"):
+        while item == 1 and not os.path.exists("go"):
             time.sleep(0.05)
         return item
 
@@ -129,6 +129,7 @@ def test_running_items_get_no_second_copy(fake_slurm):
     try:
         with pytest.raises(tokenmill.errors.ConfigError, match="still queued or running"):
             tokenmill.map(work, [1, 2], "run", detach=True, **options)
+        assert tokenmill.map(work, [2], "run", executor="local") == [2]
         with pytest.raises(tokenmill.errors.ConfigError, match="still queued or running"):
             tokenmill.map(work, [1, 2], "run", executor="local")
     finally:

@@ -22,16 +22,15 @@ from tokenmill.api.placement import (
     find_unexported,
     load_placement,
     make_executor,
-    make_idle_executor,
     site_of,
 )
 from tokenmill.api.saved_command import SavedCommand
 from tokenmill.environment import variables
-from tokenmill.errors import ConfigError, FormatError, InputError
+from tokenmill.errors import ConfigError, FormatError, InputError, SubmissionError
 from tokenmill.executors.control.trust import confirm_pickles, confirm_remote_modules, confirm_run
 from tokenmill.executors.frozen.assignments import find_reassigned
 from tokenmill.executors.frozen.pickles import Digester, UsedCode, dump_pickle, hash_bytes, pickling_errors
-from tokenmill.executors.launch import Executor, is_queued, launches_of
+from tokenmill.executors.launch import Executor, Launch, is_queued, launches_of
 from tokenmill.executors.sites.expansion import predict_variables
 from tokenmill.mapping import batches, job
 from tokenmill.mapping.batches import MapConfig
@@ -373,11 +372,8 @@ def _refuse_running_items(work: MapRun) -> None:
     """Two copies of an item could write the same files, such as the checkpoints of a training."""
     for earlier, folder in _list_earlier_maps(work):
         launches = [] if folder.manifest() else launches_of(folder)
-        if not any(is_queued(folder, launch.token) for launch in launches):
-            continue
-        executor = make_idle_executor(load_placement(work.run_dir, PlacementOptions()))
-        is_live = executor.queues and executor.live(launches) != set()
-        if is_live and shares_items(folder.run_url, earlier, work.item_digests):
+        queued = [launch for launch in launches if is_queued(folder, launch.token)]
+        if queued and shares_items(folder.run_url, earlier, work.item_digests) and _may_be_live(queued):
             run = shlex.quote(work.run_dir)
             raise ConfigError(
                 "some of these items are still queued or running, for an earlier call with other items",
@@ -385,6 +381,17 @@ def _refuse_running_items(work: MapRun) -> None:
                 fix=f"repeat this call once `tokenmill status {run}` shows that they have ended, or stop "
                 f"them with `tokenmill cancel {run}`; their results are kept. Or map only the new items",
             )
+
+
+def _may_be_live(launches: Sequence[Launch]) -> bool:
+    """Ask the scheduler that has got some launches, which need not be the executor of this call."""
+    last = launches[-1]
+    placement = PlacementOptions(executor=last.folder.intent(last.token)["executor"])
+    try:
+        return make_executor(load_placement(last.folder.run_url, placement)).live(launches) != set()
+    except (ConfigError, SubmissionError) as error:  # as on a machine without SLURM
+        print_warning(f"warning: it is unknown whether an earlier call still runs these items: {error.what}")
+        return False
 
 
 def _find_reusable(work: MapRun, *, may_ask: bool) -> dict[int, bytes]:

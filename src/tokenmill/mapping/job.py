@@ -178,7 +178,8 @@ class _Batch:
         index = self._indices[record.position]
         signals = self._signals.pop(record.position, set())
         # The child sees only the signals that Python handles, and not those of native code or asyncio.
-        if self._has_sent_sigterm or is_process_terminated() or (signals and self._task.stop_requested()):
+        is_reached = signals or self._has_sent_sigterm or is_process_terminated()
+        if is_reached and self._task.stop_requested():
             self._is_interrupted = True
             self._task.log.info("item %d was interrupted, and will start again", index)
         elif signals - {signal.SIGUSR1} and record.position not in self._killed_at:

@@ -30,9 +30,9 @@ class SignalWatch:
             signal.signal(signal.SIGUSR1, signal.SIG_IGN)
             signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
         self._stop = stop_descriptor
-        self._signals, wakeup = os.pipe()
-        os.set_blocking(wakeup, False)
-        signal.set_wakeup_fd(wakeup, warn_on_full_buffer=False)
+        self._signals, self._wakeup = os.pipe()
+        os.set_blocking(self._wakeup, False)
+        signal.set_wakeup_fd(self._wakeup, warn_on_full_buffer=False)
         # The signals of a fork, such as those by which a pool ends its workers, are not the item's.
         os.register_at_fork(after_in_child=lambda: signal.set_wakeup_fd(-1))
         self._poll = select.poll()
@@ -43,4 +43,8 @@ class SignalWatch:
         """Return the stopping signals since the last call, and whether the batch should end."""
         ready = {descriptor: os.read(descriptor, _MAX_BYTES) for descriptor, _ in self._poll.poll(0)}
         numbers = set(ready.get(self._signals, b"")) & _STOPPING
+        # An event loop of asyncio takes the wakeup descriptor, and leaves none when it is closed.
+        other = signal.set_wakeup_fd(self._wakeup, warn_on_full_buffer=False)
+        if other not in (self._wakeup, -1):
+            signal.set_wakeup_fd(other)
         return numbers, bool(numbers) or self._stop in ready
