@@ -77,6 +77,14 @@ def test_a_long_job_says_that_it_waits_and_runs_and_then_reports_ever_more_rarel
     assert times[-1][0] - times[-2][0] == 3600
 
 
+def test_lines_say_why_a_job_waits(capsys, clock):
+    with progress() as display:
+        for _ in range(60):
+            clock.now += 1
+            display.tick([status("planned", activity="queued", message="queued: QOSMaxGRESPerUser")], None)
+    assert read_lines(capsys)[1:] == ["split: 0/100 shards, queued: QOSMaxGRESPerUser"]
+
+
 def test_lines_say_how_long_a_training_still_takes(capsys, clock):
     training = status(num_shards=1, running=1, message="step 20 of 400, loss 7.100")
     with progress() as display:

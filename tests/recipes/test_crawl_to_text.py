@@ -25,6 +25,12 @@ def test_the_training_keeps_step_0_whatever_its_config(override):
     assert jobs["train"].config["keep_initial"] is True
 
 
+def test_step_0_gets_the_tasks_and_examples_of_the_trained_model():
+    overrides = ["jobs.evaluate.inputs+={tasks: items, shots: items}", "jobs.evaluate.config.suite=mine"]
+    jobs = {job.name: job for job in load_recipe("quickstart", overrides, need_inputs=False).jobs}
+    assert {"tasks": "items", "shots": "items"}.items() <= jobs["evaluate-step-0"].inputs.items()
+
+
 def test_a_model_completes_the_sentence_that_its_pages_share(tmp_path):
     write_crawl(tmp_path)
     item = {

@@ -168,7 +168,8 @@ class _Lines:
         if self._states.get(status.name, ("", 0.0))[0] != state:
             self._states[status.name] = state, time.monotonic()
         if self._shown.get(status.name, ("waiting", 0))[0] == state:
-            if state == "running" and self._is_message_due(status.name, _DRIVER_PACE):
+            has_news = state == "running" or (state not in _ENDS and bool(status.message))
+            if has_news and self._is_message_due(status.name, _DRIVER_PACE):
                 self._print_message(status, more)
             return
         has_lasted = time.monotonic() - self._states[status.name][1] >= _SHORT_STATE_SECONDS

@@ -65,6 +65,27 @@ def keep_initial_weights(draft: RecipeDraft) -> RecipeDraft:
     return draft
 
 
+def share_prompts_with_step_0(draft: RecipeDraft) -> RecipeDraft:
+    """Give the evaluation of step 0 the task files and few-shot examples of the trained model's evaluation.
+
+    Their scores are shown side by side, so with equal configs they must have equal prompts.
+    """
+    evaluations = [name for name in draft.jobs if draft.is_built_in_for(name, "evaluation")]
+    by_model = {str(draft.inputs_of(name).get("checkpoint")): name for name in evaluations}
+    for model, name in by_model.items():
+        training, _, port = model.partition(".")
+        final = by_model.get(f"{training}.checkpoint")
+        if port != "initial" or final is None:
+            continue
+        job = draft.jobs[name]
+        if job.get("config") == draft.jobs[final].get("config"):
+            shared = {
+                key: value for key, value in draft.inputs_of(final).items() if key in ("tasks", "shots")
+            }
+            draft = draft.with_job(name, {**job, "inputs": {**shared, **draft.inputs_of(name)}})
+    return draft
+
+
 def _is_partial(model: object) -> bool:
     from tokenmill.models.continued import REQUIRED_SIZES  # deferred: few recipes get here
 

@@ -15,7 +15,12 @@ from tokenmill.inputs.task_limit import with_task_limits
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
 from tokenmill.recipes.building import build_job, build_recipe
 from tokenmill.recipes.code.inputs import list_by_repository
-from tokenmill.recipes.continued import drop_unused_tokenizing, keep_initial_weights, move_partial_models
+from tokenmill.recipes.continued import (
+    drop_unused_tokenizing,
+    keep_initial_weights,
+    move_partial_models,
+    share_prompts_with_step_0,
+)
 from tokenmill.recipes.custom_layers import complete_custom_layers, share_allowed_code
 from tokenmill.recipes.divided_jobs import align_bloom_jobs, align_publishing_jobs
 from tokenmill.recipes.draft import RecipeDraft, paths_of
@@ -198,6 +203,7 @@ PASSES: tuple[Callable[[RecipeDraft], RecipeDraft], ...] = (
     write_new_defaults,
     # After the overrides, which may replace the whole config of a training.
     keep_initial_weights,
+    share_prompts_with_step_0,
     # After the overrides, which may write a seed.
     inherit_seeds,
     # After the overrides too, and before the budget, which sizes the jobs.
