@@ -151,7 +151,7 @@ def test_a_stopped_batch_repeats_neither_results_nor_failures(monkeypatch):
             Path("asked").touch()
 
     monkeypatch.setattr(job, "_Batch", Stopped)
-    monkeypatch.setattr(job, "is_queued", lambda *_: True)  # so the request may be an early notice
+    monkeypatch.setattr("tokenmill.mapping.stopping.is_queued", lambda *_: True)  # so it is an early notice
     assert run_map(work, range(5), batch_size=5, return_exceptions=True)[1:] == [12, 6, 4, 3]
     assert attempts == [[0, 1, 2, 3, 4], [3, 4]]
     assert not os.path.exists("signalled")

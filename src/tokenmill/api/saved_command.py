@@ -180,6 +180,8 @@ def _find_file(saved: SavedCommand, run_url: str) -> str:
             return saved.recipe
     copy = storage.join(run_url, "code", "recipe.yaml")
     storage.write_atomic(copy, saved.text.encode())
+    if copy == saved.recipe:  # the recipe of `submit` never was a file of the user's
+        return copy
     print(
         f"{saved.recipe} has changed or is gone, and the run keeps the recipe that it was given: {copy}. "
         "`tokenmill run` takes the changes of a file",

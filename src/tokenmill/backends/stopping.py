@@ -30,10 +30,12 @@ _log = logging.getLogger(__name__)
 
 
 def _has_steps(folder: JobFolder, token: str) -> bool:
-    """Return whether a launch is an unfinished training that has reported a step."""
+    """Return whether a launch is an unfinished training that has reported a step, or a user's script."""
     if folder.job.layout != "gang":
         return False
     try:
+        if folder.job.kind.role == "script":
+            return not folder.done()
         names = storage.list_names(folder.at("status"))
         return any(name.startswith(token) for name in names) and not folder.done()
     except (OSError, TokenmillError):  # then it cannot save either

@@ -41,6 +41,7 @@ _GROUPS = {
         "plan": "show what would be done; nothing is written or submitted",
         "run": "run a recipe, or continue a run",
         "map": "run a shell command for each of many items, like GNU parallel",
+        "submit": "run your own script on several nodes, like sbatch with torchrun",
         "status": "show the progress of a run, or list your runs",
         "logs": "print or follow the logs of a run",
         "resume": "continue a run, and retry what has failed",

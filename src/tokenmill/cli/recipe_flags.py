@@ -233,7 +233,7 @@ class RecipeCommand(TokenmillCommand):
         line.typed = ("tokenmill", str(self.name), *args)
         if self.name == "resume" and (line.job_name or line.output_file):
             refuse_usage(ctx, "Only `run` takes --job-name and --output FILE. Repeat that command with them.")
-        names_recipe = bool(line.arguments) and self.name != "resume"
+        names_recipe = bool(line.arguments) and self.name not in ("resume", "submit")
         if names_recipe and own.has(*ctx.help_option_names):
             with show_errors(debug=False):
                 print_recipe_help(line.arguments[0], str(self.name))

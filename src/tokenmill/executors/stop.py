@@ -48,9 +48,9 @@ def ignore_signal(signum: int, frame: FrameType | None) -> None:
     """Do nothing on a signal, in this process alone."""
 
 
-def is_process_terminated() -> bool:
-    """Return ``Stop.is_terminated`` of the ``Stop`` that handles the signals of this process, if any does."""
-    return any(stop.is_terminated() for stop in _installed)
+def find_process_stop() -> "Stop":
+    """Return the ``Stop`` that handles the signals of this process, or a new one if none does."""
+    return _installed[0] if _installed else Stop()
 
 
 class Stop:
@@ -63,7 +63,9 @@ class Stop:
 
     def __init__(self, seconds: float = 0.0, margin: float = 0.0) -> None:
         self._requested = threading.Event()
-        self._is_terminated = False
+        self.margin_seconds = margin
+        self.signals: set[int] = set()
+        """The signals by which it was requested."""
         self._deadline = time.monotonic() + seconds - margin if seconds else float("inf")
 
     def install_handlers(self) -> None:
@@ -74,12 +76,12 @@ class Stop:
 
     def request(self, signum: int = 0, frame: FrameType | None = None) -> None:
         """Request a stop; usable as a signal handler."""
-        self._is_terminated |= signum in (signal.SIGTERM, signal.SIGINT)
+        self.signals.add(signum)
         self._requested.set()
 
     def is_terminated(self) -> bool:
         """Whether the request was a signal that may have ended the task's child processes."""
-        return self._is_terminated
+        return signal.SIGTERM in self.signals or signal.SIGINT in self.signals
 
     def requested(self) -> bool:
         """Whether a stop was requested."""

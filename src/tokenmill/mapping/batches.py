@@ -9,6 +9,7 @@ With the offsets, a worker reads only its own batches.
 
 import itertools
 import json
+import logging
 import os
 import struct
 import sys
@@ -63,6 +64,7 @@ def write_function(run_url: str, config: MapConfig, data: bytes, module_places: 
         "format": FORMAT,
         "python": sys.implementation.cache_tag,
         "working_dir": os.getcwd(),
+        "log_level": logging.root.level if logging.root.handlers else None,
         "module_folders": sorted({os.path.dirname(place) for place in module_places}),
     }
     storage.write_atomic(_function_url(run_url, config), json.dumps(header).encode() + b"\n" + data)
@@ -93,7 +95,7 @@ def read_function(run_url: str, config: MapConfig) -> ChildSetup:
             got=sys.implementation.cache_tag,
             fix="call map with the site's `python`, or inside its container",
         )
-    return ChildSetup(data, header["working_dir"], header["module_folders"], run_url)
+    return ChildSetup(data, header["working_dir"], header["module_folders"], run_url, header.get("log_level"))
 
 
 def write_items(run_url: str, config: MapConfig, batches: Sequence[bytes], digests: bytes) -> None:

@@ -4,9 +4,11 @@ import contextlib
 import faulthandler
 import gc
 import io
+import logging
 import os
 import pickle
 import resource
+import signal
 import sys
 import traceback
 from collections.abc import Callable
@@ -31,6 +33,10 @@ class ChildSetup(NamedTuple):
     module_folders: list[str]
     """The folders of the user's modules, which ``tokenmill resume`` does not have on its path."""
     run_url: str
+    log_level: int | None = None
+    """The level of the caller's root logger, if the caller has set up logging."""
+    notice: int = 0
+    """The signal that the function gets before the time limit; 0 for none."""
 
 
 _setups: list[ChildSetup] = []
@@ -41,12 +47,19 @@ def current_run_url() -> str:
     return _setups[-1].run_url
 
 
-def serve(parent: int, requests_descriptor: int, answers_descriptor: int, stop_descriptor: int) -> None:
+def list_stop_signals() -> set[int]:
+    """Return the signals by which a stop may reach the function that is being mapped."""
+    return {signal.SIGINT, signal.SIGTERM, *(setup.notice for setup in _setups if setup.notice)}
+
+
+def serve(
+    parent: int, requests_descriptor: int, answers_descriptor: int, stop_descriptor: int, notice: int
+) -> None:
     """Answer batches until the worker closes the pipe."""
     system.end_with_parent(parent)
     faulthandler.enable()
     gc.freeze()  # the collections at exit then visit only the function's own objects
-    watch = SignalWatch(stop_descriptor)
+    watch = SignalWatch(stop_descriptor, notice)
     for descriptor in (requests_descriptor, answers_descriptor, stop_descriptor):
         os.set_inheritable(descriptor, False)
     with open(requests_descriptor, "rb") as requests, open(answers_descriptor, "wb") as answers:
@@ -58,12 +71,15 @@ def serve(parent: int, requests_descriptor: int, answers_descriptor: int, stop_d
 
 def _answer(requests: io.BufferedReader, answers: BinaryIO, watch: SignalWatch) -> None:
     function, codec = _load(pickle.load(requests))  # noqa: S301 - the run is trusted
+    working_dir = os.getcwd()
     while requests.peek(1):
         batch, positions = pickle.load(requests)  # noqa: S301 - the run is trusted
         items = codec.loads(batch)
         _send(answers, ItemRecord(RecordKind.LOADED))
         for position in positions:
             record = _call(function, items[position], position, codec)
+            with contextlib.suppress(OSError):
+                os.chdir(working_dir)  # or an item's folder would depend on the items before it in this task
             signals, should_end = watch.take()
             if signals:
                 _send(answers, ItemRecord(RecordKind.SIGNALLED, position, bytes(signals)))
@@ -96,6 +112,8 @@ def _load(setup: ChildSetup) -> tuple[Callable[[Any], object], Codec]:
     except OSError as error:
         print(f"warning: relative paths begin at {os.getcwd()}: {error}", file=sys.stderr)
     function, definitions = pickle.loads(setup.function)  # noqa: S301 - the run is trusted
+    if setup.log_level is not None:  # after the imports, whose own call of basicConfig comes first
+        logging.basicConfig(level=setup.log_level)
     for value in definitions.values():
         if value.__module__ == "__main__":  # where pickle, and so multiprocessing, searches for it
             setattr(sys.modules["__main__"], value.__qualname__, value)

@@ -5,7 +5,6 @@ import functools
 import hashlib
 import os
 import re
-import signal
 import sys
 import time
 from collections.abc import Iterable, Iterator, Sequence
@@ -15,10 +14,11 @@ from typing import NamedTuple
 from tokenmill import storage
 from tokenmill.environment import variables
 from tokenmill.errors import FormatError, ItemError
-from tokenmill.mapping.calls import current_run_url
+from tokenmill.mapping.calls import current_run_url, list_stop_signals
 from tokenmill.mapping.live_output import LiveOutput
 from tokenmill.mapping.placeholders import CommandTemplate
 from tokenmill.mapping.shell_process import run_script
+from tokenmill.mapping.signals import describe_exit
 
 __all__: list[str] = []
 
@@ -77,14 +77,15 @@ class ShellCommand:
         self._check_node(environment)
         with _Capture() as capture:
             sinks = (capture.add_stdout, capture.add_stderr)
-            code = run_script(self.template.script, self.folder, environment, sinks, capture.live.flush)
+            code = run_script(
+                self.template.script, self.folder, environment, sinks, capture.live.flush, list_stop_signals()
+            )
             capture.live.flush(is_last=True)
         if code:
             if code < 0 or code > 128:  # the worker may be about to get the same signal from SLURM
                 time.sleep(_SIGNAL_SECONDS)
-            cause = f"signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exit code {code}"
             shown = self.template.show(item)[:_MAX_SHOWN_CHARACTERS].encode(errors="backslashreplace")
-            raise ItemError(f"{cause} from {shown.decode()}", got=capture.describe())
+            raise ItemError(f"{describe_exit(code)} from {shown.decode()}", got=capture.describe())
         sha256 = capture.file.sha256 if capture.file else ""
         paths = [WORD_MARK.sub(lambda mark: words.get(mark[1], ""), each) for each in self.other_words]
         stamps = read_stamps([*paths, *words.values()])

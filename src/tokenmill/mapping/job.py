@@ -1,6 +1,7 @@
 """The entry of a map: one shard is one batch of items."""
 
 import atexit
+import itertools
 import json
 import signal
 import threading
@@ -9,14 +10,15 @@ from collections import deque
 
 from tokenmill.errors import ConfigError, InputError, JobError
 from tokenmill.executors.launch import is_queued
-from tokenmill.executors.stop import is_process_terminated
 from tokenmill.mapping.batches import MapConfig, read_function, read_part
 from tokenmill.mapping.outcomes import list_saved, load_outcomes, pack_outcomes, save_outcomes, select_recent
 from tokenmill.mapping.process import FunctionProcess
 from tokenmill.mapping.records import ItemRecord, RecordKind, failure_record
+from tokenmill.mapping.signals import describe_exit
+from tokenmill.mapping.stopping import MAX_RESTARTS, StopRelay
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.run_folder.jobs.ports import Ports, ports
-from tokenmill.run_folder.ledger import JobFolder, open_job_folder
+from tokenmill.run_folder.ledger import open_job_folder
 
 __all__: list[str] = []
 
@@ -57,10 +59,6 @@ def close_idle_process(task: Task | None = None) -> None:
         idle[1].close(task, is_idle=True)
 
 
-def _is_in_allocation(folder: JobFolder, launch: str) -> bool:
-    return bool(folder.intent(launch).get("executor") == "allocation")
-
-
 class _Batch:
     """One attempt at a batch."""
 
@@ -82,7 +80,8 @@ class _Batch:
         self._killed_at: set[int] = set()
         self._signals: dict[int, set[int]] = {}
         """By position, the signals that have come during an item."""
-        self._has_sent_sigterm = False
+        self._harmless_signals = {signal.SIGUSR1.value} - {task.job.resources.notice.number}
+        self._relay = StopRelay(task)
         self._is_interrupted = False
 
     def work(self) -> None:
@@ -97,7 +96,8 @@ class _Batch:
                     _idle[threading.get_ident()] = (self._task.job_url, process)
                 else:
                     process.close(self._task, is_idle=False)
-        if self._is_interrupted and len(self.results) + len(self._failures) == num_before:
+        has_progress = len(self.results) + len(self._failures) > num_before
+        if self._is_interrupted and not (has_progress or self._has_saved_on_notice()):
             # The item may need more than a whole time limit. An orderly stop would be repeated for ever,
             # whereas a task that the scheduler has to kill gets more time.
             self.save()
@@ -111,6 +111,18 @@ class _Batch:
             more = "\n  the logs have the others" if len(self._failures) > _MAX_NAMED else ""
             named = "\n  ".join(map(self._name_failure, self._failures[:_MAX_NAMED])) + more
             raise InputError(count + named if len(self._indices) > 1 else named)
+
+    def _has_saved_on_notice(self) -> bool:
+        """Code that asks for the notice is taken to resume, but not without end."""
+        resources = self._task.job.resources
+        if not resources.signal:
+            return False
+        history = reversed(open_job_folder(self._task).shard_history(self._task.shard.index))
+        recent = itertools.takewhile(lambda record: record.outcome != "forgiven", history)
+        if sum(record.outcome == "stopped" for record in recent) >= MAX_RESTARTS * len(self._indices):
+            fix = "check that it resumes from its checkpoint, and repeat the map with a longer --time"
+            raise InputError(f"an item has not finished after {MAX_RESTARTS} restarts", fix=fix)
+        return True
 
     def _name_failure(self, failure: ItemRecord) -> str:
         return f"item {self._indices[failure.position]}: {json.loads(failure.data)[0]}"
@@ -129,7 +141,8 @@ class _Batch:
             if job_url == self._task.job_url:
                 return process
             process.close(self._task, is_idle=True)
-        return FunctionProcess(read_function(self._task.run_url, self._config))
+        setup = read_function(self._task.run_url, self._config)
+        return FunctionProcess(setup._replace(notice=self._task.job.resources.notice.number))
 
     def _follow(self, process: FunctionProcess) -> bool:
         """Collect the outcomes of the remaining items; return whether the child can take another batch."""
@@ -152,7 +165,9 @@ class _Batch:
                     self._add(record)
                 else:
                     raise self._load_error(*json.loads(record.data))
-            if is_loaded and not is_stopping and task.stop_requested():
+            if is_loaded and task.stop_requested():
+                if not is_stopping:
+                    process.request_stop()
                 is_stopping = True
                 self._pass_stop_on(process)
             if self._left and (is_stopping or time.monotonic() - self._saved_at >= SAVE_SECONDS):
@@ -165,24 +180,18 @@ class _Batch:
         return False
 
     def _pass_stop_on(self, process: FunctionProcess) -> None:
-        process.request_stop()
-        # A scheduler's request may be only its early notice, and it sends SIGTERM to all processes itself.
-        folder = open_job_folder(self._task)
-        launches = folder.launch_order()[-1:]
-        if not any(is_queued(folder, each) or _is_in_allocation(folder, each) for each in launches):
-            self._has_sent_sigterm = True
-            process.terminate()
+        for number in self._relay.take_due():
+            process.send_signal(number)
 
     def _add(self, record: ItemRecord) -> None:
         """Take the outcome of an item, unless a signal has reached it: then it may be half of the work."""
         index = self._indices[record.position]
         signals = self._signals.pop(record.position, set())
         # The child sees only the signals that Python handles, and not those of native code or asyncio.
-        is_reached = signals or self._has_sent_sigterm or is_process_terminated()
-        if is_reached and self._task.stop_requested():
+        if self._relay.has_reached or (signals and self._task.stop_requested()):
             self._is_interrupted = True
             self._task.log.info("item %d was interrupted, and will start again", index)
-        elif signals - {signal.SIGUSR1} and record.position not in self._killed_at:
+        elif signals - self._harmless_signals and record.position not in self._killed_at:
             self._killed_at.add(record.position)  # if it happens again, the function sends them itself
             self._task.log.warning("item %d gets a second try: it got a signal", index)
         else:
@@ -208,8 +217,7 @@ class _Batch:
     def _note_death(self, code: int, output: str, *, is_loaded: bool) -> None:
         position = self._left[0]
         is_stopping = self._task.stop_requested()
-        cause = f"signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exit code {code}"
-        message = f"the process ended with {cause}"
+        message = f"the process ended with {describe_exit(code)}"
         if code in _FROM_OUTSIDE and position not in self._killed_at and not is_stopping:
             self._killed_at.add(position)
             self._task.log.warning("item %d gets a second try: %s", self._indices[position], message)

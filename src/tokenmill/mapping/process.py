@@ -40,7 +40,7 @@ class FunctionProcess:
         program = (
             f"import sys; sys.path[:] = {[os.path.abspath(entry) for entry in sys.path]!a}; "
             f"from {ChildSetup.__module__} import serve; "
-            f"serve({os.getpid()}, {their_requests}, {their_answers}, {their_stop})"
+            f"serve({os.getpid()}, {their_requests}, {their_answers}, {their_stop}, {setup.notice})"
         )
         # One of these tells frozen code that tokenmill comes from a container's image.
         flags = [f"-X{key}" if value is True else f"-X{key}={value}" for key, value in sys._xoptions.items()]
@@ -125,9 +125,9 @@ class FunctionProcess:
         with contextlib.suppress(BrokenPipeError):
             os.write(self._stop, b"\0")
 
-    def terminate(self) -> None:
-        """Send SIGTERM, on which the current item may save its progress."""
-        self._process.terminate()
+    def send_signal(self, number: int) -> None:
+        """Send a signal, on which the current item may save its progress."""
+        self._process.send_signal(number)
 
     def close(self, task: Task | None, *, is_idle: bool) -> None:
         """End the child; an idle one gets time to close its files."""

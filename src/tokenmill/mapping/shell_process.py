@@ -6,12 +6,11 @@ import os
 import selectors
 import signal
 import subprocess
-import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from types import FrameType
-from typing import Any
 
 from tokenmill import system
+from tokenmill.mapping.signals import handling_signals
 
 __all__: list[str] = []
 
@@ -22,12 +21,76 @@ _GUARD = (
 """Its input ends when the worker dies. pkill reaches programs such as timeout, which leave their group."""
 _REGISTER = "echo $$ >&0; exec </dev/null; "
 """The script reports to the guard itself, so that it does not run unguarded for a moment."""
-_MAX_SAVE_SECONDS = 600.0
-"""Longer than any KillWait, after which SLURM ends the worker too."""
+_MAX_SAVE_POLLS = 12_000
+"""Ten minutes, which is longer than any KillWait, after which SLURM ends the worker too."""
+_SAVE_POLL_SECONDS = 0.05
 _IDLE_SECONDS = 1.0
 _READ_BYTES = 1 << 16
 
 Sink = Callable[[bytes], object]
+
+
+class ShellProcess:
+    """A running script, whose stdout and stderr go to two sinks."""
+
+    def __init__(self, process: "subprocess.Popen[bytes]", sinks: Sequence[Sink]) -> None:
+        self.process = process
+        self._selector = selectors.PollSelector()
+        for pipe, sink in zip((process.stdout, process.stderr), sinks, strict=True):
+            assert pipe
+            self._selector.register(pipe, selectors.EVENT_READ, sink)
+
+    @property
+    def has_open_output(self) -> bool:
+        """Whether any of its processes can still print."""
+        return bool(self._selector.get_map())
+
+    def copy_output(self, timeout_seconds: float) -> bool:
+        """Wait for some output and pass it on; return False if nothing has come in time."""
+        ready = self._selector.select(timeout_seconds)
+        if ready:
+            key, _ = ready[-1]  # stderr first, so that much output does not hold up the log
+            if data := os.read(key.fd, _READ_BYTES):
+                key.data(data)
+            else:
+                self._selector.unregister(key.fileobj)
+        return bool(ready)
+
+    def send_signal(self, number: int) -> bool:
+        """Signal all processes of its group, and return whether there are any."""
+        try:
+            os.killpg(self.process.pid, number)
+        except (ProcessLookupError, PermissionError):
+            return False
+        return True
+
+    def wait_for_saving(self) -> None:
+        """Wait for the whole group, since a signal ends bash at once while its program may still save."""
+        num_polls = 0
+        while num_polls < _MAX_SAVE_POLLS and self.send_signal(0):
+            if not self.copy_output(_SAVE_POLL_SECONDS):
+                num_polls += 1
+
+
+@contextlib.contextmanager
+def start_script(
+    script: str, folder: str, variables: Mapping[str, str], sinks: Sequence[Sink]
+) -> Iterator[ShellProcess]:
+    """Start a script in a session of its own, and kill what is left of it at the end of the block."""
+    pipe = subprocess.PIPE
+    start = functools.partial(subprocess.Popen, bufsize=0, start_new_session=True)
+    command = ["bash", "-c", _REGISTER + script]
+    with (
+        start(["/bin/sh", "-c", _GUARD], stdin=pipe) as guard,
+        start(command, stdin=guard.stdin, stdout=pipe, stderr=pipe, cwd=folder, env=variables) as process,
+    ):
+        assert guard.stdin
+        try:
+            yield ShellProcess(process, sinks)
+        finally:
+            system.kill_group(process.pid)
+        with contextlib.suppress(BrokenPipeError):
+            os.write(guard.stdin.fileno(), b"\n")
 
 
 def run_script(
@@ -36,72 +99,26 @@ def run_script(
     variables: Mapping[str, str],
     sinks: Sequence[Sink],
     on_idle: Callable[[], object] = lambda: None,
+    forwarded: Collection[int] = (signal.SIGINT, signal.SIGTERM),
 ) -> int:
     """Pass a script's stdout and stderr to the two sinks, and return its exit code, negative for a signal.
 
-    ``on_idle`` is called whenever the script has printed nothing for a second.
+    ``on_idle`` is called whenever the script has printed nothing for a second. The ``forwarded`` signals are
+    passed on to the script, which has left the process group of the task.
     """
-    pipe = subprocess.PIPE
-    start = functools.partial(subprocess.Popen, bufsize=0, start_new_session=True)
-    command = ["bash", "-c", _REGISTER + script]
-    with (
-        start(["/bin/sh", "-c", _GUARD], stdin=pipe) as guard,
-        start(command, stdin=guard.stdin, stdout=pipe, stderr=pipe, cwd=folder, env=variables) as process,
-        _forwarding_signals(process.pid) as received,
-    ):
-        assert guard.stdin
-        try:
-            _drain(dict(zip((process.stdout, process.stderr), sinks, strict=True)), on_idle)
-            process.wait()
-            if received:  # bash ends at once, while a program whose output is redirected may still save
-                _wait_for_group(process.pid)
-        finally:
-            system.kill_group(process.pid)
-        with contextlib.suppress(BrokenPipeError):
-            os.write(guard.stdin.fileno(), b"\n")
-    # A program that catches a signal may exit with 0 after half of its work.
-    return -received[0] if received else process.returncode
-
-
-def _wait_for_group(group: int) -> None:
-    deadline = time.monotonic() + _MAX_SAVE_SECONDS
-    with contextlib.suppress(ProcessLookupError, PermissionError):
-        while time.monotonic() < deadline:
-            os.killpg(group, 0)
-            time.sleep(0.05)
-
-
-@contextlib.contextmanager
-def _forwarding_signals(group: int) -> Iterator[list[int]]:
-    """Pass Ctrl-C and SIGTERM on to a group, which has left the task's; yield the signals that have come."""
     received: list[int] = []
 
     def forward(number: int, frame: FrameType | None) -> None:
         if number not in received:  # for many programs, a second one means that they must not save
-            with contextlib.suppress(ProcessLookupError, PermissionError):
-                os.killpg(group, number)
+            shell.send_signal(number)
         received.append(number)
 
-    previous = {number: signal.signal(number, forward) for number in (signal.SIGINT, signal.SIGTERM)}
-    try:
-        yield received
-    finally:
-        for number, handler in previous.items():
-            signal.signal(number, handler)
-
-
-def _drain(sinks: Mapping[Any, Sink], on_idle: Callable[[], object]) -> None:
-    """Read pipes to their end, since children such as that of ``tee >(gzip)`` may outlast the script."""
-    with selectors.PollSelector() as selector:
-        for pipe in sinks:
-            selector.register(pipe, selectors.EVENT_READ)
-        while selector.get_map():
-            ready = selector.select(_IDLE_SECONDS)
-            if not ready:
+    with start_script(script, folder, variables, sinks) as shell, handling_signals(forwarded, forward):
+        while shell.has_open_output:  # children such as that of `tee >(gzip)` may outlast the script
+            if not shell.copy_output(_IDLE_SECONDS):
                 on_idle()
-                continue
-            key, _ = ready[-1]  # stderr first, so that much output does not hold up the log
-            if data := os.read(key.fd, _READ_BYTES):
-                sinks[key.fileobj](data)
-            else:
-                selector.unregister(key.fileobj)
+        shell.process.wait()
+        if received:
+            shell.wait_for_saving()
+    # A program that catches a signal may exit with 0 after half of its work.
+    return -received[0] if received else shell.process.returncode

@@ -169,6 +169,8 @@ def warn_of_changed_modules(name: str, nodes: Mapping[str, Node], digests: Mappi
     if not digests or is_fresh(folder):
         return
     recorded = read_modules(folder)
+    if folder.job.kind.role == "script":  # it resumes by itself, so only the code that finished it counts
+        recorded = read_last_modules(folder) if folder.done() else {}
     changes = [file for file in sorted(digests) if recorded.get(file, digests[file]) != digests[file]]
     if not changes:
         return

@@ -43,8 +43,10 @@ from tokenmill.executors.waiting.episodes import WaitEpisode
 from tokenmill.object_store.sharing import user_name
 from tokenmill.run_folder.evidence.failures import error_class
 from tokenmill.run_folder.files.events import Event, record_event, warn_once
+from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import GangPart, Job, Resources
-from tokenmill.run_folder.reading import excused_jobs, folders_of
+from tokenmill.run_folder.jobs.kinds import read_kinds
+from tokenmill.run_folder.reading import excused_jobs, folders_of, read_run
 
 __all__ = ["cancel_controllers", "hand_over", "leave_gate", "with_standby"]
 
@@ -121,7 +123,7 @@ def _header(controller: Controller, executor: _Submitter, after: Sequence[str]) 
         "comment": f"{NAME_PREFIX}:{controller.token}",
         "output": f"{escaped(controller.url)}/%j.out",
         "open-mode": "append",
-        "export": exported(site),
+        "export": "ALL" if _has_script(controller.run_url) else exported(site),
         "signal": f"B:USR1@{NOTICE_SECONDS}",
         "dependency": f"{'afternotok' if controller.is_standby else 'afterany'}:{':'.join(after)}"
         if after
@@ -140,6 +142,12 @@ def _header(controller: Controller, executor: _Submitter, after: Sequence[str]) 
         elif not after and len(executor.fitted_site.clusters) > 1:
             flags["begin"] = f"now+{math.ceil(_REMOTE_POLLS * executor.poll_seconds)}"
     return [header_line(*flag) for flag in flags.items()]
+
+
+def _has_script(run_url: str) -> bool:
+    """A script that a controller submits again must get the environment of its first start."""
+    kinds = read_kinds(read_run(run_url)) if is_run(run_url) else {}
+    return any(kind.role == "script" for kind in kinds.values())
 
 
 def sample_header(executor: _Submitter) -> str:

@@ -3,11 +3,13 @@
 import itertools
 import os
 import re
+import shutil
 from collections.abc import Sequence
 
 from tokenmill.cli.parsing.path_values import find_run
 from tokenmill.cli.parsing.vocabulary import Advice
 from tokenmill.cli.parsing.words import suggest
+from tokenmill.errors import TokenmillError
 
 __all__: list[str] = []
 
@@ -82,6 +84,8 @@ def translate_command(words: Sequence[str]) -> list[str]:
     """
     name, *rest = words
     arguments, options = _split_arguments(rest)
+    if name in ("submit", "sbatch") and _is_for_script(rest):
+        return ["submit", *rest]
     if name == "tail":
         has_count = any(re.match(r"-f?n|--lines|--tail", word) for word in options)
         return ["logs", *rest] if has_count else ["logs", *rest, "--tail", "10"]
@@ -100,6 +104,22 @@ def translate_command(words: Sequence[str]) -> list[str]:
             start, dashes, flag = command.partition("--")
             return [*start.split(), *rest, *(dashes + flag).split()]
     return [name, *rest]
+
+
+def _is_for_script(words: Sequence[str]) -> bool:
+    """Return whether the words after ``submit`` name no recipe, which may also follow ``--``."""
+    if "--" not in words:
+        return set(words) <= {"-h", "--help"} or any(word.endswith((".py", ".sh")) for word in words[:2])
+    from tokenmill.recipes import find_recipe  # deferred: other commands start without it
+
+    command = words[words.index("--") + 1 :]
+    if len(command) != 1 or shutil.which(command[0]) or command[0].endswith((".py", ".sh")):
+        return True
+    try:
+        find_recipe(command[0])
+    except TokenmillError:
+        return True
+    return False
 
 
 def advise_command(words: Sequence[str]) -> str:

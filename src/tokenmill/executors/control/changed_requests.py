@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.errors import ConfigError
 from tokenmill.executors.launch import START_NOTE, Executor, Launch, launches_of
 from tokenmill.executors.waiting.submissions import submission_of
 from tokenmill.object_store.sharing import user_name
@@ -32,6 +33,7 @@ _REQUESTS = (
     "tasks_per_node",
     "spare_nodes",
     "section",
+    "signal",
 )
 
 
@@ -72,7 +74,7 @@ def _find_outdated(
 ) -> list[Launch]:
     """Return the launches of a job that should be submitted again, and say what becomes of a change."""
     asked = node.job.resources
-    recorded = {"section": "", **recorded}  # records omit an empty one
+    recorded = {"section": "", "signal": "", **recorded}  # records omit empty ones
     keys = [key for key in _REQUESTS if key in recorded and getattr(asked, key) != recorded[key]]
     if not keys or not (launches := _find_live(node.folder, executor)):
         return []
@@ -102,6 +104,13 @@ def _has_begun(launch: Launch) -> bool:
 
 
 def _warn_of_replaced(name: str, launches: list[Launch], run_url: str) -> None:
+    if launches and launches[0].folder.job.kind.role == "script":  # both would write the same checkpoints
+        raise ConfigError(
+            f"job {name} is still queued or running, with another command or number of tasks",
+            where=run_url,
+            fix=f"tokenmill cancel {shlex.quote(run_url)}, and repeat this command once the job has ended; "
+            "to run both, choose another --run-dir",
+        )
     if launches:
         _log.warning(
             "job %s: tasks with its earlier values are still in the queue; to end them, "

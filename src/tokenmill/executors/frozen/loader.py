@@ -16,8 +16,10 @@ import sys
 import time
 import zipimport
 from collections.abc import Mapping, Sequence
-from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib import machinery
+from importlib.machinery import FileFinder, ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import module_from_spec, spec_from_file_location
+from types import CodeType
 
 __all__ = [
     "IMAGE_OPTION",
@@ -227,6 +229,84 @@ class SnapshotFinder:
         return spec_from_file_location(name, original, loader=loader)
 
 
+class _ScriptHook:
+    """Entry of ``sys.path_hooks`` for the files of script jobs, which are frozen by path and not by name.
+
+    Python calls it for each folder that it searches, and for the script that it is to run, since that may be
+    a ZIP file. So it also works for the scripts that torchrun, a shell or multiprocessing start.
+    """
+
+    def __init__(self, archive: str, files: Sequence[str]) -> None:
+        self._archive = archive
+        self._folder = ""
+        self.files = set(files)
+        self.folders = set(map(os.path.dirname, files))
+        self.folders |= set(map(os.path.dirname, self.folders))  # a package is found in the folder above it
+
+    def __call__(self, path: str) -> _FolderFinder | _MainFinder:
+        if os.path.abspath(path) in self.folders:
+            return _FolderFinder(os.path.abspath(path), self)
+        if path.endswith(".py") and os.path.realpath(path) in self.files:
+            copy = self.find_copy(os.path.realpath(path))
+            if not _have_same_content(path, copy):  # Python itself runs a script that nothing has changed
+                return _MainFinder(path, copy)
+        raise ImportError(path)
+
+    def find_copy(self, path: str) -> str:
+        self._folder = self._folder or unpack(self._archive)
+        return self._folder + path
+
+
+def _have_same_content(path: str, copy: str) -> bool:
+    try:
+        with open(path, "rb") as one, open(copy, "rb") as other:
+            return one.read() == other.read()
+    except OSError:
+        return False
+
+
+class _FolderFinder(FileFinder):
+    """Finds the modules of one folder, and prefers their frozen copies."""
+
+    def __init__(self, folder: str, hook: _ScriptHook) -> None:
+        super().__init__(
+            folder,
+            (machinery.ExtensionFileLoader, machinery.EXTENSION_SUFFIXES),
+            (SourceFileLoader, machinery.SOURCE_SUFFIXES),
+            (machinery.SourcelessFileLoader, machinery.BYTECODE_SUFFIXES),
+        )
+        self._hook = hook
+
+    def find_spec(self, fullname: str, target: object = None) -> ModuleSpec | None:
+        place = os.path.join(self.path, fullname.rpartition(".")[2])
+        for original in (f"{place}/__init__.py", f"{place}.py"):
+            if original in self._hook.files:
+                loader = _ProjectLoader(fullname, self._hook.find_copy(original))
+                loader.original = original
+                return spec_from_file_location(fullname, original, loader=loader)
+        return super().find_spec(fullname)
+
+
+class _MainFinder(SourceFileLoader):
+    """Finds and loads the ``__main__`` of a script that has been edited or deleted since it was frozen."""
+
+    def __init__(self, original: str, copy: str) -> None:
+        super().__init__("__main__", copy)
+        self._original = original
+
+    def find_spec(self, fullname: str, target: object = None) -> ModuleSpec | None:
+        return ModuleSpec(fullname, self, origin=self._original) if fullname == self.name else None
+
+    def get_code(self, fullname: str) -> CodeType:
+        # Python has prepared for a ZIP file. A script has no spec, and has its own folder on the path.
+        folder = os.path.dirname(os.path.realpath(self._original))
+        source = (
+            f"__spec__ = __package__ = None; __import__('sys').path[0] = {folder!a}; "
+            "exec(compile(__loader__.get_data(__loader__.path), __loader__.path, 'exec'))"
+        )
+        return compile(source, "<frozen script>", "exec", dont_inherit=True)
+
+
 def _make_namespace(name: str, folders: Sequence[str]) -> ModuleSpec:
     spec = ModuleSpec(name, None, is_package=True)
     spec.submodule_search_locations = list(dict.fromkeys(folders))
@@ -242,13 +322,16 @@ def import_modules_from(snapshot: str) -> None:
     exec(code, {"__name__": "snapshot", "__file__": code.co_filename})  # noqa: S102 - the copy of this file
 
 
-def _start(file: str, package: str, modules: str, places: Mapping[str, str]) -> None:
+def _start(file: str, package: str, modules: str, places: Mapping[str, str], scripts: Sequence[str]) -> None:
     """Install the finders; each snapshot's copy of this file ends with a call."""
     folder = file.rpartition("/snapshot-")[0]
     finders = [SnapshotFinder(os.path.join(folder, modules), places)]
     if package and IMAGE_OPTION not in sys._xoptions:
         finders.append(SnapshotFinder(os.path.join(folder, package), {"tokenmill": "/tokenmill"}))
     sys.meta_path[:0] = finders
+    if scripts:
+        sys.path_hooks.insert(0, _ScriptHook(os.path.join(folder, modules), scripts))
+        sys.path_importer_cache.clear()
     if __name__ != "sitecustomize":
         return
     hidden = PathFinder.find_spec(__name__, [path for path in sys.path if not is_snapshot(path)])

@@ -23,6 +23,7 @@ from typing import Any
 from tokenmill.allowed_code import is_among
 from tokenmill.code_digests import MAIN, main_digest
 from tokenmill.executors.frozen.archives import MAX_DATA_BYTES, SourceFile, is_private, read_source
+from tokenmill.executors.frozen.scripts import find_main_modules, read_shell_scripts
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.jobs.ports import MODEL_INPUTS
 
@@ -64,12 +65,37 @@ class UserModules:
 
         What it names in ``__main__`` is listed by that name. ``jobs`` are those whose models it may load.
         """
+        if job.kind.role == "script":
+            folder = job.config["working_dir"]
+            files = self.script_files(job, with_siblings=False)
+            files |= {path: read_source(path) for path in read_shell_scripts(job.config["command"], folder)}
+            return {os.path.relpath(path, folder): file.digest for path, file in files.items()}
         names = [*list_code_names(job), *_loaded_names(job, {other.name: other for other in jobs})]
         reached = self._follow(names, with_siblings=False)
         return _main_digests(names) | {
             os.path.relpath(path, os.path.dirname(self.places[top])): self._files[path].digest
             for path, top in reached.items()
         }
+
+    def script_files(self, job: Job, *, with_siblings: bool = True) -> dict[str, SourceFile]:
+        """Return the Python files that the command of a script job runs or imports, by their paths.
+
+        Each script has its own search path, so two of them may have different modules of one name.
+        """
+        working_dir = job.config["working_dir"]
+        files = {}
+        for folder, name in find_main_modules(job.config["command"], working_dir):
+            modules = UserModules([folder, *self._path, working_dir])
+            names = [name]
+            path = os.path.join(folder, name)
+            if name.endswith(".py") and modules._read(path, name):
+                files[path] = modules._files[path]
+                names = modules._needs_of(path, "")[0]
+            for path, top in modules._follow(names, with_siblings=with_siblings).items():
+                if path.endswith(".py") and top not in modules.skipped:
+                    files[path] = modules._files[path]
+            self.skipped |= modules.skipped
+        return files
 
     def find_stale(self, jobs: Sequence[Job]) -> list[str]:
         """Return the loaded modules of some jobs whose files have changed since an earlier call saw them."""
@@ -194,6 +220,8 @@ class UserModules:
 
 def list_code_names(job: Job) -> list[str]:
     """Entries do not declare which of their options name code, so every dotted name is tried."""
+    if job.kind.role == "script":  # its code runs in another process: see ``script_files``
+        return [job.entry]
     return [job.entry, *_dotted_names(job.config)]
 
 

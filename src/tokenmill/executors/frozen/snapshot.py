@@ -102,11 +102,16 @@ class Snapshot:
         places = {
             name: place for name, place in sorted(modules.places.items()) if name not in modules.skipped
         }
+        of_scripts: dict[str, SourceFile] = {}
+        for job in jobs:
+            if job.kind.role == "script":
+                of_scripts |= modules.script_files(job)
+        own |= of_scripts
         self.skipped = modules.skipped
         self._package = tokenmill_files()
         self._modules = {path.removeprefix("/"): file for path, file in own.items()}
         package = archive_name("tokenmill", self._package)
-        arguments = (archive_name("modules", self._modules), places)
+        arguments = (archive_name("modules", self._modules), places, sorted(of_scripts))
         source = self._package["tokenmill/executors/frozen/loader.py"].data
         self._members = {
             "sitecustomize.py": source + f"\n_start(__file__, {package!r}, *{arguments!a})\n".encode(),

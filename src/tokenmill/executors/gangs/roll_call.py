@@ -85,6 +85,7 @@ def call_roll(
     own["installation"] = installation_id()
     own |= {"local_rank": task.local_rank, "visible_gpus": variable("CUDA_VISIBLE_DEVICES")}
     own["slurm_local_id"] = variable("SLURM_LOCALID")
+    own["node"] = task.host
     own["time"] = clock()
     if not task.publish(f"here-{task.rank}", own):
         raise _duplicate_rank_error(task, own)
@@ -113,6 +114,14 @@ def spans_nodes(task: Task) -> bool:
     """Return whether a roll call has found ranks on several hosts."""
     roster = task.published(_ROSTER) or {"ranks": {}}
     return len({here["host"] for here in roster["ranks"].values()}) > 1
+
+
+def list_nodes_of_ranks(task: Task) -> list[str]:
+    """Return the scheduler's name of each rank's node, in the order of the ranks."""
+    roster = task.published(_ROSTER)
+    if roster is None:  # a single rank has no roll call
+        return [task.host]
+    return [roster["ranks"][str(rank)]["node"] for rank in range(task.world_size)]
 
 
 def list_node_ranks(task: Task) -> list[dict[str, Any]]:

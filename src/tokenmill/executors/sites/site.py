@@ -210,7 +210,8 @@ class Site:
         Raises:
             ConfigError: the job names a section that the site does not have.
         """
-        return self.for_kind(has_gpus=resources.mean_gpus > 0, section=resources.section)
+        site = self.for_kind(has_gpus=resources.mean_gpus > 0, section=resources.section)
+        return replace(site, signal_seconds=resources.notice.seconds) if resources.notice.seconds else site
 
     def for_kind(self, *, has_gpus: bool, section: str = "") -> "Site":
         """As ``for_job``, for any tasks with or without GPUs, such as one part of a gang."""

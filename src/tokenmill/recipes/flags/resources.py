@@ -16,6 +16,7 @@ from tokenmill.quantities import parse_duration, parse_size
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.keys.outline import RecipeOutline, read_mapping
 from tokenmill.recipes.keys.standard import find_standard_name
+from tokenmill.run_folder.jobs.notice import parse_notice
 
 __all__: list[str] = []
 
@@ -71,7 +72,10 @@ def translate_resources(
         if tasks := request.count_tasks_on_one_node(job, counts):
             counts["tasks_per_node"] = tasks
             note(f"job {name}: its {tasks} tasks share the memory of --mem, as with --nodes 1")
-        changes = request.translate_limits(job, counts)
+        changes: dict[str, Any] = request.translate_limits(job, counts)
+        if "signal" in flags:
+            changes["signal"] = flags["signal"].read_word()
+            parse_notice(changes["signal"], "--signal")
         if job.get("layout") != "gang":
             counts.pop("tasks_per_node", 0)  # SLURM places the tasks of an array wherever there is room
         if not has_budget:
@@ -101,7 +105,8 @@ def describe_resized_gangs(before: RecipeOutline, after: RecipeOutline, nodes: N
 
 
 def _find_model_jobs(outline: RecipeOutline) -> list[str]:
-    if trainings := outline.select_jobs("training"):
+    trainings = outline.select_jobs("training") or outline.select_jobs("script")
+    if trainings:
         return trainings
     # A job that only chooses a size or fits a curve may name a device too, but takes no time.
     jobs = list(dict.fromkeys(path[1] for path in outline.keys if path[0] == "jobs" and path[-1] == "device"))

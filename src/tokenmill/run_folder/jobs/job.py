@@ -30,6 +30,7 @@ from tokenmill.run_folder.files.paths import parse_job_path, split_job_url
 from tokenmill.run_folder.jobs.budget import BudgetSplit
 from tokenmill.run_folder.jobs.hardware import Hardware
 from tokenmill.run_folder.jobs.kinds import JobKind, read_kind
+from tokenmill.run_folder.jobs.notice import Notice, parse_notice
 from tokenmill.run_folder.jobs.sweep import Sweep
 from tokenmill.run_folder.jobs.workload import Workload
 from tokenmill.run_folder.record.fields import RunChoices
@@ -165,8 +166,12 @@ class Resources:
     cores, and on a cluster one."""
     scratch_bytes: int = added(0)
     """Temporary files of a task in ``TMPDIR``, in bytes; 0: as the workload says for its shard."""
+    signal: str = added("")
+    """The signal that a mapped function, a command or a script gets before the time limit, such as USR1@120.
+    Other jobs save by themselves, and take only the seconds, in place of the site's ``signal_seconds``."""
 
     def __post_init__(self) -> None:
+        parse_notice(self.signal, "resources.signal")
         check_range(self, "tasks", "cpus", "gpus", "memory_bytes", "time_seconds", at_least=0)
         # records hold plain values
         parts = tuple(GangPart(**part) if isinstance(part, Mapping) else part for part in self.parts)
@@ -202,6 +207,11 @@ class Resources:
                 got=str(self.tasks_per_node),
                 fix="--set jobs.JOB.resources.tasks_per_node=0 lets tokenmill choose",
             )
+
+    @property
+    def notice(self) -> Notice:
+        """The parts of ``signal``."""
+        return parse_notice(self.signal, "resources.signal")
 
     @property
     def mean_cpus(self) -> float:
@@ -323,7 +333,7 @@ class Job:
         added_keys = ("allow_modules", "stop_at_step", "branched_from")
         values = {key: value for key, value in asdict(self).items() if value or key not in added_keys}
         del values["declared_kind"]  # it is stored beside the job, where earlier releases ignore it
-        for key in ("section", "gpu_check_seconds", "threads", "scratch_bytes"):
+        for key in ("section", "gpu_check_seconds", "threads", "scratch_bytes", "signal"):
             if getattr(self.resources, key) == getattr(Resources, key):
                 del values["resources"][key]
         for key in ("scratch_per_byte", "other_inputs"):

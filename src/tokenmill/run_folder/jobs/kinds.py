@@ -43,6 +43,7 @@ _MODEL: Mapping[str, PortContent] = {
 _SCORES: Mapping[str, PortContent] = {"details": "text", "results": "numbers"}
 ROLE_FACTS: Mapping[str, RoleFacts] = {
     "": RoleFacts("", "unknown"),
+    "script": RoleFacts("", "unknown"),
     "fetch": RoleFacts("data", "numbers"),
     "pipeline": RoleFacts("data", "documents"),
     "documents": RoleFacts("data", "documents"),

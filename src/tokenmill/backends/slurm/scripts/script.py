@@ -66,7 +66,7 @@ NAME_PREFIX = "tokenmill"
 _JOB_WIDE = ("comment", "dependency", "export", "job-name", "kill-on-invalid-dep", "open-mode", "output")
 """Flags of the first component that apply to the whole heterogeneous job."""
 ALLOWED = ("PATH", "HOME", "USER", "LANG", "LC_ALL", "SHELL", "TMPDIR")
-"""Variables that every job may see; a site allows more. Never ALL: secrets would enter SLURM's database."""
+"""Variables that every job may see; a site allows more. With ALL, secrets may enter SLURM's database."""
 _MODULES = 'test -r "$MODULESHOME/init/bash" && . "$MODULESHOME/init/bash"'
 """Defines the shell function ``module``, for Lmod and Environment Modules alike."""
 _PROFILE = "type module >/dev/null 2>&1 || { own_path=$PATH; . /etc/profile; PATH=$own_path:$PATH; }"
@@ -190,10 +190,11 @@ def job_flags(
     notice = notice_signal(site.container) if gang or _has_step(chunk, site) else "B:USR1"
     flags: dict[str, Any] = {
         "comment": f"{NAME_PREFIX}:{launch.token}",
-        "export": exported(site),
+        # As under sbatch, a user's script finds the environment from which it was submitted.
+        "export": "ALL" if launch.folder.job.kind.role == "script" else exported(site),
         "open-mode": "append",
         "output": f"{escaped(launch.url)}/{output}",
-        "signal": f"{notice}@{site.signal_seconds}",
+        "signal": f"{notice}@{launch.asked.notice.seconds or site.signal_seconds}",
         # Either SLURM or the driver restarts, never both. SLURM requeues a gang after preemption or the
         # failure of a node without a spare; the driver relaunches a gang whose supervisor has given up,
         # and all lost shards of an array.

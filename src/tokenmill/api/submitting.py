@@ -1,0 +1,199 @@
+"""The steps of ``tokenmill submit -- COMMAND``: make a recipe of one script job, and run it."""
+
+import difflib
+import hashlib
+import os
+import re
+import shlex
+import shutil
+from collections.abc import Sequence
+from dataclasses import asdict, replace
+from pathlib import Path
+
+import yaml
+
+from tokenmill import config, storage
+from tokenmill.api.driving import RecipeRun, RunMode, start_run
+from tokenmill.api.flags import print_note, resolve_flags
+from tokenmill.api.notifications import NotifyOptions
+from tokenmill.api.options import Output
+from tokenmill.api.placement import PlacementOptions, make_executor, site_of
+from tokenmill.api.saved_command import SavedCommand
+from tokenmill.errors import ConfigError
+from tokenmill.executors.frozen.modules import UserModules
+from tokenmill.executors.frozen.snapshot import site_folders
+from tokenmill.mapping import script
+from tokenmill.mapping.launchers import check_launcher, find_launcher
+from tokenmill.mapping.script import ScriptConfig
+from tokenmill.mapping.stopping import MAX_RESTARTS
+from tokenmill.recipes.flags.typed import TypedFlag
+from tokenmill.recipes.keys.standard import RESOURCE_OPTIONS, find_standard_name
+from tokenmill.recipes.loading import recipe_of_values
+from tokenmill.recipes.references import escape_references
+from tokenmill.run_folder.changes import describe_changes, read_last_modules
+from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.jobs.ports import entry_name
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of, read_run
+
+__all__: list[str] = []
+
+JOB = "script"
+_MEMORY_BYTES_PER_GPU = 16 << 30  # the usual default is less than torch and CUDA need
+
+
+def load_script(
+    command: Sequence[str],
+    run_dir: str,
+    placement: PlacementOptions,
+    flags: Sequence[TypedFlag],
+    overrides: Sequence[str] = (),
+    *,
+    again: bool = False,
+) -> RecipeRun:
+    """Make the run of a command; an empty ``run_dir`` is named after the command.
+
+    A command that has finished becomes a new job if its code has changed, or with ``again``.
+
+    Raises:
+        ConfigError: the command or a flag is wrong, or the folder holds another kind of run.
+    """
+    values = ScriptConfig(command=tuple(command))
+    _check_program(values.command, placement)
+    run_dir = run_dir or name_run(command)
+    values = replace(values, repetition=_choose_repetition(values, run_dir, placement, again=again))
+    job = {
+        "entry": entry_name(script.run),
+        "layout": "gang",
+        "config": escape_references(asdict(values) | {"command": list(command)}),
+        "resources": {"tasks": 1, "max_lost": MAX_RESTARTS + 1},
+    }
+    text = yaml.safe_dump({"name": JOB, "jobs": {JOB: job}}, default_style='"')
+    parsed = config.parse_yaml(text, JOB)
+    later = config.parse_overrides(overrides)
+    complete = _complete_flags(values, flags)
+    full = (*resolve_flags(parsed, complete, placement, own=(), is_plan=False, later=later), *later)
+    recipe = recipe_of_values(parsed, full)
+    resources = recipe.jobs[0].resources
+    check_launcher(command, values.working_dir, resources.tasks, resources.tasks_per_node)
+    file = storage.join(storage.absolute(run_dir), "code", "recipe.yaml")
+    return RecipeRun(
+        recipe=recipe,
+        run_dir=run_dir,
+        command=SavedCommand(recipe=file, overrides=full, working_dir=os.getcwd(), text=text),
+        retry_failed=True,
+        shows_results=False,
+        shows_changes=False,
+    )
+
+
+def start_script(
+    run: RecipeRun, manner: RunMode, placement: PlacementOptions, notifying: NotifyOptions, output: Output
+) -> None:
+    """Run a command until it has succeeded, or show the plan; raises JobError if it has failed."""
+    start_run(run, manner, placement, notifying, output)
+
+
+def name_run(command: Sequence[str]) -> str:
+    """Return the default folder of a command. Those with other arguments may run beside it."""
+    program = next((word for word in command if word.endswith((".py", ".sh"))), command[0])
+    name = re.sub(r"[^\w.-]", "_", Path(program).stem)[-40:]
+    digest = hashlib.sha256(os.fsencode(shlex.join(command))).hexdigest()
+    return f"runs/{name}-{digest[:8]}"
+
+
+def _check_program(command: Sequence[str], placement: PlacementOptions) -> None:
+    """Find a typo now, and not after hours in the queue."""
+    site = site_of(make_executor(placement, only_look=True))
+    if any(each.container for each in site.job_sites()):
+        return
+    program = command[0]
+    file = "".join(command[1:2])
+    if Path(program).name.startswith("python") and file.endswith(".py") and not os.path.exists(file):
+        raise ConfigError("no such script", where=os.getcwd(), got=file, fix="correct its path")
+    may_be_on_nodes = any(each.setup or "PATH" in each.variables for each in site.job_sites())
+    if shutil.which(program):
+        return
+    if os.path.isfile(program):
+        words = ["python" if program.endswith(".py") else "bash", *command]
+    elif " " in program:
+        words = ["bash", "-c", " ".join(command)]
+    elif "=" in program:
+        words = ["env", *command]
+    elif may_be_on_nodes:
+        return
+    else:
+        raise ConfigError("the program is not on the PATH", got=program, fix="activate its environment")
+    raise ConfigError("the command must begin with a program", got=program, fix=f"-- {shlex.join(words)}")
+
+
+def _find_last_job(run_dir: str) -> JobFolder | None:
+    if not is_run(run_dir):
+        return None
+    folders = folders_of(run_dir)
+    if list(folders) != [JOB] or folders[JOB].job.kind.role != "script":
+        got = f"the recipe {read_run(run_dir)['name']}"
+        fix = "give the command a --run-dir of its own"
+        raise ConfigError("the folder holds another kind of run", where=run_dir, got=got, fix=fix)
+    return folders[JOB]
+
+
+def _choose_repetition(
+    values: ScriptConfig, run_dir: str, placement: PlacementOptions, *, again: bool
+) -> int:
+    last = _find_last_job(run_dir)
+    if last is None:
+        return 0
+    earlier = config.build(ScriptConfig, last.job.config, last.url)
+    # Another command may have overwritten what an earlier job of this one wrote.
+    if replace(earlier, repetition=0) != values:
+        return earlier.repetition + 1
+    if last.manifest() is None:
+        return earlier.repetition
+    modules = UserModules(site_folders(site_of(make_executor(placement, only_look=True))))
+    recorded = read_last_modules(last)
+    changes = [path for path, digest in modules.digests(last.job).items() if recorded.get(path) != digest]
+    if changes:
+        print_note(f"the command runs again, since its code has changed: {describe_changes(sorted(changes))}")
+    return earlier.repetition + 1 if changes or again else earlier.repetition
+
+
+def _complete_flags(values: ScriptConfig, flags: Sequence[TypedFlag]) -> list[TypedFlag]:
+    """Add the flags that the typed ones imply for a script."""
+    given = {_name_flag(flag): flag for flag in flags}
+    implied = {}
+    gpu_flags = [given[name] for name in ("gpus-per-node", "gpus", "gpus-per-task") if name in given]
+    gpus = gpu_flags[0].read_count(at_least=0) if gpu_flags else 0
+    num_nodes = given["nodes"].read_count(at_least=1) if "nodes" in given else 1
+    if gpus and not given.keys() & {"mem", "mem-per-gpu", "mem-per-cpu"}:
+        implied["mem-per-gpu"] = f"{_MEMORY_BYTES_PER_GPU >> 20}M"
+    tasks_per_node = 0
+    if "ntasks-per-node" in given:
+        tasks_per_node = given["ntasks-per-node"].read_count(at_least=1)
+    elif "ntasks" in given:
+        tasks_per_node = max(1, given["ntasks"].read_count(at_least=1) // num_nodes)
+    elif find_launcher(values.command, values.working_dir) or not gpus or "gpus-per-task" in given:
+        tasks_per_node = 1  # as with sbatch
+        if "nodes" in given and len(gpu_flags) < 2:
+            implied["ntasks-per-node"] = "1"
+    if gpus and tasks_per_node and "gpus-per-task" not in given:  # the tasks divide the GPUs of their node
+        gpus_per_node = gpus if "gpus-per-node" in given else gpus // num_nodes
+        implied["gpus-per-task"] = str(max(1, gpus_per_node // tasks_per_node))
+    return [*flags, *(TypedFlag(name, (value,)) for name, value in implied.items())]
+
+
+def _name_flag(flag: TypedFlag) -> str:
+    """Return the standard name of a flag of sbatch, or raise ConfigError for any other."""
+    known = sorted(RESOURCE_OPTIONS.keys() - {"job"})
+    name = find_standard_name(flag.name.replace("_", "-"))
+    if name in known:
+        return name
+    fix = "an option of your script goes after --, and other flags of sbatch under `flags` in the site's file"
+    if flag.name in ("array", "a"):
+        fix = "tokenmill map 'COMMAND {}' ::: 1 2 3"
+    elif flag.name.replace("_", "-") == "nproc-per-node":
+        fix = "--gpus-per-node N starts one process for each GPU; on CPUs, --ntasks-per-node N"
+    elif near := difflib.get_close_matches(flag.name, known, 1, 0.85):
+        fix = f"did you mean --{near[0]}?"
+    expected = ", ".join(f"--{name}" for name in known)
+    raise ConfigError(f"submit has no option {flag.option}", expected=expected, fix=fix, tag="unknown_flag")

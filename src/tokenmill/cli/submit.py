@@ -1,0 +1,170 @@
+"""``tokenmill submit -- COMMAND``. Without a command, ``submit RECIPE`` is ``run RECIPE --detach``."""
+
+import codecs
+import contextlib
+import os
+import shlex
+import sys
+import threading
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Annotated, Any
+
+import typer
+
+from tokenmill import storage
+from tokenmill.api.driving import RecipeRun, RunMode
+from tokenmill.api.notifications import NotifyOptions
+from tokenmill.api.options import ControllerOption, DetachOption, output_of_function, print_warning
+from tokenmill.api.placement import PlacementOptions, uses_sbatch
+from tokenmill.api.submitting import JOB, load_script, name_run, start_script
+from tokenmill.cli.command import Output, SetOption, command, print_json_error, refuse_usage
+from tokenmill.cli.parsing.words import CommandLine
+from tokenmill.cli.recipe_flags import RecipeCommand, current_line
+from tokenmill.cli.run import serve_torchrun_rank
+from tokenmill.errors import JobError
+from tokenmill.mapping.script import EXIT_CODE_KEY
+from tokenmill.mapping.script_output import locate_output
+from tokenmill.mapping.stopping import MAX_RESTARTS
+from tokenmill.recipes.keys.standard import RESOURCE_OPTIONS
+from tokenmill.run_folder.files.paths import has_manifest
+from tokenmill.run_folder.graph import lay_out
+from tokenmill.run_folder.ledger import JobFolder
+
+__all__: list[str] = []
+
+_POLL_SECONDS = 0.3
+_READ_BYTES = 1 << 20
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Options:
+    run_dir: Annotated[
+        str | None,
+        typer.Option("--run-dir", help="The run's folder. By default, each command has one in runs/."),
+    ] = None
+    max_restarts: Annotated[
+        int, typer.Option(min=0, metavar="N", help="Restarts on a cluster, after which the run fails.")
+    ] = MAX_RESTARTS
+    again: Annotated[bool, typer.Option("--again", help="Run a command that has finished before.")] = False
+    overrides: SetOption = None
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the batch script, and stop.")] = False
+    detach: DetachOption = False
+    controller: ControllerOption = "process"
+
+
+class _SubmitCommand(RecipeCommand):
+    def read_line(self, ctx: Any, args: list[str]) -> CommandLine:
+        """Read the flags of sbatch as ``run`` does, and leave all words after ``--`` as they are."""
+        end = args.index("--") if "--" in args else len(args)
+        own = super().read_line(ctx, args[:end])
+        line = ctx.meta["line"]
+        if line.arguments or line.output_file:
+            word = line.output_file or line.arguments[0]
+            refuse_usage(
+                ctx, f"{word} is no option. The command goes after --, as in `submit -- python train.py`."
+            )
+        return CommandLine(self.full_name, self.get_params(ctx), [*own.words(), *args[end:]])
+
+    def format_epilog(self, ctx: Any, formatter: Any) -> None:
+        """List the flags of sbatch, which are no parameters of the command's function."""
+        flags = [f"--{name}" for name in RESOURCE_OPTIONS if name != "job"]
+        formatter.write_paragraph()
+        formatter.write_text(f"It also takes these flags of sbatch: {', '.join(flags)}.")
+
+
+def submit(
+    words: Annotated[
+        list[str], typer.Argument(metavar="-- COMMAND...", help="Your program and its arguments.")
+    ],
+    *,
+    options: _Options,
+    placement: PlacementOptions,
+    notifying: NotifyOptions,
+    output: Output,
+) -> None:
+    """Run your own script on one or more nodes, with torchrun's variables, and wait for its end.
+
+    The script runs once for each GPU or task. It starts again after a time limit, a preemption or a lost
+    node, so it should resume from its own checkpoint. The exit code is that of the script.
+
+    `tokenmill submit RECIPE`, without a command, means `tokenmill run RECIPE --detach`.
+    """
+    line = current_line()
+    run_dir = line.choose_run_dir(name_run(words), options.run_dir)
+    if not options.dry_run:
+        serve_torchrun_rank(placement, run_dir)
+    num_starts = options.max_restarts + 1
+    limits = f"jobs.{JOB}.resources+={{max_lost: {num_starts}, max_attempts: {min(2, num_starts)}}}"
+    overrides = [limits, *(options.overrides or ())]
+    run = load_script(words, run_dir, placement, line.flags, overrides, again=options.again)
+    manner = RunMode(dry_run=options.dry_run, detach=options.detach, controller=options.controller)
+    if manner.dry_run:
+        start_script(run, manner, placement, notifying, output)
+        return
+    folder = lay_out(run.recipe, storage.absolute(run_dir))[JOB].folder
+    file = locate_output(run_dir, JOB)
+    if has_manifest(folder.url):
+        print_warning(
+            f"NOTHING RUNS: this command has finished before, and its code is unchanged. Its output is in "
+            f"{file}. To run it again, as after an edit of its config or data, add --again"
+        )
+    elif not output.quiet:
+        _announce(run, placement, file)
+    try:
+        with contextlib.nullcontext() if output.quiet or output.json else _printing_new_output(file):
+            start_script(run, manner, placement, notifying, output_of_function(quiet=True))
+    except JobError as error:
+        if output.json:
+            print_json_error(type(error).__name__, error)
+        print_warning(f"error: {error}")
+        raise typer.Exit(_read_exit_code(folder)) from None
+    output.show({"run": run_dir, "output": file}, lambda: None, run_dir)
+
+
+def _announce(run: RecipeRun, placement: PlacementOptions, file: str) -> None:
+    resources = run.recipe.jobs[0].resources
+    print_warning(f"run folder: {run.run_dir}; tasks: {resources.tasks}; output: {file}")
+    if uses_sbatch(placement):
+        print_warning(
+            f"time limit: {resources.time_seconds / 60:g} min, after which the command starts again. "
+            f"To see it in the queue: tokenmill status {shlex.quote(run.run_dir)}"
+        )
+
+
+@contextlib.contextmanager
+def _printing_new_output(url: str) -> Iterator[None]:
+    """Copy to stdout what the ranks append to their file during the block."""
+    path = url.removeprefix("file://")
+    stdout = sys.stdout  # the driver redirects it
+    is_over = threading.Event()
+
+    def copy(position: int) -> None:
+        decoder = codecs.getincrementaldecoder("utf-8")("replace")
+        is_last = False
+        while not is_last:
+            is_last = is_over.wait(_POLL_SECONDS)
+            # It is opened each time, since NFS shows the writes of other nodes only then.
+            with contextlib.suppress(OSError), open(path, "rb") as file:
+                file.seek(position)
+                while data := file.read(_READ_BYTES):
+                    position += len(data)
+                    print(decoder.decode(data), end="", file=stdout, flush=True)
+
+    thread = threading.Thread(target=copy, args=[os.path.getsize(path) if os.path.exists(path) else 0])
+    thread.start()
+    try:
+        yield
+    finally:
+        is_over.set()
+        thread.join()
+
+
+def _read_exit_code(folder: JobFolder) -> int:
+    """Return the exit code of the command that has failed last; 1 if the run has failed in another way."""
+    records = folder.shard_history(0)
+    last = [record.stored for record in records if record.attempt == records[-1].attempt]
+    return next((int(record[EXIT_CODE_KEY]) for record in last if EXIT_CODE_KEY in record), 1)
+
+
+command(submit, command_class=_SubmitCommand)

@@ -1,0 +1,111 @@
+"""Commands that start their own processes on each node: torchrun and ``accelerate launch``."""
+
+import itertools
+import os
+from collections.abc import Mapping, Sequence
+
+from tokenmill.errors import ConfigError
+from tokenmill.executors.frozen.scripts import list_words
+
+__all__: list[str] = []
+
+TORCHRUN = "torchrun"
+ACCELERATE = "accelerate launch"
+_PLACEMENT_OPTIONS = (
+    *("--standalone", "--node-rank", "--master-addr", "--rdzv-endpoint"),
+    *("--machine-rank", "--main-process-ip"),
+)
+
+
+def find_launcher(command: Sequence[str], folder: str) -> str:
+    """Return the launcher that a command or its shell script calls; empty if there is none."""
+    return _split_launcher(list_words(command, folder))[0]
+
+
+def _split_launcher(words: Sequence[str]) -> tuple[str, Sequence[str]]:
+    """Return a launcher, and the words after its name."""
+    for at, word in enumerate(words):
+        name = os.path.basename(word)
+        if at and words[at - 1].startswith("--") and "=" not in words[at - 1]:
+            continue  # the value of an option, as in --out runs/torchrun
+        if name in (TORCHRUN, "torch.distributed.run", "torch.distributed.launch") and "=" not in word:
+            return TORCHRUN, words[at + 1 :]
+        if name in ("accelerate-launch", "accelerate.commands.launch"):
+            return ACCELERATE, words[at + 1 :]
+        if name == "accelerate" and "launch" in words[at + 1 : at + 2]:
+            return ACCELERATE, words[at + 2 :]
+    return "", ()
+
+
+def check_launcher(command: Sequence[str], folder: str, num_tasks: int, tasks_per_node: int) -> None:
+    """Raise ConfigError if the tasks would train separately, and so overwrite each other's checkpoints."""
+    words = list_words(command, folder)
+    if "srun" in (command[0], *words[len(command) :]):
+        fix = "leave srun out, and give its options to `tokenmill submit`"
+        raise ConfigError("the command calls srun, but it already runs once in each task", fix=fix)
+    launcher, rest = _split_launcher(words)
+    if not launcher or num_tasks < 2:
+        return
+    if tasks_per_node > 1:
+        raise ConfigError(
+            f"{launcher} starts the processes of a node itself",
+            expected="one task on each node",
+            got=f"{tasks_per_node} tasks",
+            fix=f"--ntasks-per-node 1; or write `python` in place of {launcher} and its options",
+        )
+    options = _read_options(rest)
+    for name, value in options.items():
+        is_other_count = name in ("--nnodes", "--num-machines") and value != str(num_tasks)
+        if (is_other_count or name in _PLACEMENT_OPTIONS) and "$" not in value:
+            raise ConfigError(
+                f"with {name}, {launcher} would not join the {num_tasks} nodes",
+                fix=f"leave {name} out; each node gets its rank and the address of the first",
+            )
+    is_in_shell_script = not _split_launcher(command)[0]
+    if launcher == ACCELERATE and is_in_shell_script and "--machine-rank" not in options:
+        raise ConfigError(
+            f"{launcher} in a shell script would train separately on each node",
+            fix="give it --num_machines $GROUP_WORLD_SIZE --machine_rank $GROUP_RANK "
+            "--main_process_ip $MASTER_ADDR --main_process_port $MASTER_PORT",
+        )
+
+
+def _read_options(words: Sequence[str]) -> dict[str, str]:
+    """Return the value of each long option before the script."""
+    own = itertools.takewhile(lambda word: not word.endswith(".py") and word != "-m", words)
+    options = {}
+    for word, following in itertools.pairwise([*own, ""]):
+        name, _, value = word.partition("=")
+        if name.startswith("--"):
+            options[name.replace("_", "-")] = value or ("" if following.startswith("-") else following)
+    return options
+
+
+def list_torchrun_defaults(ranks: Mapping[str, str], gpus: int) -> dict[str, str]:
+    """Return the variables from which torchrun takes the options that it is not given."""
+    defaults = {"PET_NPROC_PER_NODE": str(max(1, gpus)), "PET_MASTER_PORT": ranks["MASTER_PORT"]}
+    if ranks["WORLD_SIZE"] == "1":
+        return defaults
+    address = ranks["MASTER_ADDR"]
+    host = f"[{address}]" if ":" in address else address
+    return defaults | {
+        "PET_NNODES": ranks["WORLD_SIZE"],
+        "PET_NODE_RANK": ranks["RANK"],
+        "PET_MASTER_ADDR": address,
+        "PET_RDZV_ENDPOINT": f"{host}:{ranks['MASTER_PORT']}",
+    }
+
+
+def add_accelerate_options(command: Sequence[str], ranks: Mapping[str, str], gpus: int) -> list[str]:
+    """Return a command in which ``accelerate launch`` knows its place. The user's own options win."""
+    launcher, rest = _split_launcher(command)
+    if launcher != ACCELERATE:
+        return list(command)
+    options = [
+        f"--num_machines={ranks['WORLD_SIZE']}",
+        f"--num_processes={int(ranks['WORLD_SIZE']) * max(1, gpus)}",
+        f"--machine_rank={ranks['RANK']}",
+        f"--main_process_ip={ranks['MASTER_ADDR']}",
+        f"--main_process_port={ranks['MASTER_PORT']}",
+    ]
+    return [*command[: len(command) - len(rest)], *options, *rest]

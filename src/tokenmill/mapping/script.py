@@ -1,0 +1,198 @@
+"""The entry of ``tokenmill submit``: each rank of a gang runs a command, with torchrun's variables.
+
+    every command exits with 0      the job is complete
+    a stop has reached any of them  the job starts again, whatever they exit with
+    one of them fails               the attempt fails, and the others are ended
+
+No rank leaves before all commands have ended, since srun would then kill those that are still saving.
+"""
+
+import itertools
+import os
+import shlex
+import signal
+import time
+from dataclasses import dataclass
+
+from tokenmill import storage
+from tokenmill.environment import variables
+from tokenmill.errors import ConfigError, GangError, InputError, JobError
+from tokenmill.executors.launch import is_queued
+from tokenmill.mapping.launchers import (
+    add_accelerate_options,
+    check_launcher,
+    find_launcher,
+    list_torchrun_defaults,
+)
+from tokenmill.mapping.rank_variables import find_rank_variables
+from tokenmill.mapping.script_output import ScriptOutput
+from tokenmill.mapping.shell_process import ShellProcess, start_script
+from tokenmill.mapping.signals import describe_exit, ignore_early_notice, starting_user_code
+from tokenmill.mapping.stopping import StopRelay
+from tokenmill.run_folder.jobs.job import Task, TaskStopped
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.run_folder.ledger import open_job_folder
+
+__all__: list[str] = []
+
+EXIT_CODE_KEY = "command_exit_code"
+"""Key in the record of the rank whose command failed first; the value is as in a shell."""
+_POLL_SECONDS = 0.1
+_PEER_POLL_SECONDS = 5.0
+_SIGNAL_SECONDS = 0.3
+"""SLURM signals the processes one after the other, so a command may end before its worker knows why."""
+_MAX_LAST_READS = 20
+_MAX_SHOWN_LINES = 10
+
+
+@dataclass(frozen=True, kw_only=True)
+class ScriptConfig:
+    """Your own command as a job. Give it ``layout: gang``, and as many tasks as it has ranks."""
+
+    command: tuple[str, ...]
+    """The program and its arguments, such as [python, train.py]. No shell reads them."""
+    working_dir: str = "."
+    """The folder in which the command runs; a relative one begins where the run was started."""
+    repetition: int = 0
+    """With another number, a command that has finished runs again."""
+
+    def __post_init__(self) -> None:
+        if not self.command:
+            raise ConfigError("the command is empty", where="command", fix="command: [python, train.py]")
+        object.__setattr__(self, "working_dir", os.path.abspath(self.working_dir))
+
+
+@role("script")
+@ports(lambda config: Ports(writes_outside=True))
+def run(config: ScriptConfig, task: Task) -> None:
+    """Run a command on every rank, as torchrun would, and start it again after an interruption.
+
+    Raises:
+        JobError: the command has failed.
+    """
+    if task.job.layout != "gang":
+        raise ConfigError("a script is a gang", where="layout", fix=f"--set jobs.{task.job.name}.layout=gang")
+    if not os.path.isdir(config.working_dir):
+        fix = "submit the command from a folder that the nodes share"
+        raise JobError(f"{task.host} lacks the folder {config.working_dir}", fix=fix)
+    check_launcher(config.command, config.working_dir, task.world_size, task.job.resources.tasks_per_node)
+    environment = _build_environment(config, task)
+    command = add_accelerate_options(config.command, environment, task.job.resources.gpus)
+    output = ScriptOutput(task, is_on_first_node=environment["GROUP_RANK"] == "0")
+    rank = _Rank(task)
+    notice = task.job.resources.notice.number
+    script = ignore_early_notice(f"exec {shlex.join(command)} 2>&1", notice)
+    starting = start_script(script, config.working_dir, environment, (output.add, output.add))
+    with starting_user_code(starting, notice) as shell:
+        code = rank.follow(shell)
+    output.close()
+    rank.finish(code, output.tail)
+
+
+def _build_environment(config: ScriptConfig, task: Task) -> dict[str, str]:
+    resources = task.job.resources
+    if task.rank == 0:  # the other ranks get the address only after this
+        task.publish("restarts", {"count": _count_restarts(task)})
+    own = find_rank_variables(task)
+    own["TORCHELASTIC_RESTART_COUNT"] = str((task.published("restarts") or {})["count"])
+    own["TORCHELASTIC_MAX_RESTARTS"] = str(resources.max_lost - 1)
+    own["TOKENMILL_RUN_DIR"] = task.run_url
+    defaults = {"PYTHONUNBUFFERED": "1"}
+    if find_launcher(config.command, config.working_dir):
+        own |= list_torchrun_defaults(own, resources.gpus)
+    elif own["LOCAL_WORLD_SIZE"] != "1":  # each rank would start a thread for every core of the node
+        defaults["OMP_NUM_THREADS"] = str(max(1, resources.cpus))
+    return defaults | variables() | own
+
+
+def _count_restarts(task: Task) -> int:
+    """Return the number of earlier attempts, unless they are too many."""
+    folder = open_job_folder(task)
+    history = [record for record in folder.shard_history(0) if record.attempt != task.attempt]
+    recent = itertools.takewhile(lambda record: record.outcome != "forgiven", reversed(history))
+    launches = {record.attempt: record.launch for record in recent}
+    num_starts = sum(is_queued(folder, launch) for launch in launches.values())
+    if num_starts >= task.job.resources.max_lost:
+        raise InputError(
+            f"the command has not finished, and its {num_starts - 1} restarts are used up",
+            fix="check that it resumes from its checkpoint, and repeat the submission with a longer --time "
+            "or a higher --max-restarts",
+        )
+    return len({record.attempt for record in history})
+
+
+class _Rank:
+    """Follows the command of one rank, and agrees with the other ranks on the outcome."""
+
+    def __init__(self, task: Task) -> None:
+        self._task = task
+        self._relay = StopRelay(task)
+        self._is_stopped = False
+
+    def follow(self, shell: ShellProcess) -> int:
+        """Pass output and signals on until the command ends, and return its exit code."""
+        checked_at = time.monotonic()
+        while shell.process.poll() is None:
+            shell.copy_output(_POLL_SECONDS)
+            for number in self._relay.take_due():
+                self._task.log.info("the command gets %s", signal.Signals(number).name)
+                shell.send_signal(number)
+            self._note_stop()
+            if time.monotonic() > checked_at + _PEER_POLL_SECONDS:
+                checked_at = time.monotonic()
+                self._check_peers()
+        code = shell.process.returncode
+        if code:  # at once, since the other commands will soon fail for the loss of this one
+            self._task.publish("first-exit", {"rank": self._task.rank})
+        time.sleep(_SIGNAL_SECONDS)
+        self._note_stop()
+        if self._is_stopped:
+            shell.wait_for_saving()
+        # As under sbatch, a program in the background does not keep the job alive.
+        for _ in range(_MAX_LAST_READS):
+            shell.copy_output(0)
+        return code
+
+    def finish(self, code: int, tail: str) -> None:
+        """Return if all commands have succeeded, and else raise the reason."""
+        task = self._task
+        task.log.info("the command ended with %s", describe_exit(code))
+        is_first = task.published("first-exit") == {"rank": task.rank}
+        if is_first and not task.published("stopped"):
+            task.publish("failed", {"rank": task.rank})
+            task.findings[EXIT_CODE_KEY] = code if code > 0 else 128 - code
+            lines = tail.strip().splitlines()[-_MAX_SHOWN_LINES:]
+            raise JobError(f"the command ended with {describe_exit(code)}", got="\n".join(lines))
+        self._wait_for_all()
+        if task.published("stopped"):
+            raise TaskStopped
+
+    def _note_stop(self) -> None:
+        task = self._task
+        if self._is_stopped or not self._relay.has_reached:
+            return
+        self._check_peers()  # the executor also stops the ranks after one of them has failed
+        self._is_stopped = True
+        task.publish("stopped", {"rank": task.rank})
+
+    def _check_peers(self) -> None:
+        if failed := self._task.published("failed"):
+            raise GangError(f"the command of rank {failed['rank']} has failed")
+
+    def _wait_for_all(self) -> None:
+        """Wait without a timeout, since one rank may evaluate or upload for hours after the others."""
+        task = self._task
+        task.publish(f"ended-{task.rank}", {})
+        pause_seconds = 0.01
+        while task.published("all-ended") is None:
+            names = storage.list_names(task.exchange_url) if task.rank == 0 else []
+            if sum(name.startswith("ended-") for name in names) == task.world_size:
+                if task.published("stopped"):
+                    # New progress resets the count of failures, so that only those in a row end the job.
+                    number = len(storage.list_names(task.progress_url))
+                    storage.write_atomic(storage.join(task.progress_url, f"stop-{number:06d}"), b"")
+                task.publish("all-ended", {})
+                return
+            self._check_peers()
+            time.sleep(pause_seconds)
+            pause_seconds = min(1.0, 1.5 * pause_seconds)

@@ -1,0 +1,63 @@
+"""The output of one rank of a script: it goes into the attempt's log, and into a file as sbatch writes it."""
+
+import contextlib
+import math
+import time
+
+from tokenmill import storage
+from tokenmill.object_store.beneath import open_unless_link
+from tokenmill.run_folder.jobs.job import Task
+
+__all__: list[str] = []
+
+_MAX_LINE_BYTES = 1 << 20
+_TAIL_CHARACTERS = 2000
+_MAX_STATUS_CHARACTERS = 200
+_STATUS_SECONDS = 10.0
+
+
+def locate_output(run_url: str, job: str) -> str:
+    """Return the file to which all attempts of a job append what the ranks of their first node print."""
+    return storage.join(run_url, f"{job}.out")
+
+
+class ScriptOutput:
+    """Takes the bytes that a rank prints. Only one node appends to the file, since NFS would lose lines."""
+
+    def __init__(self, task: Task, *, is_on_first_node: bool) -> None:
+        self._task = task
+        self._has_file = is_on_first_node and storage.is_local(task.run_url)
+        self._pending = bytearray()
+        self._reported_at = -math.inf
+        self.tail = ""
+        """The end of the output so far."""
+
+    def add(self, data: bytes) -> None:
+        """Write the lines that are complete, since a secret in two parts would not be recognized."""
+        self._task.signs += 1
+        self._pending += data
+        end = max(self._pending.rfind(b"\n"), self._pending.rfind(b"\r")) + 1
+        if len(self._pending) > _MAX_LINE_BYTES:
+            end = len(self._pending)
+        if end:
+            self._write(self._task.redact(self._pending[:end].decode(errors="backslashreplace")))
+            del self._pending[:end]
+
+    def close(self) -> None:
+        """Write a last line that has no end."""
+        if self._pending:
+            self.add(b"\n")
+
+    def _write(self, text: str) -> None:
+        task = self._task
+        self.tail = (self.tail + text)[-_TAIL_CHARACTERS:]
+        task.log.info("%s", text.removesuffix("\n"))
+        # A full disk must not end a training whose checkpoints go elsewhere.
+        with contextlib.suppress(OSError):
+            if self._has_file:
+                path = storage.local_path(locate_output(task.run_url, task.job.name))
+                with open(path, "ab", buffering=0, opener=open_unless_link) as file:
+                    file.write(text.encode())
+            if text.strip() and time.monotonic() > self._reported_at + _STATUS_SECONDS:
+                self._reported_at = time.monotonic()
+                task.tell(text.strip().splitlines()[-1][:_MAX_STATUS_CHARACTERS])

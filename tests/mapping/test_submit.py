@@ -1,0 +1,220 @@
+"""``tokenmill submit -- COMMAND``, with torchrun and plain Python as the oracles."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+from lib.program import TOKENMILL
+from typer.testing import CliRunner
+
+from tokenmill.api.placement import PlacementOptions
+from tokenmill.api.submitting import load_script
+from tokenmill.cli import app
+from tokenmill.cli.parsing.other_commands import translate_command
+from tokenmill.errors import ConfigError
+from tokenmill.executors.frozen.snapshot import Snapshot, snapshot_path
+from tokenmill.executors.sites.site import Site
+from tokenmill.recipes.flags.typed import TypedFlag
+
+VARIABLES = """
+import json, os
+json.dump(dict(os.environ), open(f"rank{os.environ['RANK']}.json", "w"))
+"""
+SAVER = """
+import os, signal, sys, time
+rank = os.environ["RANK"]
+if os.path.exists(f"saved{rank}"):
+    sys.exit(print("resumed", os.environ["TORCHELASTIC_RESTART_COUNT"]))
+def save(number, frame):
+    time.sleep(int(rank))  # rank 0 ends first
+    open(f"saved{rank}", "a").write(signal.Signals(number).name)
+    sys.exit(0)
+for number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
+    signal.signal(number, save)
+print("begun")
+open(f"ready{rank}", "w").close()
+time.sleep(600)
+"""
+
+
+@pytest.fixture(autouse=True)
+def in_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}:{os.environ['PATH']}")
+    Path("train.py").write_text("print('trained')")
+
+
+def submit(*words, code=0):
+    result = CliRunner().invoke(app, ["submit", "--executor", "local", "--run-dir", "run", *words])
+    assert result.exit_code == code, result.stderr
+    return result
+
+
+def load(command, **flags):
+    typed = [TypedFlag(name.replace("_", "-"), (str(value),)) for name, value in flags.items()]
+    return load_script(command.split(), "run", PlacementOptions(partition="gpu"), typed)
+
+
+def test_arguments_reach_the_command_as_they_are():
+    words = ["a b", "--json", "--help", "--", "~", "$HOME", "${inputs.x}", "${lr}", "", "1e-4", "null"]
+    assert submit("--", "printf", r"%s\n", *words).stdout.splitlines() == words
+
+
+@pytest.mark.parametrize("line", ["web", "--site mine web", "--site mine -- web"])
+def test_a_recipe_is_still_run_detached(line):
+    assert translate_command(["submit", *line.split()]) == ["run", *line.split(), "--detach"]
+
+
+@pytest.mark.not_quick
+def test_a_finished_command_runs_again_only_if_its_code_has_changed_or_on_request():
+    Path("train.py").write_text("import model")
+    Path("model.py").write_text("print('old')")
+    assert submit("--", "python", "train.py").stdout == "old\n"
+    assert "NOTHING RUNS" in submit("--", "python", "train.py").stderr
+    Path("model.py").write_text("print('newer')")
+    assert "model.py" in submit("--", "python", "train.py").stderr
+    assert submit("--again", "--", "python", "train.py").stdout == "newer\n"
+    assert Path("run/script.out").read_text() == "old\nnewer\nnewer\n"
+
+
+@pytest.mark.not_quick
+def test_a_failing_command_gets_one_more_try_and_gives_its_exit_code():
+    script = "if [ $RANK = 1 ]; then echo x >>tries; echo why; exit 7; fi; sleep 600"
+    result = submit("-n", "2", "--", "bash", "-c", script, code=7)
+    assert "rank 1 of 2" in result.stderr
+    assert "why" in result.stderr
+    assert Path("tries").read_text() == "x\nx\n"
+
+
+@pytest.mark.not_quick
+def test_a_program_in_the_background_ends_with_the_command():
+    assert submit("--", "bash", "-c", "sleep 600 & printf end").stdout == "end\n"
+
+
+@pytest.mark.not_quick
+def test_ranks_have_the_variables_of_torchrun():
+    def read():
+        return [json.loads(Path(f"rank{rank}.json").read_text()) for rank in range(2)]
+
+    Path("train.py").write_text(VARIABLES)
+    torchrun = ["torchrun", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2", "train.py"]
+    subprocess.run(torchrun, check=True, capture_output=True)
+    expected = read()
+    submit("--ntasks", "2", "--", "python", "train.py")
+    for theirs, ours in zip(expected, read(), strict=True):
+        names = [name for name in theirs if name.endswith(("RANK", "WORLD_SIZE", "_COUNT", "ROLE_NAME"))]
+        assert len(names) >= 10
+        assert {name: ours.get(name) for name in names} == {name: theirs[name] for name in names}
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize(("flags", "received"), [([], "SIGTERM"), (["--signal=USR2@30"], "SIGUSR2")])
+def test_all_ranks_save_after_ctrl_c_and_exit_code_0_is_no_success(flags, received):
+    Path("train.py").write_text(SAVER)
+    words = ["--ntasks=2", *flags, "--", "python", "train.py"]
+    with subprocess.Popen([TOKENMILL, "submit", "--run-dir=run", *words]) as process:
+        while process.poll() is None and len(list(Path().glob("ready?"))) < 2:
+            time.sleep(0.05)
+        process.send_signal(signal.SIGTERM)
+    assert process.returncode == 130
+    assert [Path(f"saved{rank}").read_text() for rank in range(2)] == [received] * 2
+    assert submit(*words).stdout == "resumed 1\n" * 2
+    assert "begun" in CliRunner().invoke(app, ["logs", "run", "script"]).stdout
+
+
+@pytest.mark.not_quick
+def test_a_script_is_a_job_of_a_recipe():
+    job = {"entry": "tokenmill.mapping.script.run", "layout": "gang"}
+    jobs = {
+        "first": job | {"config": {"command": ["mkdir", "made"]}},
+        "second": job | {"config": {"command": ["pwd"], "working_dir": "made"}, "after": ["first"]},
+    }
+    Path("two.yaml").write_text(json.dumps({"name": "two", "jobs": jobs}))
+    result = CliRunner().invoke(app, ["run", "two.yaml", "--executor", "local"])
+    assert result.exit_code == 0, result.stderr
+    assert Path("runs/two/second.out").read_text() == f"{Path.cwd()}/made\n"
+    recorded = json.loads(Path("runs/two/run.json").read_text())["recipe"]["jobs"]
+    assert recorded[0]["config"]["working_dir"] == os.getcwd()  # so that `resume` works from anywhere
+
+
+@pytest.mark.parametrize(
+    ("command", "flags", "expected"),
+    [
+        ("python train.py", {"nodes": 2, "gpus_per_node": 8}, (16, 8, 1)),
+        ("python train.py", {"nodes": 2}, (2, 1, 0)),
+        ("python train.py", {"nodes": 2, "ntasks_per_node": 1, "gres": "gpu:4"}, (2, 1, 4)),
+        ("python train.py --out runs/torchrun", {"gpus": 4}, (4, 0, 1)),
+        ("torchrun train.py", {"nodes": 2, "gpus_per_node": 8}, (2, 1, 8)),
+        ("torchrun --standalone train.py", {"gpus": 4}, (1, 0, 4)),
+        ("python -m accelerate.commands.launch train.py", {"nodes": 2, "gpus": 8}, (2, 1, 4)),
+        ("bash go.sh", {"nodes": 2, "gpus_per_node": 8}, (2, 1, 8)),
+    ],
+)
+def test_a_script_has_a_task_for_each_gpu_and_a_launcher_one_for_each_node(command, flags, expected):
+    Path("go.sh").write_text("# no srun\ntorchrun --node_rank $GROUP_RANK train.py\n")
+    resources = load(command, **flags).recipe.jobs[0].resources
+    assert (resources.tasks, resources.tasks_per_node, resources.gpus) == expected
+
+
+@pytest.mark.parametrize(
+    ("command", "flags", "message"),
+    [
+        ("torchrun --standalone train.py", {"nodes": 2}, "leave --standalone out"),
+        ("torchrun --nnodes=1 train.py", {"nodes": 2}, "leave --nnodes out"),
+        ("torchrun train.py", {"ntasks_per_node": 2}, "--ntasks-per-node 1"),
+        ("train.py", {}, "-- python train.py"),
+        ("SEED=1 python train.py", {}, "-- env SEED=1"),
+        ("python trian.py", {}, "no such script"),
+        ("python train.py", {"lr": 1}, "goes after --"),
+        ("python train.py", {"signal": "B:USR1@90"}, "--signal USR1@90"),
+    ],
+)
+def test_what_would_go_wrong_on_the_nodes_is_refused(command, flags, message):
+    with pytest.raises(ConfigError, match=message):
+        load(command, **flags)
+
+
+@pytest.mark.not_quick
+def test_the_batch_script_has_the_environment_and_the_notice():
+    words = "submit -p gpu -N 2 --gpus-per-node 8 --signal USR2@300 --dry-run -- python train.py".split()
+    result = CliRunner().invoke(app, words)
+    for line in ("--export=ALL", "--signal=USR1@300", "--nodes=2", "--ntasks-per-node=8"):
+        assert f"#SBATCH {line}\n" in result.stdout, result.output
+    assert not Path("runs").exists()
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("command", ["python work/my-train.py", "bash go.sh", "python -m tool"])
+def test_frozen_code_behaves_as_it_did_before_an_edit(command):
+    main = """
+import multiprocessing, sys, helper
+from package.part import WORD
+def show():
+    print(WORD, helper.WORD, __name__, __file__, helper.__file__, sys.argv, sys.path[0], flush=True)
+if __name__ == "__main__":
+    show()
+    child = multiprocessing.get_context("spawn").Process(target=show)
+    child.start()
+    child.join()
+"""
+    for folder in (Path("work"), Path()):
+        (folder / "package").mkdir(parents=True)
+        for name in ("helper.py", "package/__init__.py", "package/part.py"):
+            (folder / name).write_text(f"WORD = 'old in {folder}'")
+    Path("work/my-train.py").write_text(main)
+    Path("tool.py").write_text(main)
+    Path("go.sh").write_text("python work/my-train.py --lr 1")
+    expected = subprocess.check_output(command.split(), text=True)
+    snapshot = Snapshot(load(command).recipe.jobs, Site(name="test"))
+    snapshot.store(os.path.abspath("run"))
+    for path in Path().rglob("*.py"):
+        path.write_text("raise SystemExit('edited')")
+    Path("work/helper.py").unlink()
+    variables = os.environ | {"PYTHONPATH": snapshot_path("run", snapshot.record)}
+    assert subprocess.check_output(command.split(), text=True, env=variables) == expected
+    assert expected.count("old") == 4
