@@ -1,4 +1,4 @@
-"""Rows that are known to miss their aim; docs/reference/performance.md has the measurements.
+"""Rows that are known to miss their aim; docs/development/verification.md leads to the measurements.
 
 Such a row keeps its aim, and passes within wider bounds, so that its program can still show a regression.
 """
