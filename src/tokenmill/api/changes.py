@@ -98,6 +98,8 @@ def _sentence(node: Node, changes: Mapping[str, tuple[Any, Any]], *, is_same_job
         then = "it begins anew, and its earlier results stay beside the new ones"
     if any(key.endswith("explicit_defaults") for key in changes):
         then += "; explicit_defaults are defaults that you wrote, which no input may replace"
+    if node.job.kind.is_built_in_for("pretraining") and "size" in node.job.inputs:
+        then += "; a value that you did not write is only a default, which the input `size` may replace"
     return f"job {node.job.name}: its config has changed ({', '.join(shown)}{more}): {then}"
 
 

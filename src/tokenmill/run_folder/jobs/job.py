@@ -30,7 +30,7 @@ from tokenmill.run_folder.files.paths import parse_job_path, split_job_url
 from tokenmill.run_folder.jobs.budget import BudgetSplit
 from tokenmill.run_folder.jobs.hardware import Hardware
 from tokenmill.run_folder.jobs.kinds import JobKind, read_kind
-from tokenmill.run_folder.jobs.notice import Notice, parse_notice
+from tokenmill.run_folder.jobs.notice import EarlySignal, parse_notice
 from tokenmill.run_folder.jobs.sweep import Sweep
 from tokenmill.run_folder.jobs.workload import Workload
 from tokenmill.run_folder.record.fields import RunChoices
@@ -209,7 +209,7 @@ class Resources:
             )
 
     @property
-    def notice(self) -> Notice:
+    def notice(self) -> EarlySignal:
         """The parts of ``signal``."""
         return parse_notice(self.signal, "resources.signal")
 

@@ -12,26 +12,26 @@ _SIGNALS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGINT, signa
 _MAX_SECONDS = 65_535  # sbatch's limit
 
 
-class Notice(NamedTuple):
+class EarlySignal(NamedTuple):
     """A signal, or 0 for none, and the seconds before the time limit, or 0 for those of the site."""
 
     number: int = 0
     seconds: int = 0
 
 
-def parse_notice(text: str, where: str) -> Notice:
+def parse_notice(text: str, where: str) -> EarlySignal:
     """Return the notice that a text asks for, or raise ConfigError.
 
     >>> parse_notice("SIGTERM@120", "--signal")
-    Notice(number=15, seconds=120)
+    EarlySignal(number=15, seconds=120)
     """
     if not text:
-        return Notice()
+        return EarlySignal()
     match = re.fullmatch(r"(?:SIG)?(\w+)(?:@([1-9]\d*))?", text.upper())
     if match and int(match[2] or 0) <= _MAX_SECONDS:
         for known in _SIGNALS:
             if match[1] in (known.name.removeprefix("SIG"), str(known.value)):
-                return Notice(known.value, int(match[2] or 0))
+                return EarlySignal(known.value, int(match[2] or 0))
     fix = "--signal USR1@120"
     if ":" in text:
         fix = f"--signal {text.partition(':')[2]}; your code gets the signal itself, without a batch shell"
