@@ -218,3 +218,22 @@ if __name__ == "__main__":
     variables = os.environ | {"PYTHONPATH": snapshot_path("run", snapshot.record)}
     assert subprocess.check_output(command.split(), text=True, env=variables) == expected
     assert expected.count("old") == 4
+
+
+@pytest.mark.slurm
+@pytest.mark.usefixtures("real_slurm")
+def test_a_script_on_two_nodes_saves_and_resumes_through_a_requeue():
+    Path("train.py").write_text(VARIABLES + SAVER)
+    Path("site.yaml").write_text("poll_seconds: 1")
+    words = ["--site=site.yaml", "--partition=cpu", "--nodes=2", "--", "python", "train.py"]
+    with subprocess.Popen([TOKENMILL, "submit", *words], stdout=subprocess.PIPE, text=True) as process:
+        while process.poll() is None and len(list(Path().glob("ready?"))) < 2:
+            time.sleep(0.05)
+        job_id = json.loads(Path("rank0.json").read_text())["SLURM_JOB_ID"]
+        subprocess.run(["scontrol", "requeue", job_id], check=True)
+        assert process.communicate()[0] == "begun\nresumed 1\n"
+    assert process.returncode == 0
+    for rank in range(2):
+        variables = json.loads(Path(f"rank{rank}.json").read_text())
+        assert (variables["SLURM_JOB_ID"], variables["GROUP_RANK"]) == (job_id, str(rank))
+        assert Path(f"saved{rank}").read_text() == "SIGTERM"
