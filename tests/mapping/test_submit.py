@@ -92,6 +92,16 @@ def test_a_failing_command_gets_one_more_try_and_gives_its_exit_code():
 
 
 @pytest.mark.not_quick
+def test_the_other_ranks_can_save_after_one_has_failed():
+    script = (
+        "if [ $RANK = 1 ]; then exec python train.py; fi; until [ -e ready1 ]; do sleep 0.1; done; exit 7"
+    )
+    Path("train.py").write_text(SAVER)
+    submit("-n", "2", "--max-restarts=0", "--", "bash", "-c", script, code=7)
+    assert Path("saved1").read_text() == "SIGTERM"
+
+
+@pytest.mark.not_quick
 def test_a_program_in_the_background_ends_with_the_command():
     assert submit("--", "bash", "-c", "sleep 600 & printf end").stdout == "end\n"
 

@@ -59,6 +59,8 @@ _SPIN_COUNT = 10_000
 _GRACE_SECONDS = 10.0
 _LOST_SECONDS = 1.0
 """Grace period for the peers of a rank that failed: they can only wait for it."""
+_SCRIPT_SECONDS = 30.0
+"""The same for the ranks of a user's script, which may save on SIGTERM, as under torchrun."""
 
 
 class ProcessesExecutor:
@@ -297,7 +299,8 @@ def end_failed_gang(launch: Launch, processes: Sequence[TaskProcess]) -> None:
     Under NCCL the peers record nothing either, so the records alone would not show who was first.
     """
     codes = {process.pid: process.exitcode for process in processes if has_failed([process])}
-    end_processes(processes, grace_seconds=_LOST_SECONDS)
+    is_script = launch.folder.job.kind.role == "script"
+    end_processes(processes, grace_seconds=_SCRIPT_SECONDS if is_script else _LOST_SECONDS)
     for record in launch.folder.read_attempts(launch.token):
         code = codes.get(record.pid)
         if code and record.outcome == "running":

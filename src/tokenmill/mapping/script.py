@@ -2,7 +2,7 @@
 
     every command exits with 0      the job is complete
     a stop has reached any of them  the job starts again, whatever they exit with
-    one of them fails               the attempt fails, and the others are ended
+    one of them fails               the attempt fails, and the others get SIGTERM
 
 No rank leaves before all commands have ended, since srun would then kill those that are still saving.
 """
@@ -41,6 +41,8 @@ _POLL_SECONDS = 0.1
 _PEER_POLL_SECONDS = 5.0
 _SIGNAL_SECONDS = 0.3
 """SLURM signals the processes one after the other, so a command may end before its worker knows why."""
+_TERMINATION_SECONDS = 30.0
+"""Time from SIGTERM to SIGKILL after the failure of another rank, as under torchrun."""
 _MAX_LAST_READS = 20
 _MAX_SHOWN_LINES = 10
 
@@ -84,8 +86,13 @@ def run(config: ScriptConfig, task: Task) -> None:
     script = ignore_early_notice(f"exec {shlex.join(command)} 2>&1", notice)
     starting = start_script(script, config.working_dir, environment, (output.add, output.add))
     with starting_user_code(starting, notice) as shell:
-        code = rank.follow(shell)
-    output.close()
+        try:
+            code = rank.follow(shell)
+        except GangError:
+            rank.terminate(shell)
+            raise
+        finally:
+            output.close()
     rank.finish(code, output.tail)
 
 
@@ -114,7 +121,7 @@ def _count_restarts(task: Task) -> int:
     num_starts = sum(is_queued(folder, launch) for launch in launches.values())
     if num_starts >= task.job.resources.max_lost:
         raise InputError(
-            f"the command has not finished, and its {num_starts - 1} restarts are used up",
+            f"the command has not finished, and its restarts are used up ({num_starts - 1})",
             fix="check that it resumes from its checkpoint, and repeat the submission with a longer --time "
             "or a higher --max-restarts",
         )
@@ -133,10 +140,7 @@ class _Rank:
         """Pass output and signals on until the command ends, and return its exit code."""
         checked_at = time.monotonic()
         while shell.process.poll() is None:
-            shell.copy_output(_POLL_SECONDS)
-            for number in self._relay.take_due():
-                self._task.log.info("the command gets %s", signal.Signals(number).name)
-                shell.send_signal(number)
+            self._relay_once(shell)
             self._note_stop()
             if time.monotonic() > checked_at + _PEER_POLL_SECONDS:
                 checked_at = time.monotonic()
@@ -153,6 +157,15 @@ class _Rank:
             shell.copy_output(0)
         return code
 
+    def terminate(self, shell: ShellProcess) -> None:
+        """End the command after the failure of another rank, and give it time to save."""
+        self._relay.schedule_sigterm()
+        deadline = time.monotonic() + _TERMINATION_SECONDS
+        while time.monotonic() < deadline and (shell.process.poll() is None or shell.has_open_output):
+            self._relay_once(shell)
+        for _ in range(_MAX_LAST_READS):
+            shell.copy_output(0)
+
     def finish(self, code: int, tail: str) -> None:
         """Return if all commands have succeeded, and else raise the reason."""
         task = self._task
@@ -166,6 +179,12 @@ class _Rank:
         self._wait_for_all()
         if task.published("stopped"):
             raise TaskStopped
+
+    def _relay_once(self, shell: ShellProcess) -> None:
+        shell.copy_output(_POLL_SECONDS)
+        for number in self._relay.take_due():
+            self._task.log.info("the command gets %s", signal.Signals(number).name)
+            shell.send_signal(number)
 
     def _note_stop(self) -> None:
         task = self._task

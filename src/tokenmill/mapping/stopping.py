@@ -4,6 +4,7 @@
     SLURM's early notice          nothing                  SIG
     SLURM's SIGTERM               SIGTERM, from SLURM      the same, and SIG if it has not had that yet
     a stop without a scheduler    SIGTERM                  SIG, and SIGTERM a little later
+    another rank has failed       SIGTERM                  SIGTERM, perhaps after SIG
 
 Code that one of these signals has reached may return half of its work, so it starts again.
 """
@@ -24,6 +25,8 @@ MAX_RESTARTS = 20
 """Nothing shows whether a user's code resumes. Code that does not would reach its time limit for ever."""
 _SAVE_SECONDS = {"array": 5.0, "gang": 30.0}
 """Time from SIG to SIGTERM without a scheduler. The executors kill the tasks of an array much sooner."""
+_SRUN_SECONDS = 10.0
+"""Time in which srun notices a failed rank, and sends SIGTERM to all processes itself."""
 _LATE_SECONDS = 150.0
 """SLURM may send its notice a minute early (sbatch(1)), and checks time limits only now and then."""
 
@@ -35,6 +38,8 @@ class StopRelay:
         self._task = task
         self._is_stopping = False
         self._has_signalled = False
+        self._has_sent_sigterm = False
+        self._leaves_sigterm_to_srun = False
         self._sigterm_at = math.inf
 
     @property
@@ -53,10 +58,23 @@ class StopRelay:
             due = self._begin_stop()
         if time.monotonic() >= self._sigterm_at:
             self._sigterm_at = math.inf
-            due.append(signal.SIGTERM)
+            if not (self._leaves_sigterm_to_srun and _has_come_from_slurm(signal.SIGTERM)):
+                due.append(signal.SIGTERM)
+        if signal.SIGTERM in due:
+            self._has_sent_sigterm = True
         if due:
             self._has_signalled = True
         return due
+
+    def schedule_sigterm(self) -> None:
+        """See to it that the code gets SIGTERM soon, and only once, since another rank has failed."""
+        self._is_stopping = True
+        if self._has_sent_sigterm:
+            return
+        folder = open_job_folder(self._task)
+        launches = folder.launch_order()[-1:]
+        self._leaves_sigterm_to_srun = any(is_queued(folder, launch) for launch in launches)
+        self._sigterm_at = time.monotonic() + (_SRUN_SECONDS if self._leaves_sigterm_to_srun else 0)
 
     def _begin_stop(self) -> list[int]:
         job = self._task.job

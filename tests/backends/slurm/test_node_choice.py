@@ -3,11 +3,13 @@
 import pytest
 
 from tokenmill.backends.slurm.commands.queued import PartitionNodes
+from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.backends.slurm.supervisor import node_choice
 from tokenmill.backends.slurm.supervisor.step_watch import StepWatch
 from tokenmill.executors.nodes.exclusions import Exclusion, exclude_node, excluded_nodes
+from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.graph import lay_out, write_run
-from tokenmill.run_folder.jobs.job import Job, Recipe, Sharding
+from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding
 
 NODES = [f"n{number:02d}" for number in range(64)]
 
@@ -57,3 +59,15 @@ def test_an_excluded_node_that_the_job_was_granted_is_used_until_it_fails_again(
     assert chooser.choose(lambda: NODES[:2], "0a-s0r0", lambda: False) == NODES[:2]
     exclude_node(folder.run_url, Exclusion(node="n01", reason="again", time=2.0))
     assert chooser.choose(lambda: NODES[:2], "0a-s0r0n1", lambda: False) is None
+
+
+@pytest.mark.usefixtures("fake_slurm")
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [({"exclude": "n4"}, ("n2",)), ({"exclude": "n[3-4]"}, ()), ({"nodelist": "n[1-2]"}, ())],
+)
+def test_an_exclusion_gives_way_to_the_lists_of_the_user(flags, expected, monkeypatch):
+    nodes = PartitionNodes(frozenset({"n1", "n2", "n3", "n4"}))
+    monkeypatch.setattr("tokenmill.backends.slurm.executor.nodes_of_partitions", lambda _: nodes)
+    executor = SlurmExecutor(Site(name="s", flags=flags))
+    assert executor.affordable_exclusions(Resources(), ["n2"], num_needed=2) == expected

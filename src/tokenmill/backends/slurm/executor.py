@@ -22,7 +22,12 @@ from tokenmill.backends.slurm.cluster.dependents import mark_preemptible
 from tokenmill.backends.slurm.cluster.limits import ClusterFacts
 from tokenmill.backends.slurm.cluster.nodes import find_offers
 from tokenmill.backends.slurm.cluster.quotes import quote_script, record_quotes
-from tokenmill.backends.slurm.cluster.shape import count_needed_nodes, find_partitions, with_shape
+from tokenmill.backends.slurm.cluster.shape import (
+    count_needed_nodes,
+    find_listed_nodes,
+    find_partitions,
+    with_shape,
+)
 from tokenmill.backends.slurm.commands.client import MAX_JOB_COUNT, cancel_jobs, check_programs, submit
 from tokenmill.backends.slurm.commands.clusters import current_cluster, on_cluster
 from tokenmill.backends.slurm.commands.history import was_started
@@ -193,8 +198,15 @@ class SlurmExecutor(SlurmQueue):
         if not excluded:
             return ()
         site = self.site if resources else self.site.for_controller()
-        nodes = nodes_of_partitions(find_partitions(resources or Resources(), site, self._cluster))
-        return tuple(nodes.affordable(excluded, num_needed, controller_nodes() if num_needed > 1 else set()))
+        resources = resources or Resources()
+        nodes = nodes_of_partitions(find_partitions(resources, site, self._cluster))
+        # SLURM refuses a job if our exclusions and the user's own lists together leave it too few nodes.
+        required = find_listed_nodes(resources, site, "nodelist")
+        taken = find_listed_nodes(resources, site, "exclude")
+        if num_needed > 1:
+            taken |= controller_nodes()
+        excluded = [node for node in excluded if node not in required]
+        return tuple(nodes.affordable(excluded, num_needed, taken))
 
     def avoid(self, launches: Sequence[Launch], excluded: Sequence[str], cleared: Sequence[str]) -> bool:
         """As ``ChoosesNodes.avoid``."""

@@ -180,6 +180,8 @@ def report_stop(
     """Raise the alert for an attempt that saved its progress and is to be continued by another."""
     job = folder.job.name
     text = f"attempt {attempt} of job {job} saved and stopped {why}; the job restarts from there"
+    if folder.job.kind.role == "script":  # nothing shows whether a user's script has saved
+        text = f"attempt {attempt} of job {job} stopped {why}; the command starts again"
     details = {"attempt": attempt, "class": "stopped"}
     record_event(folder.run_url, Event(kind="restart", text=text, job=job, key=attempt, details=details))
 

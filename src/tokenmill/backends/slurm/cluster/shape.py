@@ -15,6 +15,7 @@ from tokenmill.backends.slurm.commands.headers import shell_default
 from tokenmill.backends.slurm.scripts.request import fixes_memory, part_flags, sets_shape
 from tokenmill.backends.slurm.scripts.script import part_sites, parts_of
 from tokenmill.errors import ConfigError
+from tokenmill.executors.sites.hostlist import expand_hostlist
 from tokenmill.executors.sites.site import Site
 from tokenmill.html.units import counted
 from tokenmill.run_folder.files.events import warn_once
@@ -91,6 +92,12 @@ def find_partitions(resources: Resources, site: Site, cluster: ClusterFacts) -> 
     sites = part_sites(parts_of(resources), site, resources.section)
     named = (str(each.flags.get("partition", each.partition) or "") for each in sites)
     return ",".join(name or shell_default("partition") or cluster.default_partition for name in named)
+
+
+def find_listed_nodes(resources: Resources, site: Site, flag: str) -> set[str]:
+    """Return the nodes that the user's flag ``exclude`` or ``nodelist`` names for a job."""
+    sites = part_sites(parts_of(resources), site, resources.section)
+    return {node for place in sites for node in expand_hostlist(str(place.flags.get(flag) or ""))}
 
 
 def _ranks_per_node(resources: Resources, site: Site, cluster: ClusterFacts) -> int:
