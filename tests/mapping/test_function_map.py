@@ -188,6 +188,7 @@ def test_batches_and_a_dry_run(num_items, options, num_shards, capsys):
         ("*.txt", {}, "not items"),
         ([1, threading.Lock()], {}, "item 1"),
         ([1], {"batch_size": 0}, "batch_size"),
+        ([1], {"version": ""}, "not a version"),
         ([1], {"worker": 2}, "workers"),
         ([1], {"timeout_min": 5, "mem_gb": 1}, r'(?s)time="1:00:00".*help\(tokenmill.map\)'),
         ([1], {"executor": "slrum"}, "slurm"),
@@ -413,7 +414,7 @@ def test_a_file_beside_the_module_does_not_make_another_function(is_of_release, 
     with monkeypatch.context() as patch:
         if is_of_release:  # its digest counts the file
             patch.setattr(
-                "tokenmill.api.mapping._add_code", lambda own, code, _: hash_bytes(own + code.digest)
+                "tokenmill.api.map_identity._add_code", lambda own, code, _: hash_bytes(own + code.digest)
             )
         assert tokenmill.map(read, [1], executor="local") == ["1"]
     tokenmill.map(read, [1], executor="local")

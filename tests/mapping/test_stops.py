@@ -115,23 +115,3 @@ def test_the_early_notice_of_a_step_reaches_no_item(monkeypatch):
     monkeypatch.setenv("SLURM_STEP_ID", "0")
     assert tokenmill.map(work, [1], "run", executor="local") == [0]
     assert not os.path.exists("noticed")
-
-
-def test_running_items_get_no_second_copy(fake_slurm):
-    def work(item):
-        while item == 1 and not os.path.exists("go"):
-            time.sleep(0.05)
-        return item
-
-    Path("site.yaml").write_text("poll_seconds: 0.1\nsettle_seconds: 0")
-    options = {"site": "site.yaml", "quiet": True}
-    tokenmill.map(work, [1], "run", detach=True, **options)
-    try:
-        with pytest.raises(tokenmill.errors.ConfigError, match="still queued or running"):
-            tokenmill.map(work, [1, 2], "run", detach=True, **options)
-        assert tokenmill.map(work, [2], "run", executor="local") == [2]
-        with pytest.raises(tokenmill.errors.ConfigError, match="still queued or running"):
-            tokenmill.map(work, [1, 2], "run", executor="local")
-    finally:
-        Path("go").touch()
-    assert tokenmill.map(work, [1], "run", **options) == [1]

@@ -68,7 +68,7 @@ from tokenmill.executors import worker
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.capabilities import Promise
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.control.polling import RunObserver
+from tokenmill.executors.control.polling import DriverScope, RunObserver
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.estimate import JobEstimate
@@ -146,6 +146,7 @@ class RecipeRun:
     shows_changes: bool = True
     """Print how the configs differ from those of the last start."""
     resumption: Resumption | None = None
+    scope: DriverScope = field(default_factory=DriverScope)
 
 
 def load_run(
@@ -204,6 +205,7 @@ def start_run(
         shows_results=run.shows_results,
         details=manner.details,
         command=run.command,
+        scope=run.scope,
     )
     if not run.is_recorded:
         later = estimate_later_pretrainings(loaded, manner.hardware, run_dir)
@@ -353,6 +355,7 @@ class DriverArguments:
     details: bool = False
     command: SavedCommand | None = None
     planned_seconds: Mapping[str, float] = field(default_factory=dict)
+    scope: DriverScope = field(default_factory=DriverScope)
 
 
 def drive_run(
@@ -423,7 +426,9 @@ def _drive_and_report(
                 retry_failed=work.retry_failed,
                 detach=work.detach,
                 relay=work.relay,
-                on_change=RunObserver(lambda: _save_options(work, run_dir, placement, notifier), on_change),
+                on_change=RunObserver(
+                    lambda: _save_options(work, run_dir, placement, notifier), on_change, work.scope
+                ),
             )
             if watcher is not None and display.wants_views:  # a board stays, so it must show the end
                 display.tick(latest, watcher.poll(latest))

@@ -3,6 +3,7 @@
 import functools
 import inspect
 import operator
+import os
 import reprlib
 import shlex
 from collections.abc import Callable, Iterable
@@ -36,6 +37,7 @@ class MapKeywords(DriverKeywords, total=False):
     dry_run: bool
     details: bool
     overrides: Overrides
+    version: str | int
 
 
 def map(
@@ -50,7 +52,7 @@ def map(
 ) -> list[Any]:
     """Call a function for each item, on this machine or a cluster, and return the results in order.
 
-    Another call with the same function and folder runs only the items that have no result yet.
+    Another call with the same function and folder runs only the items that are neither finished nor running.
 
     Args:
         function: any callable of a module, a script or a notebook that takes one item.
@@ -62,7 +64,8 @@ def map(
         quiet: show no progress.
         options: as for ``run``, such as ``site="mine", ntasks=500, mem="8G"``. With ``dry_run``, ``detach``
             or a ``controller``, the list is empty. ``overrides={"jobs.map.resources.hang_seconds": 60}``
-            fails an item that takes over a minute.
+            fails an item that takes over a minute. ``version=1`` and the function's name replace the
+            digest of its code and variables, so results stay valid until you give another version.
 
     Raises:
         ConfigError: an option is wrong, or the function or an item cannot be pickled.
@@ -79,8 +82,10 @@ def map(
         flags=read_keyword_flags({name: value for name, value in options.items() if name not in own}),
         overrides=build_overrides(options.get("overrides")),
         own_flags=[f"--{name.replace('_', '-')}" for name in own],
+        version=_read_version(options.get("version")),
+        parts=_name_arguments(function),
     )
-    folder = "" if run_dir is None else path_text(run_dir, "run_dir")
+    folder = _read_run_dir(run_dir, chosen.label)
     with called_from_python(_WHERE, trust_run=options.get("trust_run", False)):
         work = load_map(function, items, folder, placement, chosen)
         run_error = None
@@ -112,6 +117,34 @@ def _check_arguments(function: object, items: object, batch_size: object) -> Non
         raise ConfigError("not items", where=f"{_WHERE}, items", expected=expected, got=reprlib.repr(items))
     if batch_size is not None and not hasattr(batch_size, "__index__"):
         raise ConfigError("not a whole number", where=f"{_WHERE}, batch_size", got=reprlib.repr(batch_size))
+
+
+def _read_run_dir(run_dir: Any, label: str) -> str:
+    if isinstance(run_dir, Iterable) and not isinstance(run_dir, str | bytes | os.PathLike):
+        raise ConfigError(
+            "a map takes one list of items, and its third argument is the run folder",
+            where=f"{_WHERE}, run_dir",
+            got=reprlib.repr(run_dir),
+            fix=f"tokenmill.map(lambda pair: {label if label.isidentifier() else 'f'}(*pair), zip(a, b))",
+        )
+    return "" if run_dir is None else path_text(run_dir, "run_dir")
+
+
+def _read_version(version: object) -> str:
+    if version == "" or not isinstance(version, str | int | None):
+        expected = 'a text or a whole number, such as "v2"'
+        raise ConfigError(
+            "not a version", where=f"{_WHERE}, version", expected=expected, got=reprlib.repr(version)
+        )
+    return "" if version is None else str(version)
+
+
+def _name_arguments(function: object) -> dict[str, object]:
+    """Return the values that a function gets beside its item."""
+    arguments: dict[Any, object] = {}
+    if isinstance(function, functools.partial):
+        arguments = {**dict(enumerate(function.args, 1)), **function.keywords}
+    return {f"the argument {name}": value for name, value in arguments.items()}
 
 
 def _name_function(function: object) -> str:

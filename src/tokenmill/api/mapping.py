@@ -1,62 +1,66 @@
 """The steps of a map, for ``tokenmill.map`` and ``tokenmill map``: load it, run it, read its outcomes."""
 
 import difflib
-import itertools
-import math
 import os
-import shlex
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import yaml
 
 from tokenmill import config, storage
 from tokenmill.api.driving import RecipeRun, RunMode, start_run
-from tokenmill.api.flags import resolve_flags
+from tokenmill.api.flags import print_note, resolve_flags
+from tokenmill.api.map_identity import (
+    add_earlier_digests,
+    describe_change,
+    find_last_map,
+    identify_by_code,
+    identify_by_version,
+    name_definitions,
+)
+from tokenmill.api.map_jobs import EarlierWork, NewItems, choose_batch_size, select_items
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import Output, print_warning
 from tokenmill.api.placement import (
     PlacementOptions,
     find_unexported,
-    load_placement,
     make_executor,
     site_of,
 )
 from tokenmill.api.saved_command import SavedCommand
-from tokenmill.environment import variables
-from tokenmill.errors import ConfigError, FormatError, InputError, SubmissionError
-from tokenmill.executors.control.trust import confirm_pickles, confirm_remote_modules, confirm_run
+from tokenmill.environment import variable, variables
+from tokenmill.errors import ConfigError, JobError
+from tokenmill.executors.control.driver_lock import OutdatedPlanError, find_idle_epoch
+from tokenmill.executors.control.polling import DriverScope
+from tokenmill.executors.control.trust import confirm_remote_modules, confirm_run
 from tokenmill.executors.frozen.assignments import find_reassigned
-from tokenmill.executors.frozen.pickles import Digester, UsedCode, dump_pickle, hash_bytes, pickling_errors
-from tokenmill.executors.launch import Executor, Launch, is_queued, launches_of
+from tokenmill.executors.frozen.pickles import Digester, dump_pickle, hash_bytes, pickling_errors
+from tokenmill.executors.launch import Executor
 from tokenmill.executors.sites.expansion import predict_variables
 from tokenmill.mapping import batches, job
 from tokenmill.mapping.batches import MapConfig
-from tokenmill.mapping.outcomes import build_item_error, list_outcome_files, load_outcomes, request_retry
-from tokenmill.mapping.records import Codec, ItemRecord, RecordKind, failure_record
-from tokenmill.mapping.reuse import match_results, save_reused, shares_items
+from tokenmill.mapping.outcomes import build_item_error
+from tokenmill.mapping.records import Codec, RecordKind, failure_record
+from tokenmill.mapping.reuse import UNWANTED, MapJob, list_jobs, read_records
 from tokenmill.mapping.surroundings import compare_surroundings, find_variable_names
+from tokenmill.mapping.versions import FunctionParts, read_parts, save_parts
 from tokenmill.object_store.names import PICKLES
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.keys.standard import RESOURCE_OPTIONS, find_standard_name
 from tokenmill.recipes.loading import recipe_of_values
-from tokenmill.run_folder.files.paths import is_job, is_run
-from tokenmill.run_folder.graph import lay_out, refuse_foreign
-from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.graph import refuse_foreign
+from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.ports import entry_name
-from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.reading import folders_of, list_job_folders, read_run
+from tokenmill.run_folder.reading import MAP
 from tokenmill.run_folder.secrets import secret_values
+from tokenmill.values import plain
 
 __all__: list[str] = []
 
-JOB = "map"
+JOB = MAP
 _MAX_NAMED = 5
-_USUAL_SHARDS = 256  # they fill a large node, and cost about two seconds of CPU
-_MIN_SHARDS = 128
-_SHARDS_PER_TASK = 4  # so that tasks with quick items take work from the others
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,6 +75,12 @@ class MapOptions:
     overrides: Sequence[str] = ()
     own_flags: Sequence[str] = ()
     """The caller's other flags, which are suggested for a mistyped one."""
+    version: str = ""
+    """With the label, it replaces the digest of the function."""
+    version_option: str = 'version="{}"'
+    """The caller's spelling of a version, for messages."""
+    parts: Mapping[str, object] = field(default_factory=dict)
+    """Values in the function, by the phrase that names them when they change."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -78,9 +88,12 @@ class MapRun:
     """A map of which nothing needs to be stored yet."""
 
     run_dir: str
-    recipe: Recipe
-    overrides: tuple[str, ...]
+    options: MapOptions
+    overrides: tuple[config.Override, ...]
+    num_tasks: int
     config: MapConfig
+    """Of a job with all items."""
+    parts: FunctionParts
     function: bytes
     module_places: Sequence[str]
     variable_names: Collection[str]
@@ -92,9 +105,9 @@ class MapRun:
     item_digests: bytes
     codec: Codec
 
-    def open_folder(self) -> JobFolder:
-        """Return the folder of its job."""
-        return lay_out(self.recipe, storage.absolute(self.run_dir))[JOB].folder
+    def list_jobs(self) -> list[MapJob]:
+        """Return the jobs that the run has of its function."""
+        return list_jobs(storage.absolute(self.run_dir), self.config, self.item_digests)
 
 
 def load_map(
@@ -104,7 +117,7 @@ def load_map(
     placement: PlacementOptions,
     options: MapOptions,
 ) -> MapRun:
-    """Make the recipe of a map; an empty ``run_dir`` is named after the function's digest.
+    """Pickle and identify a map; an empty ``run_dir`` is named after the function's digest.
 
     Raises:
         ConfigError: an option is wrong, something cannot be pickled, or the folder holds another kind of run.
@@ -113,11 +126,18 @@ def load_map(
     digester = Digester()
     with pickling_errors(f"function {options.label}"):
         digest = digester.digest(function) + digester.digest(getattr(function, "__code__", None))
+        parts = digester.parts | {name: digester.digest(value).hex() for name, value in options.parts.items()}
         item_digests = _digest_items(digester, listed)
-        data = dump_pickle((function, digester.definitions))
     code = digester.find_code()
-    digest = _add_code(digest, code, run_dir)
-    run_dir = run_dir or _name_run(digest)
+    parts |= {f"the module {path}": checksum for path, checksum in code.sources.items()}
+    if options.version:
+        digest, run_dir = identify_by_version(function, options.label, options.version, run_dir)
+    else:
+        digest, run_dir = identify_by_code(digest, code, run_dir)
+    find_last_map(run_dir)  # refuses another kind of run
+    definitions = add_earlier_digests(digester.definitions, read_parts(run_dir, digest.hex()))
+    with pickling_errors(f"function {options.label}"):
+        data = dump_pickle((function, definitions))
     values = MapConfig(
         # A recipe would take ${...} for a reference.
         pickled=options.label.encode(errors="backslashreplace").decode().replace("${", "$ {"),
@@ -128,15 +148,13 @@ def load_map(
         code_names=code.names,
     )
     overrides = _resolve_overrides(values, placement, options)
-    last = _find_last_map(run_dir)
-    if options.batch_size is None:
-        num_tasks = recipe_of_values(_parse(values), overrides).jobs[0].resources.tasks
-        values = replace(values, batch_size=_choose_batch_size(values, num_tasks, last[0] if last else None))
     return MapRun(
         run_dir=run_dir,
-        recipe=recipe_of_values(_parse(values), overrides),
+        options=options,
         overrides=tuple(overrides),
+        num_tasks=recipe_of_values(_parse(values), overrides).jobs[0].resources.tasks,
         config=values,
+        parts=FunctionParts(digests=parts, definitions=name_definitions(digester.definitions)),
         function=data,
         module_places=code.places,
         variable_names=find_variable_names(digester.code_objects, code.files),
@@ -144,24 +162,8 @@ def load_map(
         generators=digester.generators,
         items=listed,
         item_digests=item_digests,
-        codec=Codec(digester.definitions),
+        codec=Codec(definitions),
     )
-
-
-def _name_run(digest: bytes) -> str:
-    return f"runs/map-{digest.hex()[:8]}"
-
-
-def _add_code(digest: bytes, code: UsedCode, run_dir: str) -> bytes:
-    """Return the digest of a function with its modules, but without the data files, which it may write.
-
-    Release 0.6 counted these too, and the maps that it has stored keep their digest.
-    """
-    with_data = hash_bytes(digest + code.digest)
-    last = _find_last_map(run_dir or _name_run(with_data)) if code.digest != code.source_digest else None
-    if last and last[0].function_digest == with_data.hex():
-        return with_data
-    return hash_bytes(digest + code.source_digest)
 
 
 def _digest_items(digester: Digester, items: Sequence[Any]) -> bytes:
@@ -174,20 +176,9 @@ def _digest_items(digester: Digester, items: Sequence[Any]) -> bytes:
     return b"".join(digests)
 
 
-def _choose_batch_size(values: MapConfig, num_tasks: int, last: MapConfig | None) -> int:
-    """A begun map keeps its batches, so that it stays the same job with any number of tasks."""
-    if last and last.digest == values.digest:
-        return last.batch_size
-    if num_tasks:
-        num_shards = max(_MIN_SHARDS, _SHARDS_PER_TASK * num_tasks)
-    else:  # the shards decide how many tasks can work
-        num_shards = max(_USUAL_SHARDS, math.isqrt(values.num_items))
-    return max(1, -(-values.num_items // num_shards))
-
-
 def _write_recipe(values: MapConfig) -> str:
     sharding = {"mode": "count", "count": values.num_batches}
-    entry = {"entry": entry_name(job.run), "config": asdict(values), "sharding": sharding}
+    entry = {"entry": entry_name(job.run), "config": plain(values), "sharding": sharding}
     return yaml.safe_dump({"name": JOB, "jobs": {JOB: entry}}, default_style='"')
 
 
@@ -222,67 +213,109 @@ def _check_flag(flag: TypedFlag, own: Sequence[str]) -> None:
     )
 
 
-def _find_last_map(run_dir: str) -> tuple[MapConfig, JobFolder] | None:
-    if not is_run(run_dir):
-        return None
-    record = read_run(run_dir)
-    try:
-        [recorded] = record["recipe"]["jobs"]
-        values = config.build(MapConfig, recorded["config"], run_dir)
-    except (ValueError, ConfigError):
-        got = f"the recipe {record['name']}"
-        fix = "give the map a run folder of its own"
-        raise ConfigError("the folder holds another kind of run", where=run_dir, got=got, fix=fix) from None
-    return values, folders_of(run_dir)[recorded["name"]]
-
-
 def start_map(
     work: MapRun, manner: RunMode, placement: PlacementOptions, telling: NotifyOptions, output: Output
 ) -> None:
-    """Run the items that have no result, or show the plan.
+    """Run the items that are neither finished nor running and wait for all, or show the plan.
 
     Raises:
         JobError: items have failed, or are not done.
     """
     run_url = storage.absolute(work.run_dir)
-    command = SavedCommand(
-        recipe=storage.join(run_url, PICKLES, "recipe.yaml"),
-        overrides=work.overrides,
-        working_dir=os.getcwd(),
-        text=_write_recipe(work.config),
-    )
     executor = make_executor(placement, only_look=True)  # a wrong option must leave no folder behind
     if not manner.dry_run:
-        refuse_foreign(work.recipe, run_url)
+        refuse_foreign(recipe_of_values(_parse(work.config), work.overrides), run_url)
         confirm_run(run_url)
         confirm_remote_modules(run_url, ["its pickles"] if storage.list_names(run_url) else [])
-        _refuse_running_items(work)
-    reused = _find_reusable(work, may_ask=not manner.dry_run)
-    kinds = [record.kind if record else None for record in _read_records(work, may_ask=False)]
-    done = list(reused) or [index for index, kind in enumerate(kinds) if kind == RecordKind.RESULT]
+    _note_unused_nodes(placement)
+    while True:
+        run = _prepare_call(work, executor, output, may_write=not manner.dry_run)
+        try:
+            start_run(run, manner, placement, telling, output)
+        except OutdatedPlanError:  # another call may have started the same items
+            continue
+        except JobError:
+            # The failure may be that of another call's item, in a job that this call has driven.
+            if not run.scope.partial_jobs or not _has_all_results(work):
+                raise
+        finally:
+            job.close_idle_process()
+        return
+
+
+def _note_unused_nodes(placement: PlacementOptions) -> None:
+    num_nodes = variable("SLURM_JOB_NUM_NODES")
+    if not placement.is_given and num_nodes not in ("", "1"):
+        print_note(
+            f"this SLURM job has {num_nodes} nodes, and the map uses only this one. To use all, "
+            'add --executor allocation, or in Python executor="allocation"'
+        )
+
+
+def _has_all_results(work: MapRun) -> bool:
+    records = read_records(work.list_jobs(), len(work.items))
+    return all(record and record.kind == RecordKind.RESULT for record in records)
+
+
+def _prepare_call(work: MapRun, executor: Executor, output: Output, *, may_write: bool) -> RecipeRun:
+    """Divide the items among the jobs, store what these need, and return their recipe."""
+    run_url = storage.absolute(work.run_dir)
+    epoch = find_idle_epoch(run_url)
+    earlier = EarlierWork(work.list_jobs(), len(work.items), executor, may_wait=may_write)
     if not (output.quiet or output.json):
-        print(_describe_start(work, len(done), kinds.count(RecordKind.FAILURE)), file=sys.stderr)
-    if not manner.dry_run:
-        _store(work, run_url)
+        print(_describe_start(work, earlier), file=sys.stderr)
+    resumed = earlier.find_resumable(work.config, work.options.batch_size)
+    own: dict[str, MapConfig] = {}
+    new = None
+    if resumed:
+        own[resumed.folder.job.name] = resumed.config
+    elif earlier.missing or not earlier.adopted:
+        size = work.options.batch_size or choose_batch_size(len(earlier.missing), work.num_tasks)
+        new = select_items(replace(work.config, batch_size=size), work.item_digests, earlier.missing)
+        own[earlier.choose_name()] = new.config
+    recipe, command = _build_recipe(
+        work, own, {name: each.folder.job for name, each in earlier.adopted.items()}
+    )
+    if may_write:
+        if (
+            not resumed or UNWANTED not in resumed.indices
+        ):  # other items may need classes that this call lacks
+            _store(work, run_url, own.values(), new)
         storage.write_atomic(command.recipe, command.text.encode())
-        save_reused(work.open_folder(), work.config, reused)
-        _retry_failures(work, kinds)
+        earlier.retry_failures(resumed)
     task_variables = _check_variables(work.variable_names, executor)
-    _warn_of_differences(work, run_url, done, task_variables, may_write=not manner.dry_run)
-    del reused, kinds, done  # the run may take days
-    run = RecipeRun(recipe=work.recipe, run_dir=work.run_dir, command=command, retry_failed=True)
-    try:
-        start_run(replace(run, shows_results=False, shows_changes=False), manner, placement, telling, output)
-    finally:
-        job.close_idle_process()
+    _warn_of_differences(work, run_url, sorted(earlier.done), task_variables, may_write=may_write)
+    partial_jobs = earlier.find_partial_jobs()
+    return RecipeRun(
+        recipe=recipe,
+        run_dir=work.run_dir,
+        command=command,
+        retry_failed=not partial_jobs,
+        shows_results=False,
+        shows_changes=False,
+        scope=DriverScope(epoch=epoch, partial_jobs=partial_jobs),
+    )
 
 
-def _retry_failures(work: MapRun, kinds: Sequence[int | None]) -> None:
-    job_url = work.open_folder().url
-    for shard in range(work.config.num_batches):
-        span = work.config.indices(shard)
-        if RecordKind.FAILURE in kinds[span.start : span.stop]:
-            request_retry(job_url, shard)
+def _build_recipe(
+    work: MapRun, own: Mapping[str, MapConfig], running: Mapping[str, Job]
+) -> tuple[Recipe, SavedCommand]:
+    """The call's own job, if it has one, gets its options, and the other running jobs keep theirs."""
+    values = next(iter(own.values()), work.config)
+    recipe = recipe_of_values(_parse(values), work.overrides)
+    command = SavedCommand(
+        recipe=storage.join(storage.absolute(work.run_dir), PICKLES, "recipe.yaml"),
+        overrides=work.overrides,
+        working_dir=os.getcwd(),
+        text=_write_recipe(values),
+    )
+    if list(own) == [JOB] and running.keys() <= {JOB}:
+        return recipe, command
+    jobs = {**running, **{name: replace(recipe.jobs[0], name=name) for name in own}}
+    keys = ("entry", "config", "sharding", "resources", "tolerance")
+    entries = {name: {key: plain(getattr(each, key)) for key in keys} for name, each in jobs.items()}
+    text = yaml.safe_dump({"name": JOB, "jobs": entries}, default_style='"')
+    return replace(recipe, jobs=tuple(jobs.values())), replace(command, text=text, overrides=())
 
 
 def _check_variables(names: Collection[str], executor: Executor) -> dict[str, str]:
@@ -340,103 +373,42 @@ def _warn_of_secrets(pickles: Sequence[bytes], run_url: str) -> None:
             )
 
 
-def _store(work: MapRun, run_url: str) -> None:
-    values = work.config
+def _store(work: MapRun, run_url: str, own: Iterable[MapConfig], new: NewItems | None) -> None:
     storage.share_with_group(run_url)
     pickled = []
-    if not storage.exists(batches.items_url(run_url, values)):
-        spans = map(values.indices, range(values.num_batches))
+    if new and not storage.exists(batches.items_url(run_url, new.config)):
+        items = [work.items[index] for index in new.indices]
+        spans = map(new.config.indices, range(new.config.num_batches))
         with pickling_errors("items"):
-            pickled = [work.codec.dumps(work.items[span.start : span.stop]) for span in spans]
-        batches.write_items(run_url, values, pickled, work.item_digests)
-    batches.write_function(run_url, values, work.function, work.module_places)
+            pickled = [work.codec.dumps(items[span.start : span.stop]) for span in spans]
+        batches.write_items(run_url, new.config, pickled, new.keys, new.indices)
+    for values in own:
+        batches.write_function(run_url, values, work.function, work.module_places)
+    save_parts(run_url, work.config.function_digest, work.parts)
     _warn_of_secrets([work.function, *pickled], run_url)
 
 
-def _list_earlier_maps(work: MapRun) -> list[tuple[MapConfig, JobFolder]]:
-    """Return the run's maps of the same function with other items or batches, the last one first."""
-    last = _find_last_map(work.run_dir)
-    if last is None:
-        return []
-    own_url = work.open_folder().url
-    folders = [folder for folder in list_job_folders(last[1].run_url, JOB) if folder.url != own_url]
-    folders.sort(key=lambda folder: folder.url != last[1].url)
-    return [
-        (config.build(MapConfig, folder.job.config, folder.url), folder)
-        for folder in folders
-        if folder.job.config.get("function_digest") == work.config.function_digest
-    ]
-
-
-def _refuse_running_items(work: MapRun) -> None:
-    """Two copies of an item could write the same files, such as the checkpoints of a training."""
-    for earlier, folder in _list_earlier_maps(work):
-        launches = [] if folder.manifest() else launches_of(folder)
-        queued = [launch for launch in launches if is_queued(folder, launch.token)]
-        if queued and shares_items(folder.run_url, earlier, work.item_digests) and _may_be_live(queued):
-            run = shlex.quote(work.run_dir)
-            raise ConfigError(
-                "some of these items are still queued or running, for an earlier call with other items",
-                where=work.run_dir,
-                fix=f"repeat this call once `tokenmill status {run}` shows that they have ended, or stop "
-                f"them with `tokenmill cancel {run}`; their results are kept. Or map only the new items",
-            )
-
-
-def _may_be_live(launches: Sequence[Launch]) -> bool:
-    """Ask the scheduler that has got some launches, which need not be the executor of this call."""
-    last = launches[-1]
-    placement = PlacementOptions(executor=last.folder.intent(last.token)["executor"])
-    try:
-        return make_executor(load_placement(last.folder.run_url, placement)).live(launches) != set()
-    except (ConfigError, SubmissionError) as error:  # as on a machine without SLURM
-        print_warning(f"warning: it is unknown whether an earlier call still runs these items: {error.what}")
-        return False
-
-
-def _find_reusable(work: MapRun, *, may_ask: bool) -> dict[int, bytes]:
-    if is_job(work.open_folder().url):
-        return {}
-    reused: dict[int, bytes] = {}
-    for earlier, folder in _list_earlier_maps(work):
-        files = list_outcome_files(folder)
-        if may_ask:  # before this call copies them, which would hide their author
-            confirm_pickles(folder.run_url, itertools.chain(*files.values()))
-        if files and len(reused) < work.config.num_items:
-            try:
-                reused = match_results(folder.run_url, earlier, files, work.item_digests) | reused
-            except (FormatError, InputError) as error:
-                print_warning(
-                    f"warning: the results of an earlier call are not used: {error.what}: {error.where}"
-                )
-    return reused
-
-
-def _describe_start(work: MapRun, num_done: int, num_failed: int) -> str:
+def _describe_start(work: MapRun, earlier: EarlierWork) -> str:
     values = work.config
-    text = f"map in {work.run_dir}: {values.num_items - num_done:,} of {values.num_items:,} items to run"
-    if num_failed:
-        text += f", of which {num_failed:,} failed before"
-    if num_done:
-        text += f"; results from earlier calls: {num_done:,}"
-    last = _find_last_map(work.run_dir)
-    if last and last[0].function_digest != values.function_digest:
-        text += f"; {values.pickled}, or something that it uses, differs from the last call"
+    text = f"map in {work.run_dir}: {len(earlier.missing):,} of {values.num_items:,} items to run"
+    if earlier.num_failed:
+        text += f", of which {earlier.num_failed:,} failed before"
+    if num_running := values.num_items - len(earlier.missing) - len(earlier.done):
+        text += f"; in jobs that are queued or running: {num_running:,}"
+    if earlier.done:
+        text += f"; results from earlier calls: {len(earlier.done):,}"
+    if work.options.version:
+        changes = work.parts.name_changes(read_parts(work.run_dir, values.function_digest))
+        if changes and earlier.done:
+            text += f"; version {work.options.version} keeps them after a change of {changes}"
+    elif change := describe_change(work.run_dir, values, work.parts, work.options.version_option):
+        text += f"; {change}"
     return text
-
-
-def _read_records(work: MapRun, *, may_ask: bool) -> Iterator[ItemRecord | None]:
-    folder = work.open_folder()
-    files = list_outcome_files(folder) if is_job(folder.url) else {}
-    if may_ask:
-        confirm_pickles(folder.run_url, itertools.chain(*files.values()))
-    for shard in range(work.config.num_batches):
-        yield from map(load_outcomes(files.get(shard, ())).get, range(len(work.config.indices(shard))))
 
 
 def read_outcomes(work: MapRun) -> Iterator[Any]:
     """Yield each item's result, or its ``ItemError``, in the order of the items."""
-    for index, record in enumerate(_read_records(work, may_ask=True)):
+    for index, record in enumerate(read_records(work.list_jobs(), len(work.items))):
         if record is None or record.kind != RecordKind.RESULT:
             yield build_item_error(index, record)
             continue

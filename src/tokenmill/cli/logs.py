@@ -20,9 +20,11 @@ from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import (
     driver_of,
+    find_earlier_calls,
     find_replaced_folders,
     find_shard,
     folders_of,
+    is_whole_map,
     skip_if_damaged,
 )
 
@@ -59,6 +61,10 @@ def logs(
 
     Each attempt at a shard has its own log. If you give only the run, the attempts are listed.
     """
+    if is_whole_map(run_dir, target):
+        target = ""
+        if not (follow or tail):
+            tail = sys.maxsize  # the logs are wanted, and not their list
     if follow:
         _follow(run_dir, target, tail, output, failed=failed)
     else:
@@ -146,8 +152,11 @@ def _attempts(run_dir: str, target: str, *, failed: bool) -> list[_LoggedAttempt
     """
     replaced = find_replaced_folders(run_dir)
     job, shard = find_shard(run_dir, target, replaced.get(target.partition("/")[0], ()))
+    calls = {} if target else find_earlier_calls(run_dir)
     driven = driver_of(run_dir) is not None
-    queue = queue_access().view_queue(lambda: submissions_of(itertools.chain(*replaced.values())))
+    queue = queue_access().view_queue(
+        lambda: submissions_of(itertools.chain(calls.values(), *replaced.values()))
+    )
 
     def records(name: str, folder: JobFolder, *, is_replaced: bool) -> list[_LoggedAttempt]:
         if is_replaced:
@@ -161,9 +170,15 @@ def _attempts(run_dir: str, target: str, *, failed: bool) -> list[_LoggedAttempt
         ]
 
     attempts = []
+    for folder in calls.values():
+        with skip_if_damaged(folder.url):
+            attempts += records(folder.job.name, folder, is_replaced=True)
+    attempts.sort(key=lambda attempt: attempt.record.started)
     for name, folder in folders_of(run_dir, job).items():
         earlier = []
         for old in replaced.get(name, ()):
+            if old.folder_name in calls:
+                continue
             with skip_if_damaged(old.url):
                 earlier += records(name, old, is_replaced=True)
         attempts += sorted(earlier, key=lambda attempt: (attempt.record.shard, attempt.record.started))

@@ -30,9 +30,10 @@ from tokenmill.cli.run import serve_torchrun_rank
 from tokenmill.environment import variables
 from tokenmill.errors import ItemError, JobError, MapError
 from tokenmill.mapping.command import CommandResult, ShellCommand, read_stamps
-from tokenmill.mapping.command_context import build_command
+from tokenmill.mapping.command_context import build_command, find_edited_scripts, name_parts
 from tokenmill.mapping.item_lists import SEPARATORS, read_lists
 from tokenmill.mapping.placeholders import parse_command
+from tokenmill.mapping.versions import SHORT_DIGITS
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.run_folder.secrets import secret_values
 from tokenmill.system import count_cores
@@ -63,6 +64,12 @@ class _Options:
     batch_size: Annotated[
         int | None, typer.Option("--batch-size", min=1, help="Items that a task takes at a time.")
     ] = None
+    code_version: Annotated[
+        str,
+        typer.Option(
+            metavar="NAME", help="Keep the command's results until NAME changes, even if its scripts do."
+        ),
+    ] = ""
     overrides: SetOption = None
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the commands and the plan, and stop.")] = (
         False
@@ -76,7 +83,12 @@ class _Resources:
     ntasks: Annotated[
         str, typer.Option("--ntasks", "--jobs", "-j", metavar="N", help="Commands that may run at once.")
     ] = ""
-    nodes: Annotated[str, typer.Option("--nodes", metavar="N", help="Number of nodes.")] = ""
+    nodes: Annotated[
+        str,
+        typer.Option("--nodes", metavar="N", help="Nodes to fill with commands; each command runs on one."),
+    ] = ""
+    ntasks_per_node: Annotated[str, typer.Option(metavar="N", help="Commands at once on each node.")] = ""
+    gpus_per_node: Annotated[str, typer.Option(metavar="N", help="GPUs on each node.")] = ""
     cpus_per_task: Annotated[str, typer.Option(metavar="N", help="Cores of each command.")] = ""
     gpus_per_task: Annotated[str, typer.Option(metavar="N", help="GPUs of each command.")] = ""
     mem: Annotated[
@@ -85,6 +97,12 @@ class _Resources:
     time: Annotated[str, typer.Option(metavar="HH:MM:SS", help="Time limit of each submission to SLURM.")] = (
         ""
     )
+    signal: Annotated[
+        str,
+        typer.Option(
+            "--signal", metavar="SIG[@SECONDS]", help="Notice before the time limit, such as USR1@120."
+        ),
+    ] = ""
 
 
 class _MapCommand(TokenmillCommand):
@@ -157,7 +175,8 @@ def map_command(
     folder, `{/.}` its file name without extension, and `{#}` its number. Several lists give all combinations,
     as `{1}` and `{2}`. A command without a placeholder gets the item as its last argument.
 
-    Repeating a map runs only the items that have no result. --json prints a summary in place of the outputs.
+    Repeating a map runs only the items that are neither finished nor running.
+    --json prints a summary in place of the outputs.
     """
     lists = read_lists(items or (), options.arg_file or (), is_null=options.null, note=print_note)
     template = parse_command(shell_command, len(lists))
@@ -170,16 +189,15 @@ def map_command(
         # As in parallel, since commands such as downloads mostly wait.
         placement = replace(placement, workers=int(resources.ntasks))
     site = site_of(make_executor(placement, only_look=True))
-    flags = [TypedFlag(key.replace("_", "-"), (value,)) for key, value in asdict(resources).items() if value]
-    chosen = MapOptions(
-        label=shell_command, batch_size=options.batch_size, flags=flags, overrides=options.overrides or ()
-    )
     function = build_command(template, [*site.variables, *site.secrets])
+    chosen = _read_options(shell_command, function, options, resources, len(rows))
+    if options.code_version:  # an edit must not fail the items
+        function = replace(function, scripts={})
     _announce_stored(shell_command, function)
     work = load_map(function, rows, options.run_dir, placement, chosen)
     manner = RunMode(dry_run=options.dry_run, detach=options.detach, controller=options.controller)
     if not manner.dry_run:
-        _run(work, manner, placement, notifying, output)
+        _run(work, function, manner, placement, notifying, output)
         return
     with stdout_to_stderr():
         start_map(work, manner, placement, notifying, output_of_function(quiet=output.quiet or output.json))
@@ -187,6 +205,26 @@ def map_command(
         output.show({"run": work.run_dir, "commands": list(map(template.show, rows))}, lambda: None)
     else:
         _write(os.fsencode(f"{template.show(row)}\n") for row in rows)
+
+
+def _read_options(
+    shell_command: str, function: ShellCommand, options: _Options, resources: _Resources, num_items: int
+) -> MapOptions:
+    flags = [TypedFlag(key.replace("_", "-"), (value,)) for key, value in asdict(resources).items() if value]
+    if resources.nodes.isdecimal() and int(resources.nodes) > num_items:
+        print_note(
+            "each command of a map runs on one node. For one script on several nodes: "
+            f"tokenmill submit --nodes {resources.nodes} -- COMMAND"
+        )
+    return MapOptions(
+        label=shell_command,
+        batch_size=options.batch_size,
+        flags=flags,
+        overrides=options.overrides or (),
+        version=options.code_version,
+        version_option="--code-version {}",
+        parts=name_parts(function),
+    )
 
 
 def _announce_stored(text: str, function: ShellCommand) -> None:
@@ -202,7 +240,12 @@ def _announce_stored(text: str, function: ShellCommand) -> None:
 
 
 def _run(
-    work: MapRun, manner: RunMode, placement: PlacementOptions, notifying: NotifyOptions, output: Output
+    work: MapRun,
+    function: ShellCommand,
+    manner: RunMode,
+    placement: PlacementOptions,
+    notifying: NotifyOptions,
+    output: Output,
 ) -> None:
     serve_torchrun_rank(placement, work.run_dir)
     progress_only = replace(output_of_function(quiet=True), quiet=output.quiet or output.json)
@@ -221,6 +264,11 @@ def _run(
     _print_failures(work, missing, output)
     if missing and all(each.has_run for each in missing):
         fix = f"repeat the map to run only these; see: tokenmill logs {shlex.quote(work.run_dir)} --failed"
+        if edited := find_edited_scripts(function):
+            fix = (
+                f"{edited[0]!r} has changed, so the same map would now run ALL items. To run only these, "
+                f"undo the edit or add --code-version {work.config.function_digest[:SHORT_DIGITS]}"
+            )
         raise MapError(f"{len(missing):,} of {len(work.items):,} commands failed", fix=fix)
     if error or missing:
         raise error or missing[0]

@@ -2,7 +2,8 @@
 
     pickles/DIGEST.function    a line of JSON, then the pickle of the function and the definitions
     pickles/DIGEST-SIZE.items  64-bit offsets of its parts and its end; a pickle for each batch of SIZE
-                               items; the digests of all items
+                               items; the digests of all items; with ``has_indices``, for each batch
+                               the 64-bit indices that its items had in their call
 
 With the offsets, a worker reads only its own batches.
 """
@@ -20,7 +21,7 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.mapping.calls import ChildSetup
 from tokenmill.object_store.names import PICKLES
-from tokenmill.values import check_range
+from tokenmill.values import added, check_range
 
 __all__: list[str] = []
 
@@ -44,6 +45,8 @@ class MapConfig:
     """Items in a shard."""
     code_names: tuple[str, ...] = ()
     """A dotted name in each of the user's modules, so that they are frozen."""
+    has_indices: bool = added(False)
+    """Whether it has only some items of its call, and so stores their indices."""
 
     def __post_init__(self) -> None:
         check_range(self, "batch_size", at_least=1)
@@ -98,9 +101,14 @@ def read_function(run_url: str, config: MapConfig) -> ChildSetup:
     return ChildSetup(data, header["working_dir"], header["module_folders"], run_url, header.get("log_level"))
 
 
-def write_items(run_url: str, config: MapConfig, batches: Sequence[bytes], digests: bytes) -> None:
-    """Store the pickled batches and the digests of the items."""
+def write_items(
+    run_url: str, config: MapConfig, batches: Sequence[bytes], digests: bytes, indices: Sequence[int]
+) -> None:
+    """Store the pickled batches, and the digests of the items and their indices in the call."""
     parts = [*batches, digests]
+    if config.has_indices:
+        spans = map(config.indices, range(config.num_batches))
+        parts += [pack_indices(indices[span.start : span.stop]) for span in spans]
     offsets = itertools.accumulate(map(len, parts), initial=_OFFSET_BYTES * (len(parts) + 1))
     head = struct.pack(f"<{len(parts) + 1}Q", *offsets)
     storage.publish_once(items_url(run_url, config), b"".join([head, *parts]))
@@ -111,6 +119,19 @@ def read_part(run_url: str, config: MapConfig, index: int) -> bytes:
     url = items_url(run_url, config)
     start, end = struct.unpack("<2Q", storage.read_range(url, _OFFSET_BYTES * index, 2 * _OFFSET_BYTES).data)
     return storage.read_range(url, start, end - start).data if end > start else b""
+
+
+def pack_indices(indices: Sequence[int]) -> bytes:
+    """Return the stored form of indices."""
+    return struct.pack(f"<{len(indices)}Q", *indices)
+
+
+def read_indices(run_url: str, config: MapConfig, batch: int) -> Sequence[int]:
+    """Return the indices that a batch's items had in their call, by which messages name them."""
+    span = config.indices(batch)
+    if not config.has_indices:
+        return span
+    return struct.unpack(f"<{len(span)}Q", read_part(run_url, config, config.num_batches + 1 + batch))
 
 
 def items_url(run_url: str, config: MapConfig) -> str:

@@ -99,7 +99,7 @@ class ShellCommand:
                 raise ItemError(f"${name} is not set in the task; add it to `secrets` in the site's file")
         for path, stamp in read_stamps(self.scripts).items():
             if _hash_script(os.path.abspath(path), stamp) != self.scripts[path]:
-                raise ItemError(f"{path!r} has changed since the map began; repeat `tokenmill map` to use it")
+                raise ItemError(f"{path!r} has changed since the map began")
 
 
 @functools.cache

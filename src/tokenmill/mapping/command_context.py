@@ -58,6 +58,19 @@ def build_command(template: CommandTemplate, site_variables: Collection[str]) ->
     )
 
 
+def name_parts(command: ShellCommand) -> dict[str, str]:
+    """Return the values whose change makes the same text another command."""
+    scripts = {f"the script {path!r}": checksum for path, checksum in command.scripts.items()}
+    named = {f"the variable ${name}": value for name, value in command.variables.items()}
+    return scripts | named | {"the working folder": command.folder}
+
+
+def find_edited_scripts(command: ShellCommand) -> list[str]:
+    """Return the scripts that have changed or gone since a command was built."""
+    scripts = command.scripts.items()
+    return [path for path, checksum in scripts if not _is_script(path) or storage.sha256_of(path) != checksum]
+
+
 def _list_words(script: str, values: dict[str, str]) -> list[str]:
     """Return what may be a path, also within quotes or after ``cd``, except outputs that items share."""
     text = re.sub(r"\$(?:(\w+)|\{(\w+)\})", lambda match: values.get(match[1] or match[2], "$"), script)

@@ -10,7 +10,7 @@ from collections import deque
 
 from tokenmill.errors import ConfigError, InputError, JobError
 from tokenmill.executors.launch import is_queued
-from tokenmill.mapping.batches import MapConfig, read_function, read_part
+from tokenmill.mapping.batches import MapConfig, read_function, read_indices, read_part
 from tokenmill.mapping.outcomes import list_saved, load_outcomes, pack_outcomes, save_outcomes, select_recent
 from tokenmill.mapping.process import FunctionProcess
 from tokenmill.mapping.records import ItemRecord, RecordKind, failure_record
@@ -65,7 +65,7 @@ class _Batch:
     def __init__(self, config: MapConfig, task: Task) -> None:
         self._config = config
         self._task = task
-        self._indices = config.indices(task.shard.index)
+        self._indices = read_indices(task.run_url, config, task.shard.index)
         saved = list_saved(task.job_url, task.shard.index)
         self._num_files = len(saved)
         self.results = [each for each in load_outcomes(saved).values() if each.kind == RecordKind.RESULT]

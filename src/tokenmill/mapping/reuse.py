@@ -1,55 +1,147 @@
-"""Results that a map takes over from earlier maps of its run, if only the items have changed."""
+"""The outcomes of a call's items, read in place from all jobs that a run has of the function.
 
-from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+An item's *key* is its digest. A repeated item gets another key each time, since equal items may be the
+repetitions of a random experiment.
+"""
 
-from tokenmill.executors.frozen.pickles import DIGEST_BYTES
+import itertools
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+
+from tokenmill import config
+from tokenmill.errors import FormatError, InputError, TokenmillError
+from tokenmill.executors.control.trust import confirm_pickles
+from tokenmill.executors.frozen.pickles import DIGEST_BYTES, hash_bytes
 from tokenmill.mapping.batches import MapConfig, read_part
-from tokenmill.mapping.outcomes import load_outcomes, save_outcomes
+from tokenmill.mapping.outcomes import list_outcome_files, load_outcomes
 from tokenmill.mapping.records import ItemRecord, RecordKind
+from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of, list_job_folders, skip_if_damaged
 
 __all__: list[str] = []
 
+UNWANTED = -1
+_Found = ItemRecord | TokenmillError | None
 
-def match_results(
-    run_url: str, earlier: MapConfig, files: Mapping[int, Sequence[str]], digests: bytes
-) -> dict[int, bytes]:
-    """Return the earlier map's pickled results, by the index of the equal item among ``digests``.
 
-    Each result is used once, since equal items may be the repetitions of a random experiment.
-    """
-    places: dict[bytes, list[int]] = defaultdict(list)
-    for index, digest in reversed(list(enumerate(_split(digests)))):
-        places[digest].append(index)
-    matched = {}
-    earlier_digests = _split(read_part(run_url, earlier, earlier.num_batches))
-    for shard in range(earlier.num_batches):
-        outcomes = load_outcomes(files.get(shard, ()))
-        for position in range(len(earlier.indices(shard))):
-            free = places.get(next(earlier_digests))
-            if not free:
+@dataclass(frozen=True, kw_only=True, eq=False)
+class MapJob:
+    """A stored job, as one call sees it."""
+
+    config: MapConfig
+    folder: JobFolder
+    indices: Sequence[int]
+    """For each of its items the index among the call's items, or ``UNWANTED``."""
+    is_current: bool
+    """Whether it is in the run's recipe."""
+
+    def list_indices(self, shard: int) -> Sequence[int]:
+        """Return the part of ``indices`` for one shard."""
+        span = self.config.indices(shard)
+        return self.indices[span.start : span.stop]
+
+    def find_wanted_shards(self) -> set[int]:
+        """Return the shards that have any of the call's items."""
+        shards = range(self.config.num_batches)
+        return {shard for shard in shards if any(index != UNWANTED for index in self.list_indices(shard))}
+
+    def read_kinds(self, on_damage: Callable[[TokenmillError], None]) -> dict[int, int]:
+        """Return the kind of record for each of the call's items that has one here."""
+        files = list_outcome_files(self.folder)
+        kinds = {}
+        for shard in self.find_wanted_shards() & files.keys():
+            indices = self.list_indices(shard)
+            try:
+                kinds.update({indices[at]: record.kind for at, record in load_outcomes(files[shard]).items()})
+            except (FormatError, InputError) as error:
+                on_damage(error)
+        kinds.pop(UNWANTED, None)
+        return kinds
+
+
+def list_keys(digests: bytes) -> list[bytes]:
+    """Return the keys of the items with these digests; given keys, it returns the same keys."""
+    keys = [digests[start : start + DIGEST_BYTES] for start in range(0, len(digests), DIGEST_BYTES)]
+    if len(set(keys)) < len(keys):
+        counts: Counter[bytes] = Counter()
+        for index, digest in enumerate(keys):
+            if counts[digest]:
+                keys[index] = hash_bytes(b"%b %d" % (digest, counts[digest]))
+            counts[digest] += 1
+    return keys
+
+
+def list_jobs(run_url: str, call: MapConfig, item_digests: bytes) -> list[MapJob]:
+    """Return the run's jobs of a call's function, first those with exactly its items."""
+    if not is_run(run_url):
+        return []
+    current = {folder.url for folder in folders_of(run_url).values()}
+    places: dict[bytes, int] = {}
+    jobs = []
+    for folder in list_job_folders(run_url):
+        with skip_if_damaged(folder.url):
+            if folder.job.config.get("function_digest") != call.function_digest:
                 continue
-            index = free.pop()
-            if position in outcomes and outcomes[position].kind == RecordKind.RESULT:
-                matched[index] = outcomes[position].data
-    return matched
+            values = config.build(MapConfig, folder.job.config, folder.url)
+            indices: Sequence[int] = range(call.num_items)
+            if values.digest != call.digest:
+                places = places or {key: index for index, key in enumerate(list_keys(item_digests))}
+                keys = list_keys(read_part(run_url, values, values.num_batches))
+                indices = [places.get(key, UNWANTED) for key in keys]
+            jobs.append(
+                MapJob(config=values, folder=folder, indices=indices, is_current=folder.url in current)
+            )
+    return sorted(jobs, key=lambda job: job.config.digest != call.digest)
 
 
-def shares_items(run_url: str, earlier: MapConfig, digests: bytes) -> bool:
-    """Return whether an earlier map has any item among ``digests``."""
-    return not set(_split(digests)).isdisjoint(_split(read_part(run_url, earlier, earlier.num_batches)))
+def read_records(jobs: Sequence[MapJob], num_items: int) -> Iterator[ItemRecord | None]:
+    """Yield each item's result, or else its failure, or None.
+
+    Each file is read once, when its first item is due. So only reordered items wait in memory.
+
+    Raises:
+        FormatError: an item has no result, and a file that may have had it is damaged.
+        InputError: the same, and the file is gone.
+    """
+    due: dict[int, list[tuple[int, Sequence[int], Sequence[str]]]] = {}
+    for rank, job in enumerate(jobs):
+        if shards := job.find_wanted_shards():
+            files = list_outcome_files(job.folder)
+            confirm_pickles(job.folder.run_url, itertools.chain(*files.values()))
+            for shard in shards:
+                indices = job.list_indices(shard)
+                due.setdefault(min(set(indices) - {UNWANTED}), []).append(
+                    (rank, indices, files.get(shard, ()))
+                )
+    best: dict[int, tuple[int, _Found]] = {}
+    for index in range(num_items):
+        for rank, indices, urls in due.get(index, ()):
+            # Any result comes first. Without one, the job that has got the item last knows best.
+            late_rank = len(jobs) if jobs[rank].is_current else len(jobs) + 1
+            _keep_best(best, zip(indices, _load_shard(urls, len(indices)), strict=True), rank, late_rank)
+        _, outcome = best.pop(index, (0, None))
+        if isinstance(outcome, TokenmillError):
+            raise outcome
+        yield outcome
 
 
-def save_reused(folder: JobFolder, config: MapConfig, results: Mapping[int, bytes]) -> None:
-    """Store results as if earlier attempts at their shards had saved them."""
-    shards: dict[int, list[ItemRecord]] = defaultdict(list)
-    for index, data in results.items():
-        shard, position = divmod(index, config.batch_size)
-        shards[shard].append(ItemRecord(RecordKind.RESULT, position, data))
-    for shard, records in shards.items():
-        save_outcomes(folder.url, shard, 0, "reused", records)
+def _keep_best(
+    best: dict[int, tuple[int, _Found]],
+    outcomes: Iterator[tuple[int, _Found]],
+    result_rank: int,
+    other_rank: int,
+) -> None:
+    for index, found in outcomes:
+        is_result = isinstance(found, ItemRecord) and found.kind == RecordKind.RESULT
+        rank = result_rank if is_result else other_rank
+        if index not in best or rank < best[index][0]:
+            best[index] = (rank, found)
 
 
-def _split(digests: bytes) -> Iterator[bytes]:
-    return (digests[start : start + DIGEST_BYTES] for start in range(0, len(digests), DIGEST_BYTES))
+def _load_shard(urls: Sequence[str], size: int) -> Iterator[_Found]:
+    try:
+        return map(load_outcomes(urls).get, range(size))
+    except (FormatError, InputError) as error:
+        return itertools.repeat(error, size)

@@ -35,6 +35,7 @@ from tokenmill.run_folder.reading import (
     find_shard,
     folders_of,
     is_on_this_machine,
+    is_whole_map,
     list_job_folders,
 )
 
@@ -80,13 +81,16 @@ def cancel(run_url: str, executor: Executor | None = None, job: str | None = Non
         SubmissionError: the scheduler does not answer.
     """
     run_url = storage.absolute(run_url)
+    is_whole_run = job is None
+    if job and is_whole_map(run_url, job):
+        job = None
     folders = folders_of(run_url, job or "")
     if job == "":  # unlike None, this does not mean all jobs
         raise unknown("job", job, folders, run_url)
     ended = {name: folder for name, folder in folders.items() if folder.manifest() is None}
     replaced = _find_replaced(run_url, job)
     stopped = [*ended.values(), *replaced]
-    cancellation = _Cancellation(run_url, stopped, queue_access(executor), is_whole_run=job is None)
+    cancellation = _Cancellation(run_url, stopped, queue_access(executor), is_whole_run=is_whole_run)
     try:
         for folder in stopped:
             storage.write_atomic(folder.at("cancelled.json"), storage.dump_json({"cancelled": time.time()}))

@@ -42,7 +42,7 @@ from tokenmill.run_folder.jobs.sources import Source, digest_of
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import is_training
 from tokenmill.run_folder.quota.release import references_of
-from tokenmill.run_folder.reading import folders_of
+from tokenmill.run_folder.reading import find_earlier_calls, folders_of, is_whole_map
 from tokenmill.run_folder.removals import differ_by_removals, has_removals, is_merge, refuse_unfinished
 
 __all__ = ["Damage", "Verification", "repair", "verify"]
@@ -177,6 +177,7 @@ def _check_records(run_url: str, job: str, result: Verification) -> list[Damage 
     """Return the damaged records and the files to read, by job and shard; released ones are counted."""
     refuse_unfinished(run_url)
     found: list[Damage | _Output] = []
+    job = "" if is_whole_map(run_url, job) else job
     chosen, checked = {folder.url for folder in folders_of(run_url, job).values()}, set[tuple[str, str]]()
     for url in list(chosen) if job else ():  # a file that the job refers to is repaired by its owner
         with contextlib.suppress(StorageError):  # a damaged manifest is reported below
@@ -184,6 +185,9 @@ def _check_records(run_url: str, job: str, result: Verification) -> list[Damage 
             chosen |= {storage.join(url.rpartition("/")[0], owner) for owner in owners}
     for name, folder in folders_of(run_url).items():
         if folder.url in chosen and is_job(folder.url):
+            _JobVerifier(name, folder, result, found, checked).run()
+    if not job:
+        for name, folder in find_earlier_calls(run_url).items():
             _JobVerifier(name, folder, result, found, checked).run()
     return found
 
@@ -374,7 +378,7 @@ def repair(run_url: str, damages: Sequence[Damage], executor: Executor) -> list[
         SubmissionError: the scheduler does not answer.
         StorageError: the records of a job are behind a link.
     """
-    folders = folders_of(run_url)
+    folders = folders_of(run_url) | find_earlier_calls(run_url)
     refuse_live(run_url, folders.values(), executor)
     damages = [damage for damage in damages if not damage.is_unreadable]
     damaged = {damage.job for damage in damages}

@@ -53,6 +53,8 @@ __all__ = [
     "refuse_swept",
 ]
 
+MAP = "map"
+"""The name of a map's recipe, and of its first job."""
 DRIVER_SILENCE_SECONDS = 20.0
 """Time without a heartbeat after which a driver whose process cannot be seen is presumed dead."""
 
@@ -195,6 +197,32 @@ def find_replaced_folders(run_url: str) -> dict[str, list[JobFolder]]:
             folder.launch_order()  # raises for a damaged record of a launch, which every caller would meet
             found.setdefault(folder.job.name, []).append(folder)
     return found
+
+
+def find_earlier_calls(run_url: str) -> dict[str, JobFolder]:
+    """Return by folder name the jobs outside a map's recipe whose results its calls read in place."""
+    digest = _read_mapped_function(run_url)
+    if not digest:
+        return {}
+    current = {folder.url for folder in folders_of(run_url).values()}
+    found = {}
+    for folder in list_job_folders(storage.absolute(run_url)):
+        with skip_if_damaged(folder.url):
+            if folder.url not in current and folder.job.config.get("function_digest") == digest:
+                found[folder.folder_name] = folder
+    return found
+
+
+def is_whole_map(run_url: str, job: str) -> bool:
+    """Return whether a name stands for the jobs of all calls of a map."""
+    return job == MAP and bool(_read_mapped_function(run_url))
+
+
+def _read_mapped_function(run_url: str) -> str:
+    run = _read_run_file(run_url)
+    return (
+        str(run["recipe"]["jobs"][0]["config"].get("function_digest", "")) if run.get("name") == MAP else ""
+    )
 
 
 @contextlib.contextmanager

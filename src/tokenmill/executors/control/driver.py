@@ -28,7 +28,7 @@ from tokenmill.executors.control.job_progress import JobProgress, relaunch_pause
 from tokenmill.executors.control.obstacles import ObstacleWatch
 from tokenmill.executors.control.outage import SchedulerOutage
 from tokenmill.executors.control.partners import MachineRoom
-from tokenmill.executors.control.polling import poll_until_done
+from tokenmill.executors.control.polling import DriverScope, RunObserver, poll_until_done
 from tokenmill.executors.control.postmortem import (
     MAX_IDLE_LAUNCHES,
     acquit_idle_launches,
@@ -104,15 +104,12 @@ def run_recipe(
         IdentityError: the folder holds something else, or another account's run that is not trusted.
     """
     run_url = storage.absolute(run_url)
-    if detach and not executor.queues:
-        raise ConfigError(
-            "only the slurm executor, or another that queues, can be left alone",
-            got=f"--detach with {executor.name}",
-        )
+    _check_detach(executor, detach=detach)
     confirm_run(run_url)
     nodes = lay_out(recipe, run_url)
     refuse_foreign(recipe, run_url)
-    with lock_run(run_url, is_brief=detach) as lock:
+    scope = on_change.scope if isinstance(on_change, RunObserver) else DriverScope()
+    with lock_run(run_url, is_brief=detach, after=scope.epoch) as lock:
         refuse_unfinished(run_url, list_input_urls(recipe))
         if relay is None:
             withdraw_changed_requests(run_url, nodes, executor, is_resume=retry_failed)
@@ -124,7 +121,8 @@ def run_recipe(
         driver.is_gate = detach and relay is not None
 
         def should_leave() -> bool:
-            return (detach and driver.is_queued) or (relay is not None and relay())
+            is_served = (detach and driver.is_queued) or driver.has_served(scope)
+            return is_served or (relay is not None and relay())
 
         poll_until_done(driver, run_url, on_change, should_leave)
         for name in nodes.keys() - complete:  # attempts that have just ended may have left files
@@ -144,6 +142,14 @@ def run_recipe(
             fix=next_step(folders, refusals, failed_before, run_url),
         )
     return driver.statuses()
+
+
+def _check_detach(executor: Executor, *, detach: bool) -> None:
+    if detach and not executor.queues:
+        raise ConfigError(
+            "only the slurm executor, or another that queues, can be left alone",
+            got=f"--detach with {executor.name}",
+        )
 
 
 class Driver:
@@ -194,6 +200,7 @@ class Driver:
             self._adapter, self._progress, self._room, self._shared, self._sizer, self._obstacles
         )
         self.is_queued = False
+        self._busy = list(nodes)
         self.is_gate = False
         self.launch_seconds = 0.0
         self._clock = clock
@@ -221,10 +228,21 @@ class Driver:
         self._shared.begin_tick(live)
         self._update_exclusions(live)
         busy = [name for name in self.nodes if self._advance(name, live)]
+        self._busy = busy
         self._admission.poll(live)
         self.is_queued = self._admission.is_queued(busy, live)
         self.is_queued |= self.is_gate and any(map(self._obstacles.is_refused, busy))
         return bool(busy or self._uncancelled)
+
+    def has_served(self, scope: DriverScope) -> bool:
+        """Return whether all remaining work is queued, and is that of other callers."""
+        if not (scope.partial_jobs and self.is_queued and scope.partial_jobs.keys() >= set(self._busy)):
+            return False
+        for name in self._busy:
+            folder = self.nodes[name].folder
+            if scope.partial_jobs[name] - folder.done() - folder.quarantined().keys():
+                return False
+        return True
 
     def _cancel(self, launches: Sequence[Launch]) -> None:
         """Cancel launches; if the scheduler has just gone away, the next tick that it answers does so."""

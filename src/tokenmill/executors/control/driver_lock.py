@@ -41,6 +41,10 @@ class TakenOverError(IdentityError):
     """Another driver has taken the run over from this one."""
 
 
+class OutdatedPlanError(IdentityError):
+    """Another driver has worked on the run since the caller read it."""
+
+
 @dataclass(frozen=True)
 class DriverLock:
     """A driver's lock on a run."""
@@ -66,6 +70,15 @@ def newest_epoch(run_url: str) -> int:
     """Number of the last claim; 0 if there was none."""
     names = storage.list_names(storage.join(run_url, "drivers"))
     return max(parse_numbers(names, ".json"), default=0)
+
+
+def find_idle_epoch(run_url: str) -> int:
+    """Return the ``after`` of ``lock_run`` for a caller that is about to read a run.
+
+    It is outdated from the start while a brief driver works, since the lock would wait for that driver.
+    """
+    epoch = newest_epoch(run_url)
+    return epoch - 1 if (driver_of(run_url) or {}).get("is_brief") else epoch
 
 
 def newest_claim(run_url: str) -> dict[str, Any]:
@@ -102,7 +115,7 @@ def _substitute_url(run_url: str) -> str:
 
 
 @contextmanager
-def lock_run(run_url: str, *, is_brief: bool = False) -> Iterator[DriverLock]:
+def lock_run(run_url: str, *, is_brief: bool = False, after: int | None = None) -> Iterator[DriverLock]:
     """Hold the driver lock of a run.
 
     A driver on another machine is replaced once its heartbeat has expired. One that ``is_brief``, since it
@@ -110,6 +123,7 @@ def lock_run(run_url: str, *, is_brief: bool = False) -> Iterator[DriverLock]:
 
     Raises:
         IdentityError: a living driver works on the run, or another one claimed it at the same moment.
+        OutdatedPlanError: ``after`` is given, and is not the epoch of the last driver.
     """
     is_controller = variable("SLURM_JOB_NAME").startswith(_CONTROLLER_NAMES)
     has_substitute = not is_controller and storage.exists(_substitute_url(run_url))
@@ -117,6 +131,8 @@ def lock_run(run_url: str, *, is_brief: bool = False) -> Iterator[DriverLock]:
         _wait_for_expiry(run_url)
     storage.share_with_group(run_url)
     lock = DriverLock(run_url, newest_epoch(run_url) + 1)
+    if after not in (None, lock.epoch - 1):
+        raise OutdatedPlanError("another driver has changed the run", where=run_url, fix="run this again")
     owner = {
         "epoch": lock.epoch,
         "host": socket.gethostname(),

@@ -3,8 +3,8 @@
 import contextlib
 import math
 import time
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence, Set
+from dataclasses import dataclass, field
 from typing import Protocol
 
 from tokenmill import storage
@@ -28,12 +28,23 @@ _STORE_PAUSE_SECONDS = 2.0
 """Minimum pause for runs on an object store, where every poll costs money."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class DriverScope:
+    """The limits of a driver whose caller shares the run with other callers."""
+
+    epoch: int | None = None
+    """The driver after which the caller has made the recipe; None if that does not matter."""
+    partial_jobs: Mapping[str, Set[int]] = field(default_factory=dict)
+    """Queued jobs of which the caller waits only for these shards."""
+
+
 @dataclass(frozen=True)
 class RunObserver:
     """An ``on_change`` of ``run_recipe`` that also acts once the run folder exists, before any launch."""
 
     on_start: Callable[[], None]
     on_change: Callable[[Sequence[JobStatus]], None]
+    scope: DriverScope = field(default_factory=DriverScope)
 
     def __call__(self, statuses: Sequence[JobStatus]) -> None:
         """Pass the state of all jobs on."""

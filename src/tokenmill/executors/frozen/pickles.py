@@ -146,6 +146,8 @@ class UsedCode:
     digest: bytes
     source_digest: bytes
     """The same without the data files that the modules name."""
+    sources: dict[str, str]
+    """The checksum of each file in ``source_digest``."""
     data_files: tuple[str, ...]
     places: tuple[str, ...]
     """The file or folder of each top-level module."""
@@ -163,12 +165,14 @@ class Digester:
         definitions: by their digests, the classes that no task can import, and the script's functions.
         code_objects: the compiled code that the objects hold.
         generators: the names of the functions' variables that are random generators.
+        parts: the digests of the functions' code and variables, by a phrase that names each.
     """
 
     def __init__(self) -> None:
         self.definitions: dict[bytes, Any] = {}
         self.code_objects: list[types.CodeType] = []
         self.generators: set[str] = set()
+        self.parts: dict[str, str] = {}
         self._modules: set[str] = set()
         self._known: dict[int, tuple[bytes, object]] = {}  # the object is kept, or its id would be reused
         # Tarjan's search for cycles: an object stays open, with its index, until all that it reaches is read.
@@ -214,10 +218,12 @@ class Digester:
         names = [f"{name}.__name__" for name in sorted(self._modules - {MAIN})]
         files = modules.digests(Job(name="pickle", entry="", config={"names": names}))
         roots = {os.path.basename(place): os.path.dirname(place) for place in modules.places.values()}
+        sources = {path: checksum for path, checksum in files.items() if path.endswith(".py")}
         return UsedCode(
             names=tuple(name for name in names if name.partition(".")[0] in modules.places),
             digest=self.digest(sorted(files.items())),
-            source_digest=self.digest(sorted(pair for pair in files.items() if pair[0].endswith(".py"))),
+            source_digest=self.digest(sorted(sources.items())),
+            sources=sources,
             data_files=tuple(modules.list_data_files()),
             places=tuple(modules.places.values()),
             files=tuple(
@@ -315,6 +321,7 @@ class Digester:
     def _list_function_parts(self, function: types.FunctionType) -> Iterator[Any]:
         code = function.__code__
         yield from (code, function.__defaults__, function.__kwdefaults__, vars(function))
+        self._note_part(f"the code of {function.__name__}", self.digest(code))
         global_names, imports, attributes = _scan(code)
         self._modules.update(imports)
         used = {name: function.__globals__[name] for name in global_names if name in function.__globals__}
@@ -327,10 +334,19 @@ class Digester:
             if _is_generator(value):
                 self.generators.add(name)
             try:
-                yield name, self.digest(value)
+                digest = self.digest(value)
             except Exception as error:
                 error.add_note(f"variable {name} of {function.__qualname__}")
                 raise
+            if not isinstance(value, types.FunctionType) or _is_importable(
+                value
+            ):  # else it has its own parts
+                self._note_part(f"the variable {name} of {function.__name__}", digest)
+            yield name, digest
+
+    def _note_part(self, name: str, digest: bytes) -> None:
+        """Functions may share a name, and a sum does not depend on their order."""
+        self.parts[name] = f"{int(self.parts.get(name, '0'), 16) + int.from_bytes(digest):x}"
 
     def _add_submodules(self, value: object, attributes: frozenset[str]) -> None:
         """After ``import package.module``, a function's global is only the package."""

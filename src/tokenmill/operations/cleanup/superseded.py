@@ -18,7 +18,7 @@ from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.files.removal import ANY_JOB_FILE, CHECKPOINT_FILE, Remover
 from tokenmill.run_folder.holds import IN_USE, read_holds
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.reading import folders_of, list_job_folders
+from tokenmill.run_folder.reading import find_earlier_calls, folders_of, list_job_folders
 from tokenmill.run_folder.starts import read_starts
 
 __all__: list[str] = []
@@ -58,7 +58,7 @@ class SupersededJob:
 
 def list_earlier_jobs(run_url: str) -> list[JobFolder]:
     """Return the job folders that are no part of a run as it is now."""
-    current = {folder.url for folder in folders_of(run_url).values()}
+    current = {folder.url for folder in (folders_of(run_url) | find_earlier_calls(run_url)).values()}
     return [each for each in list_job_folders(storage.absolute(run_url)) if each.url not in current]
 
 

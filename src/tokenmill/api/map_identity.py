@@ -1,0 +1,134 @@
+"""The identity of a mapped function, by its digest or the user's version, and its default run folder."""
+
+import contextlib
+import functools
+import glob
+import os
+import sys
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any
+
+from tokenmill import config, storage
+from tokenmill.code_digests import MAIN
+from tokenmill.errors import ConfigError, TokenmillError
+from tokenmill.executors.frozen.pickles import Digester, UsedCode, hash_bytes
+from tokenmill.mapping.batches import MapConfig
+from tokenmill.mapping.versions import SHORT_DIGITS, FunctionParts, read_parts
+from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.reading import list_job_folders, read_run
+
+__all__: list[str] = []
+
+_DEFAULT_PREFIX = "runs/map-"
+_MAX_SEARCHED_RUNS = 20
+
+
+def find_last_map(run_dir: str) -> MapConfig | None:
+    """Return a job of the last call in a folder, or raise ConfigError if it holds another kind of run."""
+    if not is_run(run_dir):
+        return None
+    record = read_run(run_dir)
+    try:
+        return config.build(MapConfig, record["recipe"]["jobs"][-1]["config"], run_dir)
+    except ConfigError:
+        got = f"the recipe {record['name']}"
+        fix = "give the map a run folder of its own"
+        raise ConfigError("the folder holds another kind of run", where=run_dir, got=got, fix=fix) from None
+
+
+def identify_by_code(digest: bytes, code: UsedCode, run_dir: str) -> tuple[bytes, str]:
+    """Return the digest of a function with its modules, and the run folder."""
+    digest = _add_code(digest, code, run_dir)
+    return digest, run_dir or _name_run(digest)
+
+
+def _add_code(digest: bytes, code: UsedCode, run_dir: str) -> bytes:
+    """Return the digest of a function with its modules, but without the data files, which it may write.
+
+    Release 0.6 counted these too, and the maps that it has stored keep their digest.
+    """
+    with_data = hash_bytes(digest + code.digest)
+    last = find_last_map(run_dir or _name_run(with_data)) if code.digest != code.source_digest else None
+    if last and last.function_digest == with_data.hex():
+        return with_data
+    return hash_bytes(digest + code.source_digest)
+
+
+def identify_by_version(function: object, label: str, version: str, run_dir: str) -> tuple[bytes, str]:
+    """Return the digest that a version stands for, and the run folder.
+
+    A version that is the short digest of a stored function continues that function's results.
+    """
+    stored_dir = run_dir or _DEFAULT_PREFIX + version
+    if len(version) == SHORT_DIGITS and find_last_map(stored_dir):
+        for folder in list_job_folders(storage.absolute(stored_dir)):
+            if (stored := str(folder.job.config["function_digest"])).startswith(version):
+                return bytes.fromhex(stored), stored_dir
+    if label == "<lambda>" and not run_dir:
+        fix = "pass run_dir too, or define the function with def"
+        raise ConfigError("all lambdas of one version would share their results", where="version", fix=fix)
+    digest = Digester().digest((label, version))
+    # Many scripts have a function `train` in version 1.
+    return digest, run_dir or _name_run(Digester().digest((digest, _find_origin(function))))
+
+
+def _find_origin(function: object) -> str:
+    while isinstance(function, functools.partial):
+        function = function.func
+    module = str(getattr(function, "__module__", ""))
+    script = getattr(sys.modules[MAIN], "__file__", None)
+    return os.path.relpath(script) if module == MAIN and script else module
+
+
+def _name_run(digest: bytes) -> str:
+    return _DEFAULT_PREFIX + digest.hex()[:SHORT_DIGITS]
+
+
+def name_definitions(definitions: Mapping[bytes, Any]) -> dict[str, str]:
+    """Return by digest the names that only one definition has."""
+    names = {
+        digest.hex(): f"{value.__module__}.{value.__qualname__}" for digest, value in definitions.items()
+    }
+    counts = Counter(names.values())
+    return {digest: name for digest, name in names.items() if counts[name] == 1}
+
+
+def add_earlier_digests(definitions: Mapping[bytes, Any], stored: FunctionParts) -> dict[bytes, Any]:
+    """Let the results of a version be loaded although the user has edited their class since."""
+    values = {name: definitions[bytes.fromhex(key)] for key, name in name_definitions(definitions).items()}
+    earlier = {bytes.fromhex(key): values[name] for key, name in stored.definitions.items() if name in values}
+    return {**earlier, **definitions}
+
+
+def describe_change(run_dir: str, call: MapConfig, parts: FunctionParts, version_option: str) -> str:
+    """Return what makes a function another one than in the last call, and how to keep those results."""
+    last_dir = run_dir if is_run(run_dir) else _find_default_run(run_dir, call)
+    last = find_last_map(last_dir) if last_dir else None
+    if last is None or last.function_digest == call.function_digest:
+        return ""
+    place = "" if last_dir == run_dir else f" in {last_dir}"
+    text = f"{call.pickled}, or something that it uses, differs from the last call{place}"
+    if last.pickled != call.pickled:
+        return text
+    if changes := parts.name_changes(read_parts(last_dir, last.function_digest)):
+        text += f": {changes}"
+    option = version_option.format(last.function_digest[:SHORT_DIGITS])
+    return f"{text}. If that call's results are still right, keep them with {option}"
+
+
+def _find_default_run(run_dir: str, call: MapConfig) -> str:
+    """Return the newest default folder of a function with the same name, if ``run_dir`` is a default too."""
+    if run_dir != _name_run(bytes.fromhex(call.function_digest)):
+        return ""
+    folders = filter(os.path.isdir, glob.glob(_DEFAULT_PREFIX + "?" * SHORT_DIGITS))
+    for folder in sorted(folders, key=os.path.getmtime, reverse=True)[:_MAX_SEARCHED_RUNS]:
+        with contextlib.suppress(TokenmillError, OSError):  # another run must not stop this one
+            last = find_last_map(folder)
+            if (
+                last
+                and last.pickled == call.pickled
+                and folder == _name_run(bytes.fromhex(last.function_digest))
+            ):
+                return folder
+    return ""
