@@ -18,6 +18,7 @@ import sys
 from tokenmill import moved
 
 _MODULES = {
+    "AutoExecutor": "api.submitit.executor",
     "Document": "data.document",
     "Evaluation": "api.evaluation_run",
     "Model": "api.model",
@@ -31,11 +32,14 @@ _MODULES = {
     "plan": "api.running",
     "read_documents": "api.documents",
     "run": "api.running",
+    "submitit": "api.submitit",
 }
 """The module of each name that the package offers."""
 
 __all__ = list(_MODULES)
 __all__.remove("map")  # `import *` must not replace the builtin
+__all__.remove("submitit")  # nor what a program has imported from submitit
+__all__.remove("AutoExecutor")
 
 __version__ = "0.7.0"
 
@@ -50,7 +54,7 @@ def __getattr__(name: str) -> object:
     except ModuleNotFoundError as error:
         values = importlib.import_module(f"{__name__}.values")
         raise values.missing_package(error.name or "", f"{__name__}.{name}") from error
-    globals()[name] = getattr(module, name)
+    globals()[name] = module if name == "submitit" else getattr(module, name)
     return globals()[name]
 
 

@@ -1,3 +1,4 @@
+from tokenmill.api import submitit as submitit
 from tokenmill.api.documents import read_documents
 from tokenmill.api.evaluating import evaluate
 from tokenmill.api.evaluation_run import Evaluation
@@ -6,6 +7,7 @@ from tokenmill.api.model import Model, load_model
 from tokenmill.api.plan_view import RunPlan
 from tokenmill.api.running import plan, run
 from tokenmill.api.runs import Run, open_run
+from tokenmill.api.submitit.executor import AutoExecutor as AutoExecutor
 from tokenmill.data.document import Document
 from tokenmill.errors import TokenmillError
 

@@ -61,6 +61,12 @@ def set_variables(values: Mapping[str, str]) -> None:
     os.environ.update(values)
 
 
+def unset_variables(names: Iterable[str]) -> None:
+    """Remove variables, if they are set."""
+    for name in names:
+        os.environ.pop(name, None)
+
+
 def set_defaults(values: Mapping[str, str]) -> None:
     """Set those variables that the user has not set."""
     for name, value in values.items():

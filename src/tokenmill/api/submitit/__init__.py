@@ -1,0 +1,23 @@
+"""``from tokenmill import submitit``: submitit, with our executor in the place of its SLURM executor.
+
+    submit ─▶ pickles in submitit's folder ─▶ a group of calls ─▶ a detached map, or a script for a gang
+    ``executor``, ``parameters``              ``groups``          ``starting``
+
+There is no entry point, so a program that imports submitit itself is not affected. Calls import this package
+on the nodes, which is why only ``starting`` imports the rest of tokenmill.
+"""
+
+from typing import Any
+
+import submitit
+
+from tokenmill.api.submitit.executor import AutoExecutor, PoolingExecutor
+from tokenmill.api.submitit.jobs import PooledJob
+
+__all__: list[str] = []
+
+_REPLACED = {"AutoExecutor": AutoExecutor, "SlurmExecutor": PoolingExecutor, "SlurmJob": PooledJob}
+
+
+def __getattr__(name: str) -> Any:
+    return _REPLACED.get(name) or getattr(submitit, name)

@@ -1,0 +1,111 @@
+"""``tokenmill.AutoExecutor``. submitit's classes check the parameters, and have ``map_array`` and ``batch``."""
+
+import shlex
+import sys
+import time
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import submitit
+from submitit.core.utils import DelayedSubmission, JobPaths
+
+from tokenmill.api.submitit.groups import CallGroup, gather, mark_pending
+from tokenmill.api.submitit.jobs import PooledJob
+from tokenmill.api.submitit.parameters import CallRequest, build_request, check_names, refuse
+from tokenmill.errors import ConfigError
+
+__all__: list[str] = []
+
+
+class PoolingExecutor(submitit.SlurmExecutor):
+    """submitit's ``SlurmExecutor``, whose calls share the workers of a run."""
+
+    job_class = PooledJob
+    site = ""
+    _accepted: CallGroup | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out the last group, whose variables may hold secrets; a call may refer to its executor."""
+        return vars(self) | {"_accepted": None}
+
+    def _internal_update_parameters(self, **kwargs: Any) -> None:
+        check_names(kwargs)
+        super()._internal_update_parameters(**kwargs)
+
+    def _internal_process_submissions(
+        self, delayed_submissions: list[DelayedSubmission]
+    ) -> list[submitit.Job[Any]]:
+        request = build_request(self.parameters)
+        python, *arguments = shlex.split(self.python)
+        if arguments:
+            raise refuse("python", "give only the path of Python; a container belongs into a site's file")
+        if request.is_gang and 0 < request.max_parallel < len(delayed_submissions):
+            raise refuse("array_parallelism", "leave it out; each job of several tasks is queued by itself")
+        group = CallGroup(
+            folder=str(self.folder),
+            request=request,
+            site=self.site,
+            python="" if python == sys.executable else python,
+            job_ids=self._store(delayed_submissions, request),
+        )
+        job_ids = list(group.job_ids)  # the group may grow
+        if request.is_gang:
+            for job_id in group.job_ids:
+                self._start(replace(group, job_ids=[job_id]))
+        elif len(job_ids) == 1 and group == self._accepted:
+            gather(group)
+        else:  # a new request goes to SLURM at once, so that submit raises the error for a wrong partition
+            self._start(group)
+        return [PooledJob(self.folder, job_id, range(request.num_tasks)) for job_id in job_ids]
+
+    def _start(self, group: CallGroup) -> None:
+        mark_pending(group, group.run_dir)
+        group.start()
+        self._accepted = group
+
+    def _store(self, calls: list[DelayedSubmission], request: CallRequest) -> list[str]:
+        """Pickle calls, and return their ids: numbers that grow as SLURM's do, but are far above them."""
+        number = str(time.time_ns())
+        job_ids = [f"{number}_{index}" for index in range(len(calls))] if len(calls) > 1 else [number]
+        for job_id, call in zip(job_ids, calls, strict=True):
+            path = JobPaths(self.folder, job_id).submitted_pickle
+            path.parent.mkdir(parents=True, exist_ok=True)
+            call.set_timeout(round(request.limit_seconds / 60), self.max_num_timeout)
+            call.dump(path)
+            size_gb = path.stat().st_size / 2**30
+            if size_gb > self.max_pickle_size_gb:
+                path.unlink()
+                raise ConfigError(
+                    "the function and its arguments are too large",
+                    where="slurm_max_pickle_size_gb",
+                    expected=f"at most {self.max_pickle_size_gb:g} GB",
+                    got=f"{size_gb:.3g} GB",
+                    fix="pass the path of a file in the place of large data, or raise this limit",
+                )
+        return job_ids
+
+
+class AutoExecutor(submitit.AutoExecutor):
+    """submitit's ``AutoExecutor``, with tokenmill's runs in the place of one SLURM job for each call.
+
+    Args:
+        folder: for pickles and logs, as in submitit. The runs are in its subfolder ``runs``.
+        cluster: ``slurm`` by default, if that is installed. Any other is left to submitit's own executor.
+        site: a site's name or file, for its account, container, packing and notifications.
+        kwargs: as in submitit, such as ``slurm_max_num_timeout``.
+    """
+
+    def __init__(self, folder: str | Path, cluster: str | None = None, *, site: str = "", **kwargs: Any) -> None:
+        super().__init__(folder, cluster or ("slurm" if site else None), **kwargs)
+        theirs = self._executor
+        if type(theirs) is submitit.SlurmExecutor:
+            ours = PoolingExecutor(
+                folder,
+                max_num_timeout=theirs.max_num_timeout,
+                max_pickle_size_gb=theirs.max_pickle_size_gb,
+                python=theirs.python,
+            )
+            ours.site = site
+            ours.parameters = self.parameters
+            self._executor = ours

@@ -1,0 +1,103 @@
+"""The jobs that ``submit`` returns. All their state is in files, so another program can reopen them."""
+
+import os
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TypeVar
+
+import submitit
+from submitit.slurm.slurm import SlurmInfoWatcher
+
+from tokenmill.api.submitit.groups import JOB_IDS
+from tokenmill.errors import TokenmillError
+from tokenmill.mapping.submitit.job_files import CANCEL, FINAL_STATES, PREEMPT, TIMEOUT, JobFiles
+
+__all__: list[str] = []
+
+Result = TypeVar("Result")
+RUN_POLL_SECONDS = 30.0
+_polls: dict[str, tuple[float, str, str]] = {}
+"""For each run, the time of its last poll, and the ends that this poll and the one before it have found."""
+
+
+class _FileWatcher(SlurmInfoWatcher):
+    """Answers from a job's files, and from its run if that has ended without the job."""
+
+    def __init__(self, files: JobFiles) -> None:
+        super().__init__()
+        self._files = files
+
+    def update(self) -> None:
+        """Nothing is cached, and sacct does not know the job."""
+
+    def get_info(self, job_id: str, mode: str = "standard") -> dict[str, str]:
+        info = self._files.read_info()
+        if info["State"] in FINAL_STATES or "Run" not in info or mode == "cache":
+            return info
+        return info | {"State": _find_end(info["Run"]) or info["State"]}
+
+
+def _find_end(run_dir: str) -> str:
+    """Return the state of the jobs that a run has left undone; empty while the run continues.
+
+    Two polls must agree, since a network file system may show a job's last files late.
+    """
+    polled_at, last, before = _polls.setdefault(run_dir, (time.monotonic(), "", ""))
+    if time.monotonic() - polled_at >= RUN_POLL_SECONDS and os.path.exists(f"{run_dir}/{JOB_IDS}"):
+        before = last
+        last = _poll_run(run_dir)
+        _polls[run_dir] = (time.monotonic(), last, before)
+    return last if last == before else ""
+
+
+def _poll_run(run_dir: str) -> str:
+    from tokenmill.backends.queues import recipe_status
+
+    [status] = recipe_status(run_dir)
+    if status.state == "cancelled":
+        return "CANCELLED"
+    if status.state in ("complete", "failed", "stopped") and status.activity not in ("running", "queued"):
+        return "FAILED"
+    return ""
+
+
+class PooledJob(submitit.SlurmJob[Result]):
+    """A call in a run. ``get_info()`` has the folder of the run under ``Run``."""
+
+    def __init__(self, folder: Path | str, job_id: str, tasks: Sequence[int] = (0,)) -> None:
+        self._folder = str(Path(folder).expanduser().absolute())
+        self._files = JobFiles(self._folder, job_id)
+        self._is_pooled = bool(self._files.read("state.json"))  # else plain submitit has submitted it
+        if self._is_pooled:
+            self.watcher = _FileWatcher(self._files)
+        super().__init__(folder, job_id, tasks)
+
+    def cancel(self, check: bool = True) -> None:
+        """Cancel this call, and its run if no other is left; ``check`` raises the errors of the latter."""
+        from tokenmill.operations.cancel import cancel
+
+        if not self._is_pooled:
+            super().cancel(check)
+            return
+        if self._files.has_ended():
+            return
+        self._files.write("request", CANCEL)
+        listing = Path(self._files.read_info()["Run"], JOB_IDS)
+        if not listing.exists():
+            return
+        # A loop cancels from the first job on, so the last one ends this search soonest.
+        job_ids = reversed(listing.read_text(encoding="utf-8").split())
+        if all(JobFiles(self._folder, job_id).has_ended() for job_id in job_ids):
+            try:
+                cancel(str(listing.parent))
+            except TokenmillError:
+                if check:
+                    raise
+
+    def _interrupt(self, timeout: bool = False) -> None:
+        """Imitate a preemption or a timeout of this call alone, to test its checkpointing."""
+        if not self._is_pooled:
+            super()._interrupt(timeout)
+        elif not self._files.has_ended():
+            self._files.write("request", f"{TIMEOUT if timeout else PREEMPT} {time.time_ns()}")

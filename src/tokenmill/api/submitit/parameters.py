@@ -1,0 +1,136 @@
+"""The parameters of submitit's SLURM executor, as our flags and the values of a site."""
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from tokenmill.errors import ConfigError
+from tokenmill.quantities import parse_duration
+
+__all__: list[str] = []
+
+_DEFAULT_MINUTES = 5
+_DEFAULT_NOTICE_SECONDS = 90
+_PLACEMENT = ("partition", "account", "qos", "constraint", "reservation", "exclude", "begin")
+_RESOURCES = ("cpus_per_task", "mem", "mem_per_cpu", "mem_per_gpu")
+_LOGS = "the logs are in the executor's folder"
+_REFUSED = {
+    "dependency": "job ids are not SLURM's; call result() of the earlier job before you submit",
+    "teardown": "calls share SLURM jobs; clean up in a `finally` block of the function",
+    "array": "use map_array",
+    "ntasks": "give nodes and tasks_per_node",
+    "gpus": "give gpus_per_node",
+    "signal": "give slurm_signal_delay_s",
+    "no_requeue": "leave it out; an interrupted call always starts again",
+    "requeue": "leave it out; an interrupted call always starts again",
+    "chdir": "call os.chdir before you submit",
+    "output": f"leave it out; {_LOGS}",
+    "error": f"leave it out; {_LOGS}",
+}
+
+
+@dataclass(frozen=True, kw_only=True)
+class CallRequest:
+    """The needs of each call of an executor."""
+
+    name: str
+    num_nodes: int
+    tasks_per_node: int
+    limit_seconds: float
+    notice_seconds: int
+    max_parallel: int
+    """0 if the user has set no limit."""
+    stderr_to_stdout: bool
+    setup: list[str]
+    srun_args: list[str]
+    placement: dict[str, Any]
+    """Fields of ``PlacementOptions``."""
+    resources: dict[str, Any]
+    """Keywords for the size of a task, as for ``tokenmill.map``."""
+    sbatch_flags: dict[str, str | bool]
+    """All other options, which SLURM gets as they are."""
+
+    @property
+    def num_tasks(self) -> int:
+        """The number of ranks of a call."""
+        return self.num_nodes * self.tasks_per_node
+
+    @property
+    def is_gang(self) -> bool:
+        """Whether a call needs ``srun``, and so a SLURM job of its own."""
+        return self.num_tasks > 1 or bool(self.srun_args)
+
+
+def refuse(name: str, fix: str) -> ConfigError:
+    """Return the error for an option of submitit's SLURM executor."""
+    return ConfigError("tokenmill cannot honour this option of submitit", where=f"slurm_{name}", fix=fix)
+
+
+def check_names(parameters: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the given and the additional parameters; raises ``ConfigError`` for one that cannot work."""
+    merged = dict(parameters)
+    merged |= merged.pop("additional_parameters", None) or {}
+    given = {name.replace("-", "_"): value for name, value in merged.items() if value not in (None, "", [])}
+    for name, fix in _REFUSED.items():
+        if name in given:
+            raise refuse(name if name in parameters else f"additional_parameters[{name!r}]", fix)
+    return given
+
+
+def build_request(parameters: Mapping[str, Any]) -> CallRequest:
+    """Translate parameters; raises ``ConfigError`` for those that cannot be honoured together."""
+    left = check_names(parameters)
+    tasks_per_node = max(1, int(left.pop("ntasks_per_node", 1)))
+    resources = {name: left.pop(name) for name in _RESOURCES if name in left}
+    placement = {name: str(left.pop(name)) for name in _PLACEMENT if name in left}
+    gpu_type, num_gpus = _take_gpus(left, tasks_per_node)
+    if gpu_type:
+        placement["gpu_type"] = gpu_type
+    if num_gpus:
+        resources["gpus_per_task"] = num_gpus
+    if "cpus_per_gpu" in left:
+        if not num_gpus or "cpus_per_task" in resources:
+            raise refuse("cpus_per_gpu", "give only cpus_per_task")
+        resources["cpus_per_task"] = int(left.pop("cpus_per_gpu")) * num_gpus
+    limit_seconds = parse_duration(str(left.pop("time", _DEFAULT_MINUTES)), "timeout_min", unit_seconds=60)
+    if not limit_seconds:
+        raise refuse("time", "give a timeout_min above 0")
+    uses_srun = left.pop("use_srun", True)
+    request = CallRequest(
+        name=re.sub(r"[^\w.-]", "_", str(left.pop("job_name", "submitit")))[:100],
+        num_nodes=int(left.pop("nodes", 1)),
+        tasks_per_node=tasks_per_node,
+        limit_seconds=limit_seconds,
+        notice_seconds=int(min(left.pop("signal_delay_s", _DEFAULT_NOTICE_SECONDS), limit_seconds / 2)),
+        max_parallel=left.pop("array_parallelism", 0),
+        stderr_to_stdout=left.pop("stderr_to_stdout", False),
+        setup=list(left.pop("setup", ())),
+        srun_args=list(left.pop("srun_args", ())),
+        placement=placement,
+        resources=resources,
+        sbatch_flags={name: value if isinstance(value, bool) else str(value) for name, value in left.items()},
+    )
+    if request.is_gang and not uses_srun:
+        raise refuse("use_srun", "leave it out; srun starts the tasks of a job that has several")
+    return request
+
+
+def _take_gpus(left: dict[str, Any], tasks_per_node: int) -> tuple[str, int]:
+    """Remove the parameters about GPUs, and return their type and their number for each task."""
+    given = {name: left.pop(name, 0) for name in ("gpus_per_task", "gpus_per_node", "num_gpus")}
+    if re.search(r"\bgpu\b", left.get("gres", "")):
+        given["gres"] = left.pop("gres").removeprefix("gpu").removeprefix(":") or 1
+    found = set()
+    for name, value in given.items():
+        match = re.fullmatch(r"(?:([\w.-]+):)?(\d+)", str(value))
+        if not match:
+            raise refuse(name, 'ask for GPUs alone and with their number, as in slurm_gres="gpu:a100:2"')
+        num_gpus, rest = divmod(int(match[2]), 1 if name == "gpus_per_task" else tasks_per_node)
+        if rest:
+            raise refuse(name, f"tasks do not share GPUs; give a multiple of tasks_per_node, {tasks_per_node}")
+        if num_gpus:
+            found.add((match[1] or "", num_gpus))
+        if len({count for _, count in found}) > 1:
+            raise refuse(name, "another option gives another number of GPUs; keep one of them")
+    return max(found, default=("", 0))

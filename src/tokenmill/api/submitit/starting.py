@@ -1,0 +1,116 @@
+"""The program that queues a group of calls: as a map of their ids, or as a script if the call is a gang."""
+
+import functools
+import json
+import math
+import os
+import pickle
+import signal
+import sys
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+import yaml
+
+from tokenmill import recipes, storage
+from tokenmill.api.arguments import build_overrides, called_from_python
+from tokenmill.api.driving import RunMode
+from tokenmill.api.flags import read_keyword_flags
+from tokenmill.api.mapping import MapOptions, load_map, start_map
+from tokenmill.api.notifications import NotifyOptions
+from tokenmill.api.options import output_of_function
+from tokenmill.api.placement import PlacementOptions
+from tokenmill.api.submitit.groups import JOB_IDS, CallGroup
+from tokenmill.api.submitting import load_script, start_script
+from tokenmill.child_python import python_command
+from tokenmill.errors import TokenmillError
+from tokenmill.executors.sites.section import SiteSection
+from tokenmill.executors.sites.site import Site, site_file_values
+from tokenmill.mapping.submitit import supervisor
+from tokenmill.mapping.submitit.call import NOTICE, CallSettings
+
+__all__: list[str] = []
+
+_SECTION = "submitit"
+_MAX_ARRAY_WORKERS = 256  # submitit's default for array_parallelism
+_MAX_GATHERED_WORKERS = 32  # the start of a worker costs as much as dozens of short calls
+_MIN_MINUTES = 5  # with less, SLURM may send its notice as soon as a worker has started
+
+
+def start_group(group: CallGroup, code_names: Sequence[str]) -> None:
+    """Queue the run of a group, with the modules of ``code_names`` frozen."""
+    request = group.request
+    site = _build_site(group)
+    placement = PlacementOptions(site=_save_site(site, group.run_dir), **request.placement)
+    flags = read_keyword_flags(_build_resources(group))
+    settings = CallSettings(
+        folder=group.folder,
+        module_folders=[os.getcwd(), *(path for path in sys.path if "/lib/python3" not in path)],
+        limit_seconds=request.limit_seconds,
+        notice_seconds=request.notice_seconds,
+        stderr_to_stdout=request.stderr_to_stdout,
+        is_gang=request.is_gang,
+    )
+    how = (RunMode(detach=True), placement, NotifyOptions(), output_of_function(quiet=True))
+    if request.is_gang:
+        flat = site.for_kind(has_gpus="gpus_per_task" in request.resources, section=_SECTION)
+        python = flat.container.python if flat.container else flat.python
+        words = ("-u", "-m", supervisor.__name__, json.dumps(settings), *group.job_ids)
+        command = python_command(*words, python=python)
+        values = {"jobs.script.resources.section": _SECTION, "jobs.script.config.code_names": code_names}
+        start_script(load_script(command, group.run_dir, placement, flags, build_overrides(values)), *how)
+    else:
+        values = {"jobs.map.resources.section": _SECTION, "jobs.map.config.code_names": code_names}
+        options = MapOptions(label=request.name, flags=flags, overrides=build_overrides(values))
+        function = functools.partial(supervisor.run_job, settings)
+        start_map(load_map(function, group.job_ids, group.run_dir, placement, options), *how)
+    storage.write_atomic(storage.join(group.run_dir, JOB_IDS), "\n".join(group.job_ids).encode())
+
+
+def _build_resources(group: CallGroup) -> dict[str, Any]:
+    request = group.request
+    keywords = request.resources | {
+        "time": max(_MIN_MINUTES, math.ceil(request.limit_seconds / 60)),
+        "signal": f"{signal.Signals(NOTICE).name.removeprefix('SIG')}@{request.notice_seconds}",
+    }
+    if request.is_gang:
+        return keywords | {"nodes": request.num_nodes, "ntasks_per_node": request.tasks_per_node}
+    is_array = "_" in group.job_ids[0]
+    usual = _MAX_ARRAY_WORKERS if is_array or "gpus_per_task" in keywords else _MAX_GATHERED_WORKERS
+    return keywords | {"ntasks": min(len(group.job_ids), request.max_parallel or usual)}
+
+
+def _build_site(group: CallGroup) -> Site:
+    """Return the user's site with a section for the calls, whose flags thus stay away from the gate."""
+    request = group.request
+    site = recipes.load_site(group.site) if group.site else Site(name=_SECTION)
+    flat = site.for_kind(has_gpus="gpus_per_task" in request.resources)
+    flags = dict(request.sbatch_flags)
+    if not any(name.startswith("mem") for name in (*request.resources, *flat.flags)):
+        flags["mem-per-cpu"] = ""  # as under submitit, the cluster's default holds
+    section = SiteSection(
+        flags=flags,
+        setup=(*flat.setup, *request.setup),
+        srun_args=(*flat.srun_args, *request.srun_args),
+        python=group.python or None,
+    )
+    # The gate gets the caller's variables too, since it submits the workers that continue the run.
+    return replace(site, flags={"export": "ALL", **site.flags}, sections={_SECTION: section})
+
+
+def _save_site(site: Site, run_dir: str) -> str:
+    """Write a site beside its run, for the user alone, since it may have the URL of a webhook."""
+    path = f"{run_dir}.yaml"
+    os.makedirs(os.path.dirname(path), exist_ok=True)
+    with open(path, "w", encoding="utf-8", opener=functools.partial(os.open, mode=0o600)) as file:
+        yaml.safe_dump(site_file_values(site), file)
+    return path
+
+
+if __name__ == "__main__":
+    try:
+        with called_from_python("submit"):
+            start_group(*pickle.load(sys.stdin.buffer))  # noqa: S301 - from the parent process
+    except TokenmillError as error:
+        sys.exit(str(error))

@@ -1,0 +1,98 @@
+"""Lets a mapped function use ``JobEnvironment``, ``TorchDistributedEnvironment`` and ``Checkpointable``.
+
+Each item appears as a job of submitit's local executor with one task. That takes only variables, so a map
+that does not use submitit never imports it.
+"""
+
+import functools
+import os
+import signal
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from tokenmill.environment import set_variables, unset_variables, variable, variables
+from tokenmill.mapping.records import Codec
+
+__all__: list[str] = []
+
+TORCH_VARIABLES = ("MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
+"""``TorchDistributedEnvironment.export`` sets these, and raises an error if one is set already."""
+_STOPPING = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR2)
+
+
+class ItemJobs:
+    """Makes a submitit job of each item that a process works on; ``folder`` gets the checkpoints."""
+
+    def __init__(self, function: Callable[[Any], object], codec: Codec, folder: str) -> None:
+        self._function = function
+        self._codec = codec
+        self._folder = folder
+        has_method = callable(getattr(type(function), "checkpoint", None))
+        self._initial_state = codec.dumps(function) if has_method and "submitit" in sys.modules else b""
+        unset_variables(name for name in variables() if name.startswith("SUBMITIT_LOCAL_"))
+        set_variables({"SUBMITIT_EXECUTOR": "local", "SUBMITIT_FOLDER": folder})
+
+    def enter(self, job_id: str) -> Callable[[Any], object]:
+        """Begin the job of the next item, and return the function to call for it."""
+        set_variables({"SUBMITIT_LOCAL_JOB_ID": job_id})  # submitit derives MASTER_PORT from it
+        if "submitit" in sys.modules:
+            keep_own_gpus()
+            _leave_process_group()
+        if self._initial_state:
+            return functools.partial(self._call_checkpointable, f"{self._folder}/{job_id}.checkpoint")
+        return self._function
+
+    def _call_checkpointable(self, url: str, item: object) -> object:
+        """Continue from the item's checkpoint, or else from a copy, since the state belongs to one item."""
+        from tokenmill import storage
+
+        if storage.exists(url):
+            call = self._codec.loads(storage.read_bytes(url))
+        else:
+            function = self._codec.loads(self._initial_state)
+            call = sys.modules["submitit"].helpers.DelayedSubmission(function, item)
+        pid = os.getpid()
+
+        def save_and_exit(number: int, frame: object) -> None:
+            for each in _STOPPING:  # SIGTERM may follow the notice at once
+                signal.signal(each, lambda *_: None)
+            if os.getpid() == pid:  # the function's forks inherit the handler
+                continuation = call._checkpoint_function()
+                if continuation is not None:
+                    storage.write_atomic(url, self._codec.dumps(continuation))
+            sys.exit(128 + number)
+
+        previous = {number: signal.signal(number, save_and_exit) for number in _STOPPING}
+        try:
+            return call.result()
+        finally:
+            for number, handler in previous.items():
+                signal.signal(number, handler)
+
+
+def _leave_process_group() -> None:
+    """Undo the export of an earlier item, or that of the torchrun which has started the worker."""
+    if not all(map(variable, TORCH_VARIABLES)):
+        return
+    unset_variables([*TORCH_VARIABLES, "TORCHELASTIC_USE_AGENT_STORE"])
+    distributed = sys.modules.get("torch.distributed")
+    if distributed and distributed.is_initialized():
+        distributed.destroy_process_group()
+
+
+@functools.cache
+def keep_own_gpus() -> None:
+    """Let ``export`` choose among this worker's GPUs, or all workers of a node would take its first GPU."""
+    environment_class = sys.modules["submitit"].helpers.TorchDistributedEnvironment
+    export = environment_class.export
+
+    @functools.wraps(export)
+    def export_own_gpu(self: Any, set_cuda_visible_devices: bool = True, overwrite: bool = False) -> Any:
+        gpus = variable("CUDA_VISIBLE_DEVICES").replace(",", " ").split()
+        export(self, set_cuda_visible_devices, overwrite)
+        if set_cuda_visible_devices and gpus:
+            set_variables({"CUDA_VISIBLE_DEVICES": gpus[self.local_rank % len(gpus)]})
+        return self
+
+    environment_class.export = export_own_gpu

@@ -1,0 +1,169 @@
+"""Does for one call what SLURM does for a job of submitit: the time limit, signals, requeueing and the state.
+
+In a gang, rank 0 decides. It publishes the results once all ranks have ended, so the errors that a lost node
+causes in the other ranks never become the job's result.
+"""
+
+import contextlib
+import itertools
+import json
+import os
+import signal
+import sys
+import time
+
+from tokenmill.environment import variable
+from tokenmill.mapping.submitit import call
+from tokenmill.mapping.submitit.call import NOTICE, AttemptPaths, CallSettings
+from tokenmill.mapping.submitit.job_files import FINAL_STATES, TIMEOUT, JobFiles
+
+__all__: list[str] = []
+
+_MIN_POLL_SECONDS = 0.01
+_MAX_POLL_SECONDS = 1.0
+_KILL_WAIT_SECONDS = 30.0  # SLURM's default
+_EARLY_SECONDS = 60.0  # by so much SLURM's notice may be early; see --signal in sbatch(1)
+_MIN_TIMEOUT_SHARE = 0.7  # so that a short limit does not make a timeout of every notice
+_STEP_VARIABLES = ("SLURM_JOB_ID", "SLURM_RESTART_COUNT", "SLURM_STEP_ID")
+
+
+def run_job(settings: CallSettings, job_id: str) -> None:
+    """Run a job to its end, or until the worker is stopped; the runner then starts it again."""
+    files = JobFiles(settings.folder, job_id)
+    stops: list[int] = []
+    previous = {
+        number: signal.signal(number, lambda number, _: stops.append(number))
+        for number in {NOTICE, signal.SIGTERM}
+    }
+    try:
+        for count in itertools.count():
+            if stops or files.has_ended():
+                break
+            _Attempt(settings, job_id, count, stops).run()
+    finally:
+        for number, handler in previous.items():
+            signal.signal(number, handler)
+    print(f"job {job_id}: {files.read_info()['State']}")
+
+
+class _Attempt:
+    """One rank's process of a call; ``stops`` grows by the signals that the worker passes on."""
+
+    def __init__(self, settings: CallSettings, job_id: str, count: int, stops: list[int]) -> None:
+        self._settings = settings
+        self._stops = stops
+        self._files = JobFiles(settings.folder, job_id)
+        self._name = ".".join([*map(variable, _STEP_VARIABLES), str(count)])
+        self._rank = int(variable("RANK")) if settings.is_gang else 0
+        world_size = int(variable("WORLD_SIZE")) if settings.is_gang else 1
+        self._paths = [AttemptPaths(settings.folder, job_id, rank) for rank in range(world_size)]
+        self._old_request = self._files.read("request")
+        self._started = time.monotonic()
+        self._due_seconds = settings.limit_seconds - settings.notice_seconds
+        self._has_notice = False
+        self._is_timeout = False
+        self._pid = 0
+        self._code: int | None = None
+
+    def run(self) -> None:
+        self._paths[self._rank].result_pickle.unlink(missing_ok=True)
+        if self._rank == 0:
+            nodes = variable("SLURM_JOB_NODELIST")
+            self._files.set_state("RUNNING", NodeList=nodes, SlurmJobID=variable("SLURM_JOB_ID"))
+        self._pid = call.start_call(self._settings, self._paths[self._rank], self._has_timed_out)
+        try:
+            state = self._follow()
+        finally:
+            self._signal_group(signal.SIGKILL)
+            if self._code is None:
+                os.kill(self._pid, signal.SIGKILL)  # it may not have its group yet
+                os.waitpid(self._pid, 0)
+        if self._rank == 0:
+            if state not in ("REQUEUED", "CANCELLED"):
+                for paths in self._paths:
+                    paths.publish()
+            self._files.set_state(state, EndedAttempt=self._name)
+
+    def _follow(self) -> str:
+        """Wait for the end of the attempt, and return the job's next state."""
+        while True:
+            self._poll()
+            info = self._files.read_info()
+            if info["State"] == "CANCELLED":
+                self._terminate()
+            if info["State"] in FINAL_STATES:
+                return info["State"]
+            self._give_notice()
+            if self._rank == 0:
+                if state := self._decide():
+                    return state
+            elif info.get("EndedAttempt") == self._name:
+                return "REQUEUED"
+
+    def _poll(self) -> None:
+        """Wait for a tenth of the call's age, and note the end of its process."""
+        time.sleep(min(_MAX_POLL_SECONDS, _MIN_POLL_SECONDS + self._seconds / 10))
+        if self._code is not None:
+            return
+        pid, status = os.waitpid(self._pid, os.WNOHANG)
+        if not pid:
+            return
+        self._code = os.waitstatus_to_exitcode(status)
+        if self._code < 0:
+            paths = self._paths[self._rank]
+            with (paths.stdout if self._settings.stderr_to_stdout else paths.stderr).open("a") as log:
+                print(f"the call ended with signal {-self._code} ({signal.strsignal(-self._code)})", file=log)
+        if self._rank:
+            self._files.write(f"{self._rank}_ended", f"{self._name} {self._code}")
+
+    def _give_notice(self) -> None:
+        if self._has_notice:
+            return
+        if self._stops or self._seconds >= self._due_seconds or self._read_new_request():
+            self._has_notice = True
+            self._is_timeout = self._has_timed_out()
+            if self._code is None:
+                os.kill(self._pid, NOTICE)
+
+    def _decide(self) -> str:
+        """Return the job's next state; empty while the attempt continues."""
+        if self._code == call.REQUEUE_CODE:
+            return "REQUEUED"
+        if self._code == call.NO_REQUEUE_CODE:
+            return "FAILED"
+        if self._code is not None:
+            if self._has_notice and not self._is_timeout:  # its result may be half of the work
+                return "REQUEUED"
+            ends = [self._files.read(f"{rank}_ended").partition(" ") for rank in range(1, len(self._paths))]
+            if all(name == self._name for name, _, _ in ends):
+                has_failed = self._code or any(int(code) for _, _, code in ends)
+                return "FAILED" if has_failed else "COMPLETED"
+        return "TIMEOUT" if self._seconds >= self._settings.limit_seconds else ""
+
+    def _has_timed_out(self) -> bool:
+        """Return whether a notice at this moment is for the call's own time limit."""
+        if request := self._read_new_request():
+            return request.startswith(TIMEOUT)
+        return self._seconds >= max(self._due_seconds - _EARLY_SECONDS, self._due_seconds * _MIN_TIMEOUT_SHARE)
+
+    def _read_new_request(self) -> str:
+        request = self._files.read("request")
+        return "" if request == self._old_request else request
+
+    def _terminate(self) -> None:
+        self._signal_group(signal.SIGTERM)
+        deadline = self._seconds + _KILL_WAIT_SECONDS
+        while self._code is None and self._seconds < deadline:
+            self._poll()
+
+    def _signal_group(self, number: int) -> None:
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.killpg(self._pid, number)
+
+    @property
+    def _seconds(self) -> float:
+        return time.monotonic() - self._started
+
+
+if __name__ == "__main__":  # a rank of a gang
+    run_job(CallSettings(*json.loads(sys.argv[1])), sys.argv[2])
