@@ -11,6 +11,7 @@ The modules behind the names of ``tokenmill``::
     documents           ``read_documents``
     model               ``load_model``: generate, chat and score
     evaluating          ``evaluate``
+    submitit            ``AutoExecutor``, and submitit's other names
     arguments           checks of Python's arguments, and overrides from a mapping
 
 The modules below both those and the commands::

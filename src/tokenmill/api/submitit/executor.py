@@ -96,7 +96,9 @@ class AutoExecutor(submitit.AutoExecutor):
         kwargs: as in submitit, such as ``slurm_max_num_timeout``.
     """
 
-    def __init__(self, folder: str | Path, cluster: str | None = None, *, site: str = "", **kwargs: Any) -> None:
+    def __init__(
+        self, folder: str | Path, cluster: str | None = None, *, site: str = "", **kwargs: Any
+    ) -> None:
         super().__init__(folder, cluster or ("slurm" if site else None), **kwargs)
         theirs = self._executor
         if type(theirs) is submitit.SlurmExecutor:

@@ -128,7 +128,9 @@ def _take_gpus(left: dict[str, Any], tasks_per_node: int) -> tuple[str, int]:
             raise refuse(name, 'ask for GPUs alone and with their number, as in slurm_gres="gpu:a100:2"')
         num_gpus, rest = divmod(int(match[2]), 1 if name == "gpus_per_task" else tasks_per_node)
         if rest:
-            raise refuse(name, f"tasks do not share GPUs; give a multiple of tasks_per_node, {tasks_per_node}")
+            raise refuse(
+                name, f"tasks do not share GPUs; give a multiple of tasks_per_node, {tasks_per_node}"
+            )
         if num_gpus:
             found.add((match[1] or "", num_gpus))
         if len({count for _, count in found}) > 1:

@@ -56,9 +56,9 @@ def start_group(group: CallGroup, code_names: Sequence[str]) -> None:
     if request.is_gang:
         flat = site.for_kind(has_gpus="gpus_per_task" in request.resources, section=_SECTION)
         python = flat.container.python if flat.container else flat.python
-        words = ("-u", "-m", supervisor.__name__, json.dumps(settings), *group.job_ids)
+        words = ("-u", "-m", supervisor.__name__, json.dumps(settings), *group.job_ids, *code_names)
         command = python_command(*words, python=python)
-        values = {"jobs.script.resources.section": _SECTION, "jobs.script.config.code_names": code_names}
+        values: dict[str, Any] = {"jobs.script.resources.section": _SECTION}
         start_script(load_script(command, group.run_dir, placement, flags, build_overrides(values)), *how)
     else:
         values = {"jobs.map.resources.section": _SECTION, "jobs.map.config.code_names": code_names}

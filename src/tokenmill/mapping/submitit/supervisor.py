@@ -144,7 +144,9 @@ class _Attempt:
         """Return whether a notice at this moment is for the call's own time limit."""
         if request := self._read_new_request():
             return request.startswith(TIMEOUT)
-        return self._seconds >= max(self._due_seconds - _EARLY_SECONDS, self._due_seconds * _MIN_TIMEOUT_SHARE)
+        return self._seconds >= max(
+            self._due_seconds - _EARLY_SECONDS, self._due_seconds * _MIN_TIMEOUT_SHARE
+        )
 
     def _read_new_request(self) -> str:
         request = self._files.read("request")
@@ -165,5 +167,5 @@ class _Attempt:
         return time.monotonic() - self._started
 
 
-if __name__ == "__main__":  # a rank of a gang
+if __name__ == "__main__":  # a rank of a gang; further arguments only name the modules to freeze
     run_job(CallSettings(*json.loads(sys.argv[1])), sys.argv[2])

@@ -1,0 +1,212 @@
+"""submitit's API on our runner; tools/compare/submitit_examples compares it with submitit on a real SLURM."""
+
+import json
+import operator
+import os
+import pickle
+import signal
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+
+import pytest
+import submitit
+from submitit.core.utils import FailedSubmissionError
+
+import tokenmill
+from tokenmill.api.submitit import groups, jobs
+from tokenmill.api.submitit.parameters import build_request
+from tokenmill.errors import ConfigError
+from tokenmill.mapping.submitit import supervisor
+from tokenmill.mapping.submitit.call import CallSettings
+
+pytestmark = pytest.mark.not_quick
+
+
+@pytest.fixture(autouse=True)
+def in_own_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def executor(fake_slurm):
+    return tokenmill.AutoExecutor("logs/%j", cluster="slurm", slurm_max_num_timeout=1)
+
+
+@pytest.fixture
+def started(monkeypatch):
+    """The groups that would have been queued; ``work`` stands in for the runner."""
+    found = []
+    monkeypatch.setattr(groups.CallGroup, "start", lambda self: found.append(self))
+    return found
+
+
+def work(job, *, limit_seconds=600):
+    """Run all ranks of a job until it ends or is stopped."""
+    size = str(job.num_tasks)
+    settings = CallSettings(os.path.abspath("logs/%j"), [], limit_seconds, 0, is_gang=job.num_tasks > 1)
+    command = [sys.executable, "-u", "-m", supervisor.__name__, json.dumps(settings), job.job_id]
+    shared = os.environ | {"WORLD_SIZE": size, "GROUP_WORLD_SIZE": "1", "GROUP_RANK": "0"}
+    ranks = map(str, range(job.num_tasks))
+    processes = [subprocess.Popen(command, env=shared | {"RANK": rank, "LOCAL_RANK": rank}) for rank in ranks]
+    assert [process.wait() for process in processes] == [0] * job.num_tasks
+
+
+def make_counter(num_interruptions, interrupt):
+    class Counter(submitit.helpers.Checkpointable):
+        starts = 0
+
+        def __call__(self, item=None):
+            self.starts += 1
+            if self.starts <= num_interruptions:
+                if submitit.JobEnvironment().global_rank == 0:
+                    interrupt()
+                while True:
+                    time.sleep(0.01)
+            return self.starts
+
+    return Counter()
+
+
+def test_plain_submitit_is_unchanged(executor):
+    assert tokenmill.submitit.AutoExecutor is tokenmill.AutoExecutor
+    assert tokenmill.submitit.helpers is submitit.helpers
+    assert type(submitit.AutoExecutor("logs")._executor) is submitit.SlurmExecutor
+    assert tokenmill.AutoExecutor("logs", cluster="debug").submit(abs, -1).result() == 1
+
+
+@pytest.mark.slow
+def test_calls_run_apart_with_the_callers_variables(executor, monkeypatch):
+    def call(divisor):
+        print("dividing by", divisor)
+        return len(os.environ.pop("MY_TOKEN")) // divisor, os.environ["OF_SETUP"]
+
+    monkeypatch.setenv("MY_TOKEN", "a-secret-of-mine")
+    executor.update_parameters(slurm_array_parallelism=1, slurm_setup=["export OF_SETUP=yes"], mem_gb=0.5)
+    first, failing, last = executor.map_array(call, [1, 0, 2])
+    assert [first.result(), last.result()] == [(16, "yes"), (8, "yes")]
+    assert "ZeroDivisionError" in str(failing.exception())
+    assert [first.state, failing.state] == ["COMPLETED", "FAILED"]
+    assert first.stdout().count("dividing") == 1
+    assert subprocess.call(["grep", "-rqs", "a-secret-of-mine", "logs"]) != 0
+    assert b"a-secret-of-mine" not in pickle.dumps(executor)
+
+
+@pytest.mark.slow
+def test_submit_raises_for_a_refused_request(executor):
+    executor.update_parameters(slurm_mem="much")
+    with pytest.raises(FailedSubmissionError, match="much"):
+        executor.submit(abs, 1)
+
+
+def test_a_loop_is_gathered_until_the_variables_change(executor, started, monkeypatch):
+    is_quiet = threading.Event()
+    monkeypatch.setattr(time, "sleep", lambda _: is_quiet.wait())
+    threads = set(threading.enumerate())
+    ids = [executor.submit(abs, number).job_id for number in range(5)]
+    monkeypatch.setenv("SEED", "2")
+    other = executor.submit(abs, 1)
+    is_quiet.set()
+    for thread in set(threading.enumerate()) - threads:
+        thread.join()
+    assert [group.job_ids for group in started] == [ids[:1], [other.job_id], ids[1:]]
+
+
+@pytest.mark.parametrize(
+    ("parameters", "name"),
+    [
+        ({"slurm_dependency": "afterok:1"}, "slurm_dependency"),
+        ({"slurm_additional_parameters": {"array": "1-3"}}, "array"),
+        ({"gpus_per_node": 3, "tasks_per_node": 2}, "gpus_per_node"),
+        ({"gpus_per_node": 3, "slurm_gres": "gpu:2"}, "slurm_gres"),
+        ({"nodes": 2, "slurm_use_srun": False}, "slurm_use_srun"),
+        ({"nodes": 2, "slurm_array_parallelism": 1}, "slurm_array_parallelism"),
+    ],
+)
+def test_an_option_is_refused_by_name(executor, parameters, name):
+    with pytest.raises(ConfigError, match=name):  # noqa: PT012 - some are wrong only together
+        executor.update_parameters(**parameters)
+        executor.map_array(abs, [1, 2])
+    assert not Path("logs").exists()
+
+
+def test_parameters_keep_their_meaning():
+    parameters = {"gres": "gpu:a100:8", "ntasks_per_node": 4, "cpus_per_gpu": 3, "time": "1:30:00"}
+    request = build_request(
+        parameters | {"exclusive": True, "additional_parameters": {"nice": 5, "qos": "q"}}
+    )
+    assert request.resources == {"gpus_per_task": 2, "cpus_per_task": 6}
+    assert request.placement == {"gpu_type": "a100", "qos": "q"}
+    assert request.sbatch_flags == {"exclusive": True, "nice": "5"}
+    assert request.limit_seconds == 5400
+
+
+def test_cancel_leaves_the_other_jobs(executor, started):
+    cancelled, kept = executor.map_array(operator.neg, [1, 2])
+    cancelled.cancel()
+    work(cancelled)
+    assert (cancelled.state, cancelled.done(), cancelled.stdout()) == ("CANCELLED", True, None)
+    assert pickle.loads(pickle.dumps(kept)).state == "PENDING"
+
+
+def test_a_job_ends_with_its_run(executor, started, monkeypatch):
+    job = executor.submit(abs, 1)
+    os.makedirs(started[0].run_dir)
+    Path(started[0].run_dir, groups.JOB_IDS).touch()
+    monkeypatch.setattr(jobs, "RUN_POLL_SECONDS", 0)
+    monkeypatch.setattr(jobs, "_poll_run", lambda _: "FAILED")
+    assert [job.state, job.state] == ["PENDING", "FAILED"]
+
+
+@pytest.mark.parametrize(("is_timeout", "num_tasks"), [(False, 2), (True, 1)])
+def test_only_timeouts_use_up_the_restarts(executor, started, is_timeout, num_tasks):
+    def interrupt():
+        tokenmill.submitit.SlurmJob("logs/%j", submitit.JobEnvironment().job_id)._interrupt(is_timeout)
+
+    executor.update_parameters(tasks_per_node=num_tasks)
+    job = executor.submit(make_counter(2, interrupt))
+    work(job)
+    if is_timeout:
+        assert "timed-out too many times" in str(job.exception())
+    else:
+        assert job.results() == [3, 3]
+
+
+def test_half_a_result_is_not_published(executor, started):
+    def call():
+        if os.path.exists("go"):
+            return "whole"
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR2])
+        os.kill(os.getppid(), signal.SIGTERM)
+        signal.sigwait([signal.SIGUSR2])
+        return "half"
+
+    job = executor.submit(call)
+    work(job)
+    assert (job.state, job.done()) == ("REQUEUED", False)
+    Path("go").touch()
+    work(job)
+    assert job.result() == "whole"
+
+
+def test_the_time_limit_holds_for_a_call(executor, started):
+    job = executor.submit(time.sleep, 600)
+    work(job, limit_seconds=0.1)
+    assert job.state == "TIMEOUT"
+
+
+def test_each_item_of_a_map_is_a_world_of_its_own():
+    def describe(_):
+        os.environ["CUDA_VISIBLE_DEVICES"] = "3"
+        world = submitit.helpers.TorchDistributedEnvironment().export()
+        return submitit.JobEnvironment().job_id, (world.world_size, os.environ["CUDA_VISIBLE_DEVICES"])
+
+    worlds = dict(tokenmill.map(describe, [1, 2, 3], "run", executor="local", batch_size=2))
+    assert list(worlds.values()) == [(1, "3")] * 3
+
+
+def test_each_item_of_a_map_continues_from_its_own_checkpoint():
+    counter = make_counter(1, lambda: signal.raise_signal(signal.SIGTERM))
+    assert tokenmill.map(counter, [1, 2], "run", executor="local", batch_size=2) == [2, 2]
