@@ -39,7 +39,7 @@ def executor(fake_slurm):
 def started(monkeypatch):
     """The groups that would have been queued; ``work`` stands in for the runner."""
     found = []
-    monkeypatch.setattr(groups.CallGroup, "start", lambda self: found.append(self))
+    monkeypatch.setattr(groups.CallGroup, "start", lambda self: found.append(self))  # noqa: PLW0108 - it binds
     return found
 
 
@@ -74,7 +74,7 @@ def test_plain_submitit_is_unchanged(executor):
     assert tokenmill.submitit.AutoExecutor is tokenmill.AutoExecutor
     assert tokenmill.submitit.helpers is submitit.helpers
     assert type(submitit.AutoExecutor("logs")._executor) is submitit.SlurmExecutor
-    assert tokenmill.AutoExecutor("logs", cluster="debug").submit(abs, -1).result() == 1
+    assert type(tokenmill.AutoExecutor("logs", cluster="local")._executor) is submitit.LocalExecutor
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""``tokenmill.AutoExecutor``. submitit's classes check the parameters, and have ``map_array`` and ``batch``."""
+"""``tokenmill.AutoExecutor``. It inherits the checks of parameters, ``map_array`` and ``batch``."""
 
 import shlex
 import sys

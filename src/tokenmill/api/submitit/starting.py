@@ -56,7 +56,9 @@ def start_group(group: CallGroup, code_names: Sequence[str]) -> None:
     if request.is_gang:
         flat = site.for_kind(has_gpus="gpus_per_task" in request.resources, section=_SECTION)
         python = flat.container.python if flat.container else flat.python
-        words = ("-u", "-m", supervisor.__name__, json.dumps(settings), *group.job_ids, *code_names)
+        imports = f"{group.run_dir}.py"  # a script job freezes what the Python files in its command import
+        storage.write_atomic(imports, "".join(f"__import__({name!r})\n" for name in code_names).encode())
+        words = ("-u", "-m", supervisor.__name__, json.dumps(settings), *group.job_ids, imports)
         command = python_command(*words, python=python)
         values: dict[str, Any] = {"jobs.script.resources.section": _SECTION}
         start_script(load_script(command, group.run_dir, placement, flags, build_overrides(values)), *how)

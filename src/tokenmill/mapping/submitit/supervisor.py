@@ -167,5 +167,5 @@ class _Attempt:
         return time.monotonic() - self._started
 
 
-if __name__ == "__main__":  # a rank of a gang; further arguments only name the modules to freeze
+if __name__ == "__main__":  # a rank of a gang; its third argument only names the modules to freeze
     run_job(CallSettings(*json.loads(sys.argv[1])), sys.argv[2])
