@@ -18,6 +18,7 @@ from tokenmill import system
 from tokenmill.errors import ItemError
 from tokenmill.mapping.records import Codec, ItemRecord, RecordKind, failure_record
 from tokenmill.mapping.signals import SignalWatch
+from tokenmill.mapping.submitit.items import ItemJobs
 
 __all__: list[str] = []
 
@@ -72,12 +73,13 @@ def serve(
 def _answer(requests: io.BufferedReader, answers: BinaryIO, watch: SignalWatch) -> None:
     function, codec = _load(pickle.load(requests))  # noqa: S301 - the run is trusted
     working_dir = os.getcwd()
+    jobs = ItemJobs(function, codec, current_run_url(), list_stop_signals())
     while requests.peek(1):
-        batch, positions = pickle.load(requests)  # noqa: S301 - the run is trusted
+        batch, positions, name = pickle.load(requests)  # noqa: S301 - the run is trusted
         items = codec.loads(batch)
         _send(answers, ItemRecord(RecordKind.LOADED))
         for position in positions:
-            record = _call(function, items[position], position, codec)
+            record = _call(jobs.enter(f"{name}-{position}"), items[position], position, codec)
             with contextlib.suppress(OSError):
                 os.chdir(working_dir)  # or an item's folder would depend on the items before it in this task
             signals, should_end = watch.take()

@@ -147,7 +147,8 @@ class _Batch:
     def _follow(self, process: FunctionProcess) -> bool:
         """Collect the outcomes of the remaining items; return whether the child can take another batch."""
         task = self._task
-        process.submit(read_part(task.run_url, self._config, task.shard.index), list(self._left))
+        name = f"{self._config.digest}-{self._indices.start}"
+        process.submit(read_part(task.run_url, self._config, task.shard.index), list(self._left), name)
         is_loaded = False
         is_stopping = False
         last_message_at = time.monotonic()

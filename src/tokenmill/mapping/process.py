@@ -66,9 +66,9 @@ class FunctionProcess:
         self.exit_code: int | None = None
         """Set once the child has died and all its records are read."""
 
-    def submit(self, batch: bytes, positions: list[int]) -> None:
-        """Ask for some items of a batch."""
-        self._unsent += pickle.dumps((batch, positions))
+    def submit(self, batch: bytes, positions: list[int], name: str) -> None:
+        """Ask for some items of a batch, whose name is the same in every attempt."""
+        self._unsent += pickle.dumps((batch, positions, name))
         self._selector.register(self._requests, selectors.EVENT_WRITE)
 
     def receive(self, task: Task) -> list[ItemRecord]:

@@ -13,25 +13,29 @@ from typing import Any
 
 from tokenmill.environment import set_variables, unset_variables, variable, variables
 from tokenmill.mapping.records import Codec
+from tokenmill.mapping.signals import handling_signals
+from tokenmill.object_store.names import PICKLES
 
 __all__: list[str] = []
 
 TORCH_VARIABLES = ("MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
 """``TorchDistributedEnvironment.export`` sets these, and raises an error if one is set already."""
-_STOPPING = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR2)
 
 
 class ItemJobs:
-    """Makes a submitit job of each item that a process works on; ``folder`` gets the checkpoints."""
+    """Makes a submitit job of each item that a process works on; ``signals`` ask for a checkpoint."""
 
-    def __init__(self, function: Callable[[Any], object], codec: Codec, folder: str) -> None:
+    def __init__(
+        self, function: Callable[[Any], object], codec: Codec, run_url: str, signals: set[int]
+    ) -> None:
         self._function = function
         self._codec = codec
-        self._folder = folder
+        self._folder = f"{run_url}/{PICKLES}"
+        self._signals = signals
         has_method = callable(getattr(type(function), "checkpoint", None))
         self._initial_state = codec.dumps(function) if has_method and "submitit" in sys.modules else b""
         unset_variables(name for name in variables() if name.startswith("SUBMITIT_LOCAL_"))
-        set_variables({"SUBMITIT_EXECUTOR": "local", "SUBMITIT_FOLDER": folder})
+        set_variables({"SUBMITIT_EXECUTOR": "local", "SUBMITIT_FOLDER": self._folder})
 
     def enter(self, job_id: str) -> Callable[[Any], object]:
         """Begin the job of the next item, and return the function to call for it."""
@@ -55,7 +59,7 @@ class ItemJobs:
         pid = os.getpid()
 
         def save_and_exit(number: int, frame: object) -> None:
-            for each in _STOPPING:  # SIGTERM may follow the notice at once
+            for each in self._signals:  # SIGTERM may follow the notice at once
                 signal.signal(each, lambda *_: None)
             if os.getpid() == pid:  # the function's forks inherit the handler
                 continuation = call._checkpoint_function()
@@ -63,12 +67,8 @@ class ItemJobs:
                     storage.write_atomic(url, self._codec.dumps(continuation))
             sys.exit(128 + number)
 
-        previous = {number: signal.signal(number, save_and_exit) for number in _STOPPING}
-        try:
+        with handling_signals(self._signals, save_and_exit):
             return call.result()
-        finally:
-            for number, handler in previous.items():
-                signal.signal(number, handler)
 
 
 def _leave_process_group() -> None:

@@ -13,6 +13,7 @@ import sys
 import time
 
 from tokenmill.environment import variable
+from tokenmill.mapping.signals import describe_exit, handling_signals
 from tokenmill.mapping.submitit import call
 from tokenmill.mapping.submitit.call import NOTICE, AttemptPaths, CallSettings
 from tokenmill.mapping.submitit.job_files import FINAL_STATES, TIMEOUT, JobFiles
@@ -31,18 +32,11 @@ def run_job(settings: CallSettings, job_id: str) -> None:
     """Run a job to its end, or until the worker is stopped; the runner then starts it again."""
     files = JobFiles(settings.folder, job_id)
     stops: list[int] = []
-    previous = {
-        number: signal.signal(number, lambda number, _: stops.append(number))
-        for number in {NOTICE, signal.SIGTERM}
-    }
-    try:
+    with handling_signals([NOTICE, signal.SIGTERM], lambda number, _: stops.append(number)):
         for count in itertools.count():
             if stops or files.has_ended():
                 break
             _Attempt(settings, job_id, count, stops).run()
-    finally:
-        for number, handler in previous.items():
-            signal.signal(number, handler)
     print(f"job {job_id}: {files.read_info()['State']}")
 
 
@@ -112,7 +106,7 @@ class _Attempt:
         if self._code < 0:
             paths = self._paths[self._rank]
             with (paths.stdout if self._settings.stderr_to_stdout else paths.stderr).open("a") as log:
-                print(f"the call ended with signal {-self._code} ({signal.strsignal(-self._code)})", file=log)
+                print(f"the call ended with {describe_exit(self._code)}", file=log)
         if self._rank:
             self._files.write(f"{self._rank}_ended", f"{self._name} {self._code}")
 
