@@ -147,7 +147,7 @@ class _Batch:
     def _follow(self, process: FunctionProcess) -> bool:
         """Collect the outcomes of the remaining items; return whether the child can take another batch."""
         task = self._task
-        name = f"{self._config.digest}-{self._indices.start}"
+        name = f"{self._config.digest}-{self._indices[0]}"
         process.submit(read_part(task.run_url, self._config, task.shard.index), list(self._left), name)
         is_loaded = False
         is_stopping = False
