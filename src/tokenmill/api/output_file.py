@@ -9,6 +9,7 @@ from tokenmill.api.documents import read_documents
 from tokenmill.data.writers import WriterConfig, open_writer
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.output_files import record_output_file
 
 __all__: list[str] = []
 
@@ -57,6 +58,7 @@ def _find_format(path: str) -> str:
 def write_output_file(run_dir: str, path: str) -> int:
     """Write the last documents of a complete run into a file, and return their number."""
     options = config.build(WriterConfig, {"format": _find_format(path)}, path)
+    record_output_file(run_dir, path)
     count = 0
     with storage.OutputFile(storage.absolute(path)) as file:
         writer = open_writer(file, options)
