@@ -64,6 +64,10 @@ ErrorTag = Literal[
 """Cases that a caller handles apart from other errors of their class. No code reads a message for this."""
 
 
+FOR_ONE_JOB = "; for this job alone: "
+"""Separates a flag at the start of a fix from its equivalent with ``--set``."""
+
+
 class FixScope(NamedTuple):
     """The place in a recipe of the options that a fix names.
 
@@ -85,6 +89,7 @@ class FixScope(NamedTuple):
     def render(self, text: str) -> str:
         """Return a fix, or a message that contains one, with the known parts in its keys."""
         if self.arguments:
+            text = text.rpartition(FOR_ONE_JOB)[2]  # a function takes no flags
             text = text.replace(f"--set jobs.JOB.config.{self.arguments}.", "pass ")
         if self.block is not None:
             text = text.replace("blocks.N.", f"blocks.{self.block}.")

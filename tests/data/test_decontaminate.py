@@ -250,7 +250,7 @@ def test_what_does_not_fit_is_refused(
         make_index(config=NgramIndexConfig(tasks=(TaskConfig(texts=("{answer}",)),)))
     broken = tmp_path / "broken.jsonl"
     broken.write_text("{\n")
-    with pytest.raises(FormatError, match=r"not JSON lines[\s\S]*broken.jsonl at 0"):
+    with pytest.raises(InputError, match=r"rows cannot be read[\s\S]*broken.jsonl at 0"):
         run_index(NgramIndexConfig(), make_task("index", items=whole(broken)))
     with pytest.raises(InputError, match="one index"):
         run_filter(

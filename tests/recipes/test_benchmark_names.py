@@ -280,7 +280,7 @@ def test_faults_of_a_table_are_reported_with_their_row() -> None:
     with pytest.raises(InputError, match=r"piqa\.parquet, row 2"):
         list(TaskManager(*MANAGER).read(whole_file("piqa.parquet")))
     Path("piqa.parquet").write_bytes(Path("piqa.parquet").read_bytes()[:-9])
-    with pytest.raises(InputError, match="a table cannot be read"):
+    with pytest.raises(InputError, match="rows cannot be read"):
         list(TaskManager(*MANAGER).read(whole_file("piqa.parquet")))
     Path("piqa.csv").write_bytes(b"goal,sol1,sol2,label\ncaf\xe9,a,b,0\n")
     with pytest.raises(InputError, match="not UTF-8"):

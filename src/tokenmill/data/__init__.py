@@ -7,6 +7,7 @@
 Jobs exchange files in the documents format (``document``).
 
     pipeline                 passes documents through blocks, from ``readers`` to ``writers``
+    rows                     the same files as rows, with their cells unchanged
     formats/                 parsers: web archives, JSON lines, Parquet, CSV, text
     extract, extraction/     main text of HTML pages
     consent/                 opt-outs and licences of pages; robots.txt

@@ -9,7 +9,6 @@ are not indexed.
 """
 
 import fnmatch
-import gzip
 import itertools
 import operator
 import re
@@ -18,21 +17,18 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
-import zstandard
 
-from tokenmill import storage
 from tokenmill.data.decontaminate import Decontaminate, DecontaminateConfig, IndexedItem, write_index
 from tokenmill.data.document import Document
-from tokenmill.data.formats.jsonl import records_of
-from tokenmill.data.formats.reading import Account, ReadContext
-from tokenmill.data.formats.rows import is_table, table_rows
+from tokenmill.data.formats.lines import text_lines
 from tokenmill.data.pipeline import pieces_of, run_blocks
 from tokenmill.data.readers import ReaderConfig
+from tokenmill.data.rows import is_table, read_records
 from tokenmill.data.words import Hashes, words_of
 from tokenmill.data.words.chunks import ngram_hashes
 from tokenmill.data.words.languages import check_code
 from tokenmill.data.writers import WriterConfig
-from tokenmill.errors import ConfigError, FormatError, InputError
+from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
@@ -71,8 +67,8 @@ class NgramIndexConfig:
     """Settings of the index."""
 
     items: str = "items"
-    """Name of the input with the evaluation sets: JSON lines, Parquet, Arrow or CSV. A missing optional
-    input yields an empty index."""
+    """Name of the input with the evaluation sets: JSON lines, Parquet, Arrow, CSV or Excel. A missing
+    optional input yields an empty index."""
     tasks: tuple[TaskConfig, ...] = (TaskConfig(),)
     """Evaluation sets; a file belongs to the first whose pattern matches."""
     ngram_words: int = 12
@@ -85,6 +81,10 @@ class NgramIndexConfig:
     """If no item is long enough to be found, warn instead of failing."""
     document_languages: tuple[str, ...] = added(())
     """Also split the items into the words of these languages; it matters for scripts without spaces."""
+    encoding: str = added("")
+    """Encoding of evaluation sets that are not Unicode, such as ``cp1252``."""
+    sheet: str = added("")
+    """Name of the sheet of an Excel workbook; empty: the only visible one that has values."""
 
     def __post_init__(self) -> None:
         for language in self.document_languages:
@@ -112,8 +112,7 @@ def run_index(config: NgramIndexConfig, task: Task) -> None:
 
     Raises:
         ConfigError: an n-gram without words; a file fits no evaluation set; an item lacks a field.
-        FormatError: a file is not JSON lines.
-        InputError: no item has an n-gram.
+        InputError: a file cannot be read, or no item has an n-gram.
     """
     if config.ngram_words < 1:
         raise ConfigError("an n-gram has at least one word", where=task.job.name, got=str(config.ngram_words))
@@ -171,8 +170,7 @@ def _allowed_ngrams(config: NgramIndexConfig, task: Task) -> Hashes:
     hashes = [np.empty(0, np.uint64)]
     if config.allowed:
         for piece in pieces_of(task, config.allowed):
-            for line in _lines(piece):
-                text = line.decode(errors="replace")
+            for text in text_lines(piece.url):
                 languages = {item.language for item in config.tasks} | set(config.document_languages)
                 hashes += [_ngrams(text, config.ngram_words, language) for language in sorted(languages)]
     return np.unique(np.concatenate(hashes))
@@ -198,31 +196,19 @@ def _items(config: NgramIndexConfig, task: Task) -> Iterator[tuple[IndexedItem, 
                 got=base,
             )
         named = replace(fitting[0], name=fitting[0].name or base.split(".", 1)[0])
-        for item, texts in _items_of(piece, named):
+        for item, texts in _items_of(
+            piece, named, ReaderConfig(encoding=config.encoding, sheet=config.sheet)
+        ):
             yield item, texts, named.language
 
 
-def _records(piece: Piece) -> Iterator[tuple[int, Any]]:
-    """Rows of a table or records of JSON, numbered from 1."""
-    if is_table(piece.name):
-        yield from ((number + 1, row) for number, row in table_rows(piece))
-        return
+def _items_of(
+    piece: Piece, task: TaskConfig, reader: ReaderConfig
+) -> Iterator[tuple[IndexedItem, list[str]]]:
+    has_row_numbers = is_table(piece.name)
     # The evaluation reads its items in the same way, so every file that it takes can be indexed.
-    source = ReadContext(piece=piece, config=ReaderConfig(), account=Account(on_broken=_raise_broken))
-    with storage.open_input(piece.url) as file:
-        yield from enumerate((value for _, value in records_of(file, source)), 1)
-    if source.account.noted:
-        _raise_broken(piece.url, f"text that is not UTF-8: {', '.join(source.account.noted)}")
-
-
-def _raise_broken(where: str, what: str) -> None:
-    raise FormatError(
-        "an evaluation set is not JSON lines", where=where, got=what, fix="repair it, or obtain it again"
-    )
-
-
-def _items_of(piece: Piece, task: TaskConfig) -> Iterator[tuple[IndexedItem, list[str]]]:
-    for number, value in _records(piece):
+    for count, (position, value) in enumerate(read_records(piece, reader, "--set jobs.JOB.config.{}={}")):
+        number = 1 + (position if has_row_numbers else count)
         texts = [
             text for template in task.texts for text in _fill(template, value, f"{piece.url}, item {number}")
         ]
@@ -230,17 +216,6 @@ def _items_of(piece: Piece, task: TaskConfig) -> Iterator[tuple[IndexedItem, lis
         name = value.get(task.id, number) if isinstance(value, dict) else number
         start = max(texts, key=len, default="")[:_SHOWN_CHARACTERS]
         yield IndexedItem(task=task.name, id=str(name), text=start), texts
-
-
-def _lines(piece: Piece) -> Iterator[bytes]:
-    with storage.open_input(piece.url) as file:
-        if piece.url.endswith(".gz"):
-            yield from gzip.GzipFile(fileobj=file)
-        elif piece.url.endswith(".zst"):
-            with zstandard.ZstdDecompressor().stream_reader(file, read_across_frames=True) as stream:
-                yield from stream.read().splitlines()
-        else:
-            yield from file
 
 
 def _strings(value: Any) -> Iterator[str]:

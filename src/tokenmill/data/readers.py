@@ -43,7 +43,7 @@ from tokenmill.data.formats.jsonl import read_jsonl
 from tokenmill.data.formats.office import office_worker, read_mail, read_mbox, read_office
 from tokenmill.data.formats.pdf import pdf_worker, read_pdf
 from tokenmill.data.formats.progress import ReadProgress
-from tokenmill.data.formats.reading import Account, Format, ReadContext, ReaderConfig
+from tokenmill.data.formats.reading import Account, Format, ReadContext, ReaderConfig, RecordForm
 from tokenmill.data.formats.text import read_text
 from tokenmill.data.formats.warc import read_warc
 from tokenmill.data.formats.xlsx import read_xlsx
@@ -55,6 +55,7 @@ from tokenmill.listing.file_types import (
     COMPRESSIONS,
     CONVERTED_FORMATS,
     FORMATS,
+    ROW_FORMATS,
     FileType,
     InputSurvey,
     find_type,
@@ -75,7 +76,7 @@ __all__ = [
 ]
 
 _MAX_LOGGED = 100
-_ROW_FORMATS = ("jsonl", "csv", "parquet", "arrow")
+_WHOLE_FILES_REVISION = 10
 Read = Callable[[BinaryIO, ReadContext], Iterator[Document]]
 _READERS: Mapping[Format, Read] = {
     "jsonl": read_jsonl,
@@ -109,13 +110,19 @@ def read_documents(
         FormatError: more input is broken than the config allows.
         VersionError: a documents file is of a newer version.
     """
-    config, account = config or ReaderConfig(), account or Account()
+    return read_as("documents", pieces, config or ReaderConfig(), account or Account())
+
+
+def read_as(
+    form: RecordForm, pieces: Iterable[Piece], config: ReaderConfig, account: Account
+) -> Iterator[Document]:
+    """Yield the records of pieces in a form; every reader of documents or rows passes here."""
     account.is_strict = config.on_broken == "stop"
     account.broken_share = config.max_broken_share if config.max_broken_share < 1 else 0.0
     account.may_lack_text = config.missing_column == "count"
     account.allows_damage &= config.max_broken_share == 1
     with _start_workers(config) as make_context:
-        documents = _read_pieces(pieces, config, account, make_context)
+        documents = _read_pieces(pieces, config, account, functools.partial(make_context, form=form))
         if account.is_removed:
             documents = _skip_removed(documents, account.is_removed, account)
         yield from documents if config.duplicate_ids == "ignore" else _check_ids(documents, config, account)
@@ -150,6 +157,7 @@ def number_documents(
     account.reads_nested_names = own.reads_nested_names
     account.keeps_currency = own.keeps_currency
     account.reads_folders = own.reads_folders
+    account.reads_whole_files = own.reads_whole_files
     account.find_input = own.find_input
     account.keeps_wiki_holes = own.keeps_wiki_holes
     before = account.skipped.get("removed", 0)
@@ -183,7 +191,7 @@ def _read_pieces(
         read = _choose_reader(planned.url, config)
         if folder.may_skip(found, survey, config):
             read = functools.partial(folder.read_or_skip, read, found)
-        elif found.group == "shard" and found.format in _ROW_FORMATS:
+        elif found.group == "shard" and found.format in ROW_FORMATS:
             read = functools.partial(folder.read_rows_or_skip, read, survey_input)
         if _is_forbidden(planned) and account.allows_damage and survey_input().is_documents:
             account.skip_file(planned, "no_permission", "(you may not read it)")
@@ -368,6 +376,7 @@ def account_of(task: Task, *, progress: Literal["eta", "count", "none"] = "eta")
     account.reads_nested_names = functools.cache(lambda: open_job_folder(task).revision > 5)
     account.keeps_currency = functools.cache(lambda: find_output_revision(task) > 6)
     account.reads_folders = functools.cache(lambda: find_output_revision(task) > 7)
+    account.reads_whole_files = functools.cache(lambda: find_output_revision(task) >= _WHOLE_FILES_REVISION)
     account.find_input = functools.partial(folder.find_whole_input, task)
     account.allows_damage = task.job.tolerance.broken_share > 0
     account.keeps_wiki_holes = functools.cache(lambda: find_output_revision(task) < 8)

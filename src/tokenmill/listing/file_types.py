@@ -38,6 +38,7 @@ FORMATS: Mapping[str, str] = {end: name for name, ends in _EXTENSIONS.items() fo
 OFFICE_EXTENSIONS = tuple(_EXTENSIONS["office"].split())
 """Without ``xlsx``, which may also be read as rows."""
 COMPRESSIONS = ("gz", "zst", "bz2", "xz")
+ROW_FORMATS = ("jsonl", "csv", "xlsx", "parquet", "arrow")
 CONVERTED_FORMATS = ("office", "mail", "mbox")
 _SELF_COMPRESSED = ("parquet", "arrow", "xlsx")
 _DOCUMENT_FORMATS = ("text", "html", "pdf", *CONVERTED_FORMATS)

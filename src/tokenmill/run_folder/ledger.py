@@ -100,7 +100,7 @@ __all__ = ["FORMAT", "JobFolder", "input_files"]
 
 FORMAT = 2
 """Version of the files in a job's folder. A job that was begun in format 1 keeps the paths of that."""
-_REVISION = 9
+_REVISION = 10
 """Grows when an entry writes other bytes for the same identity. 2: token shards have provenance.
 3: pages have their opt-outs and licence. 4: an import stores weights in 16 bits if that rounds none.
 5: the tags and headers of three more crawlers are opt-outs. 6: readers find nested ids and URLs.
@@ -110,7 +110,8 @@ examples record that validation rows were given, and that all rows have tools;
 tools are rendered without an added description.
 8: a README below the top of a folder of documents is read, and the encodings of its text files are guessed;
 a sentence of wikitext that lacks the words of a template is left out.
-9: examples record the weights of their sources for the card of a model that is tuned on them."""
+9: examples record the weights of their sources for the card of a model that is tuned on them.
+10: readers keep repeated and unnamed columns, and all else that ``Account.reads_whole_files`` lists."""
 
 
 class JobFolder:

@@ -232,4 +232,7 @@ def test_a_fix_names_the_job(tmp_path: Path) -> None:
     run = CliRunner().invoke(
         app, ["run", f"{tmp_path}/r.yaml", "--run-dir", f"{tmp_path}/run", "--executor", "local"]
     )
-    assert "fix: --set jobs.read.config.reader.text_key=content; " in run.stderr
+    assert (
+        "--text-column content; for this job alone: --set jobs.read.config.reader.text_key=content; "
+        in run.stderr
+    )

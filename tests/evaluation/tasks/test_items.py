@@ -131,7 +131,9 @@ def test_a_line_that_is_no_item_is_reported(tmp_path: Path, line: bytes) -> None
     path = tmp_path / "i.jsonl"
     path.write_bytes(line + b"\n")
     for file_format in ("items", "piqa"):
-        with pytest.raises(InputError, match="not an item"):
+        with pytest.raises(
+            InputError, match="rows cannot be read" if line in (b"{", b"\xff") else "not an item"
+        ):
             list(read_items(pieces_of(path)[0], file_format))
 
 
@@ -151,8 +153,8 @@ def test_an_unknown_format_is_refused(tmp_path: Path) -> None:
 def test_a_cut_archive_is_reported(tmp_path: Path) -> None:
     path = write(tmp_path / "i.jsonl.gz", *[{**GOOD, "id": str(n)} for n in range(99)])
     path.write_bytes(path.read_bytes()[:-20])
-    with pytest.raises(InputError, match="does not unpack"):
+    with pytest.raises(InputError, match="cut_off"):
         list(read_items(pieces_of(path)[0], "items"))
     path.write_bytes(b"plain")
-    with pytest.raises(InputError, match="not an item"):
+    with pytest.raises(InputError, match="rows cannot be read"):
         list(read_items(pieces_of(path)[0], "items"))

@@ -121,6 +121,9 @@ class Account:
     """Whether an amount of money in a workbook is read with its currency and decimal places."""
     reads_folders: Callable[[], bool] = lambda: True
     """Whether nested READMEs are read, encodings are guessed, and a folder of documents must leave enough."""
+    reads_whole_files: Callable[[], bool] = lambda: True
+    """Whether it reads what ledger revision 9 lost: repeated and unnamed columns, TSV without quoting, raised
+    text in cells and styles, and a folder's large text files and tables in other encodings."""
     find_input: Callable[[Piece], WholeInput] | None = None
     """Finds the input of a piece. Without it, every file must be readable."""
     files: _Files = field(default_factory=_Files)

@@ -16,7 +16,7 @@ import orjson
 from tokenmill import storage
 from tokenmill.data.document import Document
 from tokenmill.data.formats.reading import ReadContext
-from tokenmill.errors import InputError
+from tokenmill.errors import FOR_ONE_JOB, InputError
 from tokenmill.native import optional
 
 __all__ = ["object_of", "read_arrow", "read_parquet"]
@@ -24,7 +24,7 @@ __all__ = ["object_of", "read_arrow", "read_parquet"]
 _BATCH_BYTES, _MAX_ROWS = 4 << 20, 1024
 _ZERO_FRACTION = re.compile(r"\.0+(?=Z?$)")
 """Zero fraction of a timestamp, which other formats omit."""
-_TEXT_NAMES = ("content", "raw_content", "body", "document", "article", "code")
+_TEXT_NAMES = ("content", "raw_content", "body", "document", "article", "code", "prompt", "question")
 """Other names under which data sets keep their texts."""
 Repair = Callable[[Any], Any]
 _BAD = object()
@@ -78,7 +78,7 @@ def has_text(names: Sequence[str], source: ReadContext) -> bool:
         InputError: none can, and ``missing_column`` is ``stop``.
     """
     key = source.config.text_key
-    if not key or key in names or key.partition(".")[0] in names:
+    if source.form != "documents" or not key or key in names or key.partition(".")[0] in names:
         return True
     if source.config.missing_column == "count":
         return False
@@ -88,9 +88,30 @@ def has_text(names: Sequence[str], source: ReadContext) -> bool:
         where=source.piece.url,
         expected=repr(key),
         got=", ".join(names),
-        fix=f"--set jobs.JOB.config.reader.text_key={likely}; to continue without this file's rows: "
-        "--set jobs.JOB.config.reader.missing_column=count",
+        fix=f"--text-column {likely}{FOR_ONE_JOB}--set jobs.JOB.config.reader.text_key={likely}; "
+        "to continue without this file's rows: --set jobs.JOB.config.reader.missing_column=count",
     )
+
+
+def number_names(names: Sequence[str]) -> list[str]:
+    """Return column names of which the repeated ones are numbered, as in pandas.
+
+    >>> number_names(["a", "a", "a.1", "a"])
+    ['a', 'a.2', 'a.1', 'a.3']
+    """
+    taken = set(names)
+    numbers: dict[str, int] = {}
+    unique = []
+    for name in names:
+        if name not in numbers:
+            numbers[name] = 1
+            unique.append(name)
+            continue
+        while f"{name}.{numbers[name]}" in taken:
+            numbers[name] += 1
+        unique.append(f"{name}.{numbers[name]}")
+        taken.add(unique[-1])
+    return unique
 
 
 def read_parquet(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
@@ -186,7 +207,8 @@ def _read_batches(
         if has_text_column is None:
             has_text_column = has_text(batch.schema.names, source)
         is_mine = not is_split or source.piece.start <= offset < source.piece.end
-        wanted = batch.select(_columns_to_read(batch.schema.names, source))
+        names = set(_columns_to_read(batch.schema.names, source))
+        wanted = batch.select([index for index, name in enumerate(batch.schema.names) if name in names])
         damage = _damage_of(wanted) if has_text_column else "a missing column"
         num_rows = min(max(batch.num_rows, 1), source.piece.num_bytes) if damage else batch.num_rows
         if is_mine and not damage:
@@ -248,7 +270,7 @@ def _arrow_errors() -> tuple[type[Exception], ...]:
 
 def _documents(batch: Any, row: int, source: ReadContext) -> Iterator[Document]:
     """Documents of the rows of a batch."""
-    names = batch.schema.names
+    names = number_names(batch.schema.names) if source.account.reads_whole_files() else batch.schema.names
     head = source.config.text_key.partition(".")[0]
     columns = [
         _values(column, source.repair if name in (head, source.config.text_key) else None, source.repair)
@@ -261,7 +283,7 @@ def _documents(batch: Any, row: int, source: ReadContext) -> Iterator[Document]:
             source.fault("value", f"row {row + number}", f"an unreadable value in {' '.join(bad)}")
             continue
         metadata = value.get("metadata")
-        if isinstance(metadata, str):
+        if isinstance(metadata, str) and source.form != "rows":
             value["metadata"] = object_of(metadata)
         document = source.document(value, row + number, "row")
         if document is not None:

@@ -4,12 +4,12 @@ import contextlib
 import csv
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, BinaryIO
 
 from tokenmill.data.document import Document
 from tokenmill.data.formats.cells import cell_parser
-from tokenmill.data.formats.columns import has_text, object_of
+from tokenmill.data.formats.columns import has_text, number_names, object_of
 from tokenmill.data.formats.lines import Line, read_lines_of
 from tokenmill.data.formats.reading import ReadContext, ReaderConfig
 
@@ -17,6 +17,9 @@ __all__ = ["read_csv"]
 
 _DELIMITERS = ",;\t|"
 _MAX_TITLE_LINES = 20
+_LONE_NAMES = ("text", "prompt", "question")
+"""Alone in the first line, these name a column, and are no title."""
+_UNNAMED = "Unnamed: "
 _SAMPLE_ROWS = 1000
 """Rows sampled to infer column types."""
 
@@ -27,8 +30,9 @@ class _Header:
 
     delimiter: str
     names: list[str]
+    """As in the file, but stripped."""
     num_above: int
-    """Rows above the column names."""
+    """Rows above the column names; -1 if the file has no header."""
     has_spaces: bool
     """Whether a space follows each delimiter."""
 
@@ -45,25 +49,60 @@ def read_csv(file: BinaryIO, source: ReadContext, delimiters: str = "") -> Itera
     if not source.is_first:
         return
     csv.field_size_limit(source.config.max_line_bytes)
-    invalid: list[int] = []
-    lines = _decode_lines(read_lines_of(file, source.whole()), invalid)
-    head = list(itertools.islice(lines, _MAX_TITLE_LINES))
+    head = list(itertools.islice(_preview_lines(file, source), _MAX_TITLE_LINES))
     first = "\t" if ".tsv" in source.piece.name.lower() else ","
     header = _header(head, delimiters or first + _DELIMITERS, source.config)
+    if source.form == "entries" and not _is_wide(header.names):
+        header = replace(header, names=["" for _ in header.names], num_above=-1)
+    is_unquoted = header.delimiter == "\t" and _is_unquoted(file, header, source)
+    invalid: list[int] = []
     reader = csv.reader(
-        itertools.chain(head, lines),
+        _decode_lines(read_lines_of(file, source.whole()), invalid),
         delimiter=header.delimiter,
         skipinitialspace=header.has_spaces,
+        quoting=csv.QUOTE_NONE if is_unquoted else csv.QUOTE_MINIMAL,
         strict=True,
     )
     rows = (item for item in _rows(reader, source) if item[0] >= header.num_above)
-    if not header.names:
-        return
-    if has_text(header.names, source):
+    if not header.names or has_text(_name_columns(header, source), source):
         yield from _documents(rows, header, source, invalid)
         return
     for number, _ in rows:
         source.fault("no_text", f"row {number}", "a missing column")
+
+
+def _preview_lines(file: BinaryIO, source: ReadContext) -> Iterator[str]:
+    return _decode_lines(read_lines_of(file, source.uncounted()), [])
+
+
+def _is_unquoted(file: BinaryIO, header: _Header, source: ReadContext) -> bool:
+    """Return whether the quotation marks of a TSV file are text, because it loses fewer lines that way.
+
+    Spreadsheets quote TSV like CSV, but IANA's text/tab-separated-values, which data sets use, does not.
+    The first quotation mark may come anywhere, so the whole file is read.
+    """
+    if not source.account.reads_whole_files():
+        return False
+    lines = itertools.islice(_preview_lines(file, source), max(0, header.num_above), None)
+    if header.num_above >= 0 and next(lines, "").startswith('"'):
+        return False
+    num_tabs = len(header.names) - 1
+    num_misfits = 0
+
+    def count_misfit(line: str) -> str:
+        nonlocal num_misfits
+        if line.count("\t") != num_tabs and line.strip():
+            num_misfits += 1
+        return line
+
+    reader = csv.reader(map(count_misfit, lines), delimiter="\t", strict=True)
+    trial = source.uncounted()
+    has_line_ends = False
+    for _, row in _rows(reader, trial):
+        has_line_ends = has_line_ends or "\n" in "".join(row)
+    if has_line_ends and num_tabs and not num_misfits:  # two quotation marks have joined complete rows
+        return True
+    return num_misfits < sum(trial.account.broken.values())
 
 
 def _decode_lines(lines: Iterator[tuple[int, Line]], invalid: list[int]) -> Iterator[str]:
@@ -79,20 +118,51 @@ def _decode_lines(lines: Iterator[tuple[int, Line]], invalid: list[int]) -> Iter
 def _header(head: Sequence[str], delimiters: str, config: ReaderConfig) -> _Header:
     """Infer the layout from the first lines; the first delimiter is preferred, and the fallback."""
     options = {delimiter: _parse_head(head, delimiter) for delimiter in delimiters}
-    candidates = [
-        (delimiter, index) for delimiter, rows in options.items() for index in _header_rows(rows, config)
-    ]
-    if not config.text_key:  # without a known name the first line is the header
-        first_lines = [each for each in candidates if each[1] == head[0].startswith("sep=")]
-        candidates = _by_known_names(options, config.known_columns) or first_lines
-    delimiter, index = next(iter(candidates), (delimiters[0], 0))
+    if config.text_key:
+        candidates = [
+            (delimiter, index) for delimiter, rows in options.items() for index in _header_rows(rows, config)
+        ]
+    else:
+        candidates = _by_known_names(options, config.known_columns)
+    delimiter, index = candidates[0] if candidates else _by_shape(options)
     row = options[delimiter][index] if options[delimiter] else []
     return _Header(
         delimiter=delimiter,
-        names=_names(row, config),
+        names=[cell.strip() for cell in row],
         num_above=index,
         has_spaces=len(row) > 1 and all(cell.startswith(" ") for cell in row[1:]),
     )
+
+
+def _is_wide(row: Sequence[str]) -> bool:
+    return sum(map(bool, row)) > 1
+
+
+def _by_shape(options: Mapping[str, list[list[str]]]) -> tuple[str, int]:
+    """Return the delimiter and number of the first row of several cells, or else of the first row."""
+    preferred = next(iter(options))
+    filled = ((index, "".join(row).strip()) for index, row in enumerate(options[preferred]))
+    top, words = next((each for each in filled if each[1] and not each[1].startswith("sep=")), (0, ""))
+    if words.casefold() in _LONE_NAMES:
+        return preferred, top
+    ranks = {}
+    for delimiter, rows in options.items():
+        index = next((index for index, row in enumerate(rows) if _may_be_header(row)), None)
+        if index is None:
+            continue
+        below = [row for row in rows[index + 1 :] if any(row)]
+        num_fitting = sum(len(row) == len(rows[index]) for row in below)
+        is_table = 2 * num_fitting > len(below)
+        # In a single column, some sentences have a delimiter too, and those above them are no title.
+        is_padded = len(rows[min(top, index)]) == len(rows[index])
+        if is_padded or (is_table and num_fitting >= sum(map(any, rows[top:index]))):
+            ranks[delimiter, index] = (not (is_padded and is_table), index)
+    return min(ranks, key=ranks.__getitem__, default=(preferred, top))
+
+
+def _may_be_header(row: Sequence[str]) -> bool:
+    """Return whether a row has several names, or one beside the unnamed index of a data frame."""
+    return _is_wide(row) or [bool(cell) for cell in row] == [False, True]
 
 
 def _by_known_names(options: Mapping[str, list[list[str]]], names: Sequence[str]) -> list[tuple[str, int]]:
@@ -112,10 +182,9 @@ def _header_rows(rows: Sequence[list[str]], config: ReaderConfig) -> Iterator[in
     """Number of the row that names the column of the text, below rows of at most one cell."""
     keys = {config.text_key, config.text_key.partition(".")[0]}
     for index, row in enumerate(rows):
-        is_wide = sum(map(bool, row)) > 1
-        if keys & {*_names(row, config)} if config.text_key else is_wide:
+        if keys & {*_names(number_names(row), config)}:
             yield index
-        if is_wide:
+        if _is_wide(row):
             return
 
 
@@ -127,6 +196,14 @@ def _names(row: Sequence[str], config: ReaderConfig) -> list[str]:
         if len(same) == 1:
             names[same[0]] = key
     return names
+
+
+def _name_columns(header: _Header, source: ReadContext) -> list[str]:
+    """Return the keys of the cells, with empty and repeated names numbered as in pandas."""
+    names = header.names
+    if source.account.reads_whole_files():
+        names = number_names([name or f"{_UNNAMED}{index}" for index, name in enumerate(names)])
+    return names if source.form == "rows" else _names(names, source.config)
 
 
 def _parse_head(head: Sequence[str], delimiter: str) -> list[list[str]]:
@@ -157,24 +234,32 @@ def _rows(rows: Any, source: ReadContext) -> Iterator[tuple[int, list[str]]]:
 def _documents(
     rows: Iterator[tuple[int, list[str]]], header: _Header, source: ReadContext, invalid: Sequence[int]
 ) -> Iterator[Document]:
-    config, names = source.config, header.names
+    config = source.config
+    names = _name_columns(header, source)
+    is_document = source.form == "documents"
     sample = list(itertools.islice(rows, _SAMPLE_ROWS))
-    plain = {config.text_key, config.id_key, config.url_key} if config.text_key else set(names)
-    parsers = [
-        str
-        if name in plain
-        else cell_parser([row[index] for _, row in sample if index < len(row)], header.delimiter == ";")
-        for index, name in enumerate(names)
-    ]
-    text = names.index(config.text_key) if config.text_key in names else 0
+    plain = {config.text_key, config.id_key, config.url_key} if config.text_key and is_document else {*names}
+    parsers = []
+    padding = []  # spreadsheets save columns that have neither a name nor values
+    for index, name in enumerate(names):
+        cells = [row[index] for _, row in sample if index < len(row)]
+        parsers.append(str if name in plain else cell_parser(cells, header.delimiter == ";"))
+        if not header.names[index] and not any(cells):
+            padding.append(name)
+    text = names.index(config.text_key) if is_document and config.text_key in names else 0
     for number, row in itertools.chain(sample, rows):
         if len(row) <= text or any(row[len(names) :]):  # empty cells at the end may be missing, or too many
             source.fault("columns", f"row {number}", f"{len(row)} fields, {len(names)} columns")
             continue
+        if source.form == "rows":
+            row.extend([""] * (len(names) - len(row)))
         value = {name: parse(cell) for name, parse, cell in zip(names, parsers, row, strict=False) if name}
-        if value.get(config.text_key) == "":
+        for name in padding:
+            if not value.get(name):
+                value.pop(name, None)
+        if is_document and value.get(config.text_key) == "":
             value[config.text_key] = None  # as in JSON and Parquet; CSV has no null
-        if isinstance(value.get("metadata"), str):
+        if isinstance(value.get("metadata"), str) and source.form != "rows":
             value["metadata"] = object_of(value["metadata"])
         document = source.document(source.repair(value) if invalid else value, number, "row")
         if document is not None:

@@ -41,6 +41,9 @@ Format = Literal[
     "mail",
     "mbox",
 ]
+RecordForm = Literal["documents", "rows", "records", "entries"]
+"""The form that a reader gives to a record. A row is the unchanged metadata of a document without text.
+Records may also be other JSON values than objects. Entries are records of which one column has no header."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -162,10 +165,22 @@ class ReadContext:
     """The same for office documents and e-mail."""
     is_writable: bool = False
     """Whether tokenmill wrote the file, so that its metadata needs no check."""
+    form: RecordForm = "documents"
 
     def whole(self) -> "ReadContext":
         """The same file to its end, for formats that cannot be split."""
         return replace(self, piece=replace(self.piece, end=self.piece.num_bytes))
+
+    def uncounted(self) -> "ReadContext":
+        """The whole file for a first pass, whose faults the second pass will count."""
+        return replace(self.whole(), account=Account())
+
+    def _wrap_row(self, value: Any, position: int) -> Document:
+        """Return a row as a document, with the id and URL by which a removal may name it."""
+        url = find_text(value, self.config.url_key) if self.account.is_removed else ""
+        self.account.documents += 1
+        name = f"{self.piece.name}/{position}"
+        return Document(name, "", url if isinstance(url, str) else "", value, self.piece.file_index, position)
 
     @property
     def is_first(self) -> bool:
@@ -202,6 +217,8 @@ class ReadContext:
             position: number unique in the file, in the order of the records.
             place: unit of the position, for messages.
         """
+        if self.form != "documents" and (type(value) is dict or self.form != "rows"):
+            return self._wrap_row(value, position)
         try:
             return self._build_document(value, position, place)
         except (orjson.JSONEncodeError, RecursionError) as error:

@@ -18,12 +18,12 @@ from xml.parsers import expat
 from tokenmill.data.document import Document
 from tokenmill.data.formats.csv import read_csv
 from tokenmill.data.formats.reading import ReadContext
-from tokenmill.errors import InputError
+from tokenmill.errors import FOR_ONE_JOB, InputError
 from tokenmill.native import optional
 
 __all__: list[str] = []
 
-SHEET_FIX = "--set jobs.JOB.config.reader.sheet=NAME"
+SHEET_FIX = f"--sheet NAME{FOR_ONE_JOB}--set jobs.JOB.config.reader.sheet=NAME"
 _DAMAGE = (zipfile.BadZipFile, zlib.error, EOFError, LookupError, SyntaxError, TypeError, ValueError)
 """openpyxl has no error of its own for a damaged workbook."""
 _ESCAPE = re.compile(r"_x(00[01][0-9A-Fa-f])_")

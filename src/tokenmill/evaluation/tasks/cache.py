@@ -19,9 +19,10 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.data.formats.columns import object_of
+from tokenmill.data.rows import read_records
 from tokenmill.environment import variable
 from tokenmill.errors import InputChangedError, InputError, NetworkError
-from tokenmill.evaluation.tasks.items import read_records, whole_file
+from tokenmill.evaluation.tasks.items import whole_file
 from tokenmill.evaluation.tasks.questions import Publication
 from tokenmill.listing.locations import list_input
 

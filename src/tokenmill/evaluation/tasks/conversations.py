@@ -17,6 +17,7 @@ from typing import Any
 from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.formats.reading import Account, ReaderConfig
 from tokenmill.data.formats.xlsx import SHEET_FIX
+from tokenmill.data.rows import build_encoding_error
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.evaluation.grading.answers import PYTHON, read_accepted
 from tokenmill.evaluation.grading.tool_calls import dump_calls
@@ -184,14 +185,7 @@ def _read_rows(piece: Piece, config: ConversationsConfig, account: Account) -> I
         if "replaced_bytes" not in account.noted:  # else the rest is read only to guess the encoding
             yield place, row
     if "replaced_bytes" in account.noted:
-        guess = account.other_encodings.get(piece.url)
-        raise InputError(
-            "texts that are not UTF-8",
-            where=piece.url,
-            expected="UTF-8, UTF-16, UTF-32, or a named encoding",
-            got=f"perhaps {guess}" if guess else "bytes that are no characters",
-            fix=f"--encoding {guess or 'cp1252'}, if it is that; in a job: conversations.reader.encoding",
-        )
+        raise build_encoding_error(piece, account, "--{0} {1} (in a job: conversations.reader.{0})")
 
 
 def _check_counts(counts: Counter[str], firsts: Mapping[str, str], *, is_whole: bool) -> None:

@@ -9,10 +9,11 @@ import dataclasses
 import random
 from collections.abc import Iterator, Sequence
 
+from tokenmill.data.rows import read_records
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.tasks.core import CORE_BENCHMARKS, CORE_PROMPTS, CORE_TASKS
 from tokenmill.evaluation.tasks.fewshot import SEPARATOR
-from tokenmill.evaluation.tasks.items import Item, check_item, place_of, read_records
+from tokenmill.evaluation.tasks.items import Item, check_item, place_of
 from tokenmill.evaluation.tasks.questions import NOT_A_ROW, Question, Row
 from tokenmill.evaluation.tasks.suites import PromptingConfig
 from tokenmill.run_folder.jobs.job import Piece

@@ -5,7 +5,7 @@ Rows are the published rows of a benchmark, which its task turns into items, or 
     {"id", "task", "query", "choices", "gold"}    an item; may have also_right, prefix, bare_query, common_end
     {"id", "task", "query", "answers", "judge"}   a problem; may have stops, prefix, max_new_tokens
 
-Files are read as ``tokenmill.data.formats`` does, but any damage is an error.
+Files are read by ``tokenmill.data.rows``, and any damage is an error.
 """
 
 import dataclasses
@@ -17,10 +17,9 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from tokenmill import storage
-from tokenmill.data.formats.jsonl import records_of
 from tokenmill.data.formats.lines import read_lines_of
 from tokenmill.data.formats.reading import Account, ReadContext, ReaderConfig
-from tokenmill.data.formats.rows import is_table, table_rows
+from tokenmill.data.rows import is_table, read_records, refuse_broken
 from tokenmill.errors import InputError
 from tokenmill.evaluation.tasks.core import Span
 from tokenmill.evaluation.tasks.questions import NOT_A_ROW, GenerativeQuestion, Question, Row
@@ -153,7 +152,11 @@ def item_of(
 
 
 def read_rows(
-    piece: Piece, make: Callable[[Row, str], ItemT], file_format: str, min_choices: int = 2
+    piece: Piece,
+    make: Callable[[Row, str], ItemT],
+    file_format: str,
+    min_choices: int = 2,
+    reader: ReaderConfig | None = None,
 ) -> Iterator[ItemT]:
     """Items of a piece, in order.
 
@@ -162,11 +165,12 @@ def read_rows(
         make: builds the item from a row and a default id.
         file_format: what the file holds, for messages.
         min_choices: minimum number of choices of an item.
+        reader: has the encoding and the sheet.
 
     Raises:
         InputError: the file is unreadable, or a line is not an item.
     """
-    for position, row in read_records(piece):
+    for position, row in read_records(piece, reader, "--{} {}" if reader else ""):
         where = place_of(piece, position)
         try:
             item = make(row, f"{piece.name}@{position}")
@@ -193,41 +197,6 @@ def whole_file(url: str, *, name: str = "", num_bytes: int | None = None) -> Pie
 def place_of(piece: Piece, position: int) -> str:
     """Place of a record of ``read_records``, for messages."""
     return f"{piece.name}, {'row' if is_table(piece.name) else 'byte'} {position}"
-
-
-def read_records(piece: Piece) -> Iterator[tuple[int, Any]]:
-    """Records that begin in a piece: of JSON with their byte offsets, of a table with their row numbers.
-
-    Raises:
-        InputError: the file is damaged, is neither JSON nor a table, or is in an encoding other than Unicode.
-    """
-    if is_table(piece.name):
-        yield from table_rows(piece)
-        return
-    account = Account(on_broken=_raise_broken)
-    source = ReadContext(piece=piece, config=ReaderConfig(), account=account)
-    with storage.open_input(piece.url) as file:
-        for position, value in records_of(file, source):
-            if account.noted:
-                raise InputError(
-                    "a text is not UTF-8",
-                    where=f"{piece.name}, byte {position}",
-                    got=", ".join(account.noted),
-                    fix="save the file as UTF-8",
-                )
-            yield position, value
-
-
-def _raise_broken(where: str, what: str) -> None:
-    if what.startswith(("cut_off", "damaged", "garbage")):
-        raise InputError("a file does not unpack", where=where, got=what, fix="obtain it again")
-    raise InputError(
-        "a line is not an item",
-        where=where,
-        expected="JSON",
-        got=what,
-        fix="give only files of JSON lines, Parquet or CSV, for example as folder/*.jsonl.gz",
-    )
 
 
 def _fix_of(error: Exception) -> str:
@@ -356,7 +325,7 @@ def _check_problem(problem: Problem, where: str) -> None:
 
 def read_lines(piece: Piece) -> Iterator[tuple[int, bytes]]:
     """Lines that begin in a piece, with their byte offsets in the raw text; blank lines are left out."""
-    source = ReadContext(piece=piece, config=ReaderConfig(), account=Account(on_broken=_raise_broken))
+    source = ReadContext(piece=piece, config=ReaderConfig(), account=Account(on_broken=refuse_broken))
     with storage.open_input(piece.url) as file:
         found = ((position, bytes(line)) for position, line in read_lines_of(file, source))
         yield from ((position, line) for position, line in found if line.strip())

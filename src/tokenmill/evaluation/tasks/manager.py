@@ -20,6 +20,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from tokenmill import paths
+from tokenmill.data.rows import read_records
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.grading.tool_calls import load_calls
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
@@ -44,7 +45,6 @@ from tokenmill.evaluation.tasks.items import (
     item_of,
     parse_prepared,
     place_of,
-    read_records,
     read_rows,
 )
 from tokenmill.evaluation.tasks.questions import NOT_A_ROW, Benchmark, GenerativeQuestion, Question, Row
@@ -221,7 +221,9 @@ class TaskManager:
         if name == PREPARED:
             if not self._patterns(piece):
                 refuse_unknown_columns(piece, self._conversations)
-            yield from read_rows(piece, lambda row, _: parse_prepared(row), PREPARED)
+            yield from read_rows(
+                piece, lambda row, _: parse_prepared(row), PREPARED, reader=self._conversations.reader
+            )
             return
         if name in CORE_TASKS:  # two tasks of one file take turns, so that max_items leaves neither out
             tasks = [self._read_core(piece, one) for one in self._core_tasks(piece) or [name]]
@@ -238,7 +240,7 @@ class TaskManager:
             is_prepared = is_guess and {"task", "query"} <= row.keys()
             return parse_prepared(row) if is_prepared else builder.item(row, default_id)
 
-        yield from read_rows(piece, make, name, self.benchmarks[name].min_choices)
+        yield from read_rows(piece, make, name, self.benchmarks[name].min_choices, self._conversations.reader)
 
 
 def _take_first(items: Iterator[Item | Problem], num: int) -> Iterator[Item | Problem]:

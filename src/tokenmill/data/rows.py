@@ -1,0 +1,173 @@
+"""Rows of JSON, CSV, Excel, Parquet and Arrow files, with their cells as the user wrote them.
+
+    file ── encoding ── sheet, separator, quoting ── title, column names ──┬──> Row
+                                                                           └──> Document
+
+Rows and documents take the same way through ``readers`` and ``formats``, so a row has the position of its
+document. ``read_rows`` counts what is broken. ``read_strictly`` refuses it, because a benchmark, a file of
+prompts or a removal list must not lose a single row.
+"""
+
+import io
+import itertools
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from typing import Any, NamedTuple, cast
+
+from tokenmill import storage
+from tokenmill.data.formats.columns import object_of
+from tokenmill.data.formats.reading import Account, Format, ReaderConfig
+from tokenmill.data.formats.xlsx import SHEET_FIX
+from tokenmill.data.readers import read_as
+from tokenmill.errors import InputError
+from tokenmill.listing.file_types import ROW_FORMATS, find_type
+from tokenmill.run_folder.jobs.job import Piece
+
+__all__: list[str] = []
+
+
+class Row(NamedTuple):
+    """A row of a file.
+
+    Attributes:
+        values: its cells in the order of the columns; those of CSV and Excel are strings.
+        file_index: as in its piece.
+        position: its number in a table, or its offset in JSON.
+    """
+
+    values: dict[str, Any]
+    file_index: int
+    position: int
+
+
+def read_rows(
+    pieces: Iterable[Piece], config: ReaderConfig | None = None, account: Account | None = None
+) -> Iterator[Row]:
+    """Yield the rows that begin in pieces; a document of any other format is a row with the column ``text``.
+
+    ``text_key`` only helps to find the header. Counts and errors are otherwise those of ``read_documents``.
+    """
+    config = replace(config or ReaderConfig(), metadata_keys=None, duplicate_ids="ignore")
+    for document in read_as("rows", pieces, config, account or Account()):
+        values = {"text": document.text} if document.text else document.metadata
+        yield Row(values, document.file_index, document.position)
+
+
+def read_row_batches(
+    pieces: Iterable[Piece],
+    config: ReaderConfig | None = None,
+    account: Account | None = None,
+    *,
+    max_rows: int = 1024,
+) -> Iterator[list[Row]]:
+    """Yield the rows of ``read_rows`` in lists, each of which comes from one file."""
+    for _, rows in itertools.groupby(read_rows(pieces, config, account), lambda row: row.file_index):
+        yield from _cut_batches(rows, max_rows)
+
+
+def _cut_batches(rows: Iterator[Row], max_rows: int) -> Iterator[list[Row]]:
+    while batch := list(itertools.islice(rows, max_rows)):
+        yield batch
+
+
+def has_rows(name: str) -> bool:
+    """Return whether a file is JSON or a table, by its name."""
+    return find_type(name).format in ROW_FORMATS
+
+
+def is_table(name: str) -> bool:
+    """Return whether a file is Parquet, Arrow, CSV, TSV or an Excel workbook, by its name.
+
+    >>> is_table("test-00000-of-00001.parquet"), is_table("dev.csv.gz"), is_table("dev.jsonl")
+    (True, True, False)
+    """
+    return has_rows(name) and find_type(name).format != "jsonl"
+
+
+def find_whole_piece(url: str) -> Piece:
+    """Return a whole file as a piece; raises InputError if it cannot be opened."""
+    with storage.open_input(url) as file:
+        size = file.seek(0, io.SEEK_END)
+    return Piece(url=url, name=url, file_index=0, start=0, end=size, num_bytes=size)
+
+
+def read_strictly(
+    piece: Piece, config: ReaderConfig, option: str = "", *, is_list: bool = False
+) -> Iterator[tuple[int, Any]]:
+    """Yield the position and value of each row of a table, or of each JSON value of any other file.
+
+    Args:
+        piece: a file or a part of it.
+        config: only its ``encoding``, ``sheet`` and ``known_columns`` count.
+        option: how the user sets the first two, such as ``--{} {}``; empty if there is no way.
+        is_list: a table of one column has no header.
+
+    Raises:
+        InputError: a record is broken, a text is in another encoding, or the sheet is not clear.
+    """
+    config = ReaderConfig(
+        format=cast(Format, find_type(piece.name).format) if is_table(piece.name) else "jsonl",
+        text_key="",
+        duplicate_ids="ignore",
+        encoding=config.encoding,
+        sheet=config.sheet,
+        known_columns=config.known_columns,
+    )
+    account = Account(on_broken=refuse_broken)
+    try:
+        for document in read_as("entries" if is_list else "records", [piece], config, account):
+            if not account.noted:  # else the rest is read only to guess the encoding
+                yield document.position, document.metadata
+    except InputError as error:
+        error.fill(SHEET_FIX, option.format("sheet", "NAME") or "hide the other sheets, or save one as CSV")
+        raise
+    if account.noted:
+        raise build_encoding_error(piece, account, option)
+
+
+def refuse_broken(where: str, what: str) -> None:
+    """Raise InputError for a broken record; it serves as an account's ``on_broken``."""
+    raise InputError(
+        "a file of rows cannot be read",
+        where=where,
+        expected="JSON lines, JSON, CSV, TSV, Excel, Parquet or Arrow",
+        got=what,
+        fix="repair the file, or obtain it again; leave out a folder's other files, as in folder/*.jsonl",
+    )
+
+
+def build_encoding_error(piece: Piece, account: Account, option: str) -> InputError:
+    """Return the error for a piece that was read with replaced characters; see ``read_strictly``."""
+    guess = account.other_encodings.get(piece.url)
+    fix = "save the file as UTF-8"
+    if option:
+        fix = f"{option.format('encoding', guess or 'cp1252')}, if it is that; or {fix}"
+    return InputError(
+        "texts that are not UTF-8",
+        where=piece.url,
+        expected="UTF-8, UTF-16, UTF-32, or a named encoding",
+        got=f"perhaps {guess}" if guess else "bytes that are no characters",
+        fix=fix,
+    )
+
+
+def read_records(
+    piece: Piece, config: ReaderConfig | None = None, option: str = ""
+) -> Iterator[tuple[int, Any]]:
+    """Yield the items of an evaluation set, as ``read_strictly`` does.
+
+    Items have lists, such as their choices, which CSV and Excel can hold only as JSON. So a column of which
+    every cell is a JSON list or object is parsed.
+    """
+    records = read_strictly(piece, config or ReaderConfig(), option)
+    if find_type(piece.name).format not in ("csv", "xlsx"):
+        yield from records
+        return
+    rows = dict(records)
+    for name in {name for row in rows.values() for name in row}:
+        filled = [row for row in rows.values() if isinstance(row.get(name), str) and row[name]]
+        values = [object_of(row[name]) for row in filled]
+        if all(isinstance(value, list | dict) for value in values):
+            for row, value in zip(filled, values, strict=True):
+                row[name] = value
+    yield from rows.items()
