@@ -105,11 +105,28 @@ def read_records(jobs: Sequence[MapJob], num_items: int) -> Iterator[ItemRecord 
         FormatError: an item has no result, and a file that may have had it is damaged.
         InputError: the same, and the file is gone.
     """
+    if len(jobs) == 1 and jobs[0].indices == range(num_items):  # the usual case needs no merging
+        return _read_in_order(jobs[0])
+    return _merge_records(jobs, num_items)
+
+
+def _list_trusted_files(job: MapJob) -> dict[int, list[str]]:
+    files = list_outcome_files(job.folder)
+    confirm_pickles(job.folder.run_url, itertools.chain(*files.values()))
+    return files
+
+
+def _read_in_order(job: MapJob) -> Iterator[ItemRecord | None]:
+    files = _list_trusted_files(job)
+    for shard in range(job.config.num_batches):
+        yield from map(load_outcomes(files.get(shard, ())).get, range(len(job.config.indices(shard))))
+
+
+def _merge_records(jobs: Sequence[MapJob], num_items: int) -> Iterator[ItemRecord | None]:
     due: dict[int, list[tuple[int, Sequence[int], Sequence[str]]]] = {}
     for rank, job in enumerate(jobs):
         if shards := job.find_wanted_shards():
-            files = list_outcome_files(job.folder)
-            confirm_pickles(job.folder.run_url, itertools.chain(*files.values()))
+            files = _list_trusted_files(job)
             for shard in shards:
                 indices = job.list_indices(shard)
                 due.setdefault(min(set(indices) - {UNWANTED}), []).append(
