@@ -344,7 +344,7 @@ def test_the_indexes_of_the_files_answer_as_one_index(run, tmp_path, monkeypatch
     shutil.rmtree(parts)
     shutil.copy(whole, f"{parts}.zip")
     assert run.search("word", "clean")["matches"] == 18
-    assert not parts.exists()
+    assert parts.exists()  # the one index of earlier releases lacks the columns
 
 
 def test_a_plan_writes_nothing(run):

@@ -747,3 +747,20 @@ def test_jobs_remove_what_one_process_removes(tmp_path):
         results.append((found, {path: path.read_bytes() for path in list_files(run / "jobs")}))
     assert results[0] == results[1]
     assert not (run / "passes").exists()
+
+
+@pytest.mark.not_quick
+def test_a_customer_is_removed_by_a_column_and_the_output_file_is_named(tmp_path):
+    rows = [{"id": f"t{n}", "from": f"c{n % 3}@a.test", "text": make_text(n // 2)} for n in range(6)]
+    others = [row["id"] for row in rows if "c1@a.test" not in json.dumps(row)]
+    output = tmp_path / "out.jsonl"
+    run = start(tmp_path, only("clean"), rows, "--output", output)
+    assert "from: *c1*" in invoke("inspect", run, "clean", "--search", "c1@a.test").stdout
+    found = remove(run, "--text", "c1@a.test", "--yes")
+    assert [each["columns"] for each in found["documents"]] == [["from"]] * 2
+    assert f"--output wrote {output}" in found["notes"][0]
+    assert find_traces(run, ["c1@a.test"]) == []
+    # A later job keeps the rows of other customers that have the same text.
+    output.unlink()
+    start(tmp_path, only("clean", "kept"), rows, "--output", output)
+    assert [json.loads(line)["id"] for line in output.read_text().splitlines()] == others

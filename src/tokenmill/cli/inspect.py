@@ -111,7 +111,8 @@ def _search(place: PassPlace, job: str, options: InspectOptions) -> None:
         for hit in value["hits"]:
             reason = f"  dropped by {hit['reason']}" if hit["reason"] else ""
             print(f"{hit['score']:7.3f}  {hit['url'] or hit['id']}{reason}")
-            print(f"         {_plain(hit['snippet'])}")
+            column = "" if hit["column"] == "text" else f"{hit['column']}: "
+            print(f"         {column}{_plain(hit['snippet'])}")
         print(f"{value['matches']:,} documents match")
 
     place.output.show(value, text, quiet="\n".join(hit["id"] for hit in value["hits"]))

@@ -21,6 +21,7 @@ Jobs exchange files in the documents format (``document``).
     tokenize, text_index     token shards, or an index for tokenizing on the fly
     heldout                  the choice of held-out documents
     removal/                 takes documents out of a finished run
+    user_values              the columns that a removal and a search read, without our annotations
     fetch                    copies of remote input, for nodes without internet
     dataset_folder           export for Hugging Face's ``datasets``
     publishing/              its typed columns, its card, and its way to a folder or the Hub

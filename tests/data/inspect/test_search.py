@@ -1,5 +1,6 @@
 import json
 import os
+import random
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
@@ -17,6 +18,7 @@ from tokenmill.data.inspect.search import (
     search,
     search_folder,
 )
+from tokenmill.data.removal.rows import cut_rows
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.run_folder.jobs.job import Piece, Task
 
@@ -51,6 +53,13 @@ def documents() -> list[Document]:
         ("blue OR (* NOT fox)", ["0", "1", "2"]),
         ("domain:h1.org AND (fox OR red)", ["3", "1"]),
         ('reason:"block: why"', ["1"]),
+        ("blue OR NOT fox", ["0", "1", "2"]),
+        ("red AND (NOT fox)", ["1"]),
+        ("-fox -red", ["2"]),
+        ("+red fox", ["0", "1"]),
+        ("id:(1 OR 2)", ["1", "2"]),
+        ('url:"http://h0.org/2"', ["2"]),
+        ("why", []),
         ("id:2", ["2"]),
         ("zebra", []),
     ],
@@ -158,3 +167,86 @@ def test_a_reload_during_the_removal_does_not_fail_a_search(
                 search([str(tmp_path / "index.zip")], query)
     assert Path(attempts[0]).exists() == is_left
     assert (str(attempts[0]) in caplog.text) == is_left
+
+
+@pytest.mark.parametrize("letters", ["服务器", "サーば", "น้ำ", "서울에", "ខ្ម"])
+def test_scripts_without_spaces_are_counted_as_by_a_substring_search(tmp_path, letters):
+    chance = random.Random(0)
+    cells = [["".join(chance.choices(letters * 3 + "。 a", k=12)) for _ in range(3)] for _ in range(60)]
+    make_index([Document("", text, metadata={"notes": notes}) for text, *notes in cells], tmp_path)
+    for length in (1, 2, 3, 4):
+        word = "".join(chance.choices(letters, k=length))
+        count, hits = search_folder(tmp_path, word, 5)
+        assert count == sum(any(word in cell for cell in row) for row in cells)
+        assert all(word in hit.snippet for hit in hits)
+
+
+def test_operators_mean_what_they_do_in_python(tmp_path):
+    chance = random.Random(0)
+    texts = [" ".join(word for bit, word in enumerate("wxyz") if number >> bit & 1) for number in range(16)]
+    make_index([Document("", text) for text in texts], tmp_path)
+
+    def draw(depth):
+        if not depth:
+            return chance.choice("wxyz")
+        form = chance.choice(["{} AND {}", "{} OR {}", "({} OR {})", "NOT {}", "(NOT {})", "NOT ({} AND {})"])
+        return form.format(draw(depth - 1), draw(chance.randrange(depth)))
+
+    for query in (draw(3) for _ in range(40)):
+        expected = sum(eval(query.lower(), {word: word in text for word in "wxyz"}) for text in texts)
+        assert search_folder(tmp_path, query, 1)[0] == expected, query
+
+
+def test_a_query_that_would_be_miscounted_is_refused(documents, tmp_path):
+    make_index(documents, tmp_path)
+    for query in (
+        "fo*",
+        '"red fo"*',
+        "f?x",
+        "fox~1",
+        "domain:*.org",
+        "a && b",
+        "!a",
+        "€",
+        "a OR",
+        "a)",
+        '"a',
+    ):
+        with pytest.raises(ConfigError, match="cannot be understood"):
+            search_folder(tmp_path, query, 1)
+
+
+def pack_and_cut(folder):
+    """Return the URLs of an index, and of what a removal of its first document leaves."""
+    whole, cut = folder.with_name("whole.zip"), folder.with_name("cut.zip")
+    with whole.open("wb") as file:
+        pack(folder, file)
+    with cut.open("wb") as file:
+        cut_rows(str(whole), {0}, file, keeps_positions=False)
+    return str(whole), str(cut)
+
+
+def test_a_hit_shows_its_column(tmp_path, caplog):
+    row = {"from": "ann@shop.test", "order": {"items": [48213]}, "key": "f" * 64}
+    (tmp_path / "index").mkdir()
+    make_index([Document("a", "Ann"), Document("b", "a shop", metadata=row)], tmp_path / "index")
+    for url in pack_and_cut(tmp_path / "index"):
+        for query, column in {"ann@shop.test": "from", "48213": "order.items", "f" * 64: "key"}.items():
+            _, [hit] = search([url], query)
+            assert (hit.id, hit.column, hit.snippet[:6]) == ("b", column, f"<b>{query[:3]}")
+    assert not caplog.text
+
+
+def test_an_index_of_format_1_counts_rightly_and_warns_of_its_columns(tmp_path, caplog):
+    tantivy = pytest.importorskip("tantivy")
+    folder = tmp_path / "index"
+    folder.mkdir()
+    schema = tantivy.SchemaBuilder().add_text_field("text", stored=True).build()
+    writer = tantivy.Index(schema, path=str(folder)).writer(num_threads=1)
+    for text in ("other", "去年在欧洲开设"):
+        writer.add_document(tantivy.Document(text=text))
+    writer.commit()
+    writer.wait_merging_threads()
+    (folder / "tokenmill.json").write_text('{"format": 1}')
+    assert [search([url], "欧洲")[0] for url in pack_and_cut(folder)] == [1, 1]
+    assert caplog.text.count("only texts, ids and URLs are searched") == 2

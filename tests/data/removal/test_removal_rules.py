@@ -288,3 +288,21 @@ def test_a_line_of_punctuation_or_with_control_characters_is_no_entry(tmp_path, 
     for add in (Request().add_texts, Request().add_patterns):
         with pytest.raises(ConfigError, match="line 2"):
             add([], [str(tmp_path / "texts.csv")])
+
+
+@pytest.mark.parametrize("value", ["x48213@a.test", 148213, 48213.5, [[48213]], {"48213": True}, "客户48213"])
+@pytest.mark.parametrize("column", ["requester", "date", "language", "reason", "cluster_id", "file"])
+def test_every_column_of_the_user_is_searched(column, value):
+    document = Document("a.csv/0", "Hello", metadata={"other": "48", "next": 213, column: value})
+    for rules in (Rules(texts=[fingerprint_text("48213")]), Rules(patterns=[r"48\s?213"])):
+        assert rules.match(document)
+        assert rules.find_columns(document) == (column,)
+
+
+def test_our_own_names_and_annotations_are_not_searched():
+    rules = Rules(patterns=["."])
+    own = {"language": "en", "language_score": 0.9, "cluster_id": "0f", "cluster_size": 2, "score": 0.5}
+    own |= {"rejected_by": "dedup", "reason": "duplicate", "answer_num_tokens": 7}
+    assert not rules.match(Document("a.csv/120#copy=2", "", metadata=own))
+    assert not rules.match(Document("<urn:uuid:1>", "", "https://a.test", {"date": "2024", "offset": 5}))
+    assert rules.find_columns(Document("ann@a.test", "", "https://a.test/ann")) == ("id", "url")

@@ -18,6 +18,7 @@ from tokenmill.operations.tables import print_table
 from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.run_folder.files.paths import JobPath, split_job_url
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.output_files import list_output_files
 from tokenmill.run_folder.starts import read_starts
 
 __all__: list[str] = []
@@ -82,6 +83,7 @@ def _describe_document(files: RunFiles, hits: Sequence[DocumentHit]) -> dict[str
         "name": document_id if any(hit.is_code for hit in hits) else hits[0].url or document_id,
         "files": list(dict.fromkeys(member for hit in hits for member in hit.members)),
         "matched_by": [cause for cause in causes if cause != "copy"] or causes,
+        "columns": list(dict.fromkeys(column for hit in hits for column in hit.columns)),
         "copies": len(hits),
         "jobs": list(dict.fromkeys(_label_job(files, job) for job in (*files.jobs, "") if job in jobs)),
     }
@@ -183,8 +185,19 @@ def _describe_bystanders(findings: ScanResult) -> Iterator[str]:
         )
 
 
+def _describe_output_files(findings: ScanResult) -> Iterator[str]:
+    rewritten = {findings.files.files[path].url for path in findings.hits}
+    for url in list_output_files(findings.files.url) if findings.hits else ():
+        if url not in rewritten:
+            yield (
+                f"--output wrote {url}, which may hold them and is not changed. After the removal, delete "
+                f"that file and its copies, and repeat the run's command with --output {shlex.quote(url)}"
+            )
+
+
 def _list_notes(findings: ScanResult, request: Request, readers: Sequence[JobFolder]) -> Iterator[str]:
     files = findings.files
+    yield from _describe_output_files(findings)
     yield from _describe_bystanders(findings)
     yield from describe_sources(findings)
     yield from describe_readers(findings, readers)
@@ -215,10 +228,10 @@ def print_findings(value: Mapping[str, Any]) -> None:
     rows = [(each["kind"], each["entry"][:100], f"{each['documents']:,}") for each in entries]
     _print_some(["kind", "entry", "documents"], rows)
     rows = [
-        (each["name"] or "(no id)", ", ".join(each["matched_by"]), ", ".join(each["jobs"]))
+        (each["name"] or "(no id)", *(", ".join(each[key]) for key in ("matched_by", "columns", "jobs")))
         for each in value["documents"]
     ]
-    _print_some(["document", "matched by", "in the jobs"], rows)
+    _print_some(["document", "matched by", "in the columns", "in the jobs"], rows)
     print(
         f"{counted(len(rows), 'document')} in {counted(len(value['rewritten']), 'file')}; "
         f"excerpts in {counted(len(value['excerpts']), 'record')}; "

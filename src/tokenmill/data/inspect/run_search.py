@@ -2,8 +2,8 @@
 
     files of documents ──index──► RUN/inspect/JOB-IDENTITY/NNNNN/DIGEST.zip ──query──► the best hits
 
-Each file has an index of its own, named after its checksum. A query joins consecutive ones, so that BM25
-counts words over all their documents.
+Each file has an index of its own, named after its checksum and the format. A query joins consecutive ones, so
+that BM25 counts words over all their documents.
 """
 
 import hashlib
@@ -65,9 +65,12 @@ class RunSearch:
         self._groups: list[StepItem] = []
         jobs = folders_of(run_url, job)
         for folder in jobs.values():
-            for output in (folder.manifest() or {}).get("outputs", ()):
-                if output["name"].startswith("index/"):
-                    self._add_group([folder.at(output["path"])], output["bytes"])
+            outputs = (folder.manifest() or {}).get("outputs", ())
+            indexes = [output for output in outputs if output["name"].startswith("index/")]
+            for output in indexes:
+                self._add_group([folder.at(output["path"])], output["bytes"])
+            if indexes:
+                search.warn_of_missing_columns(folder.at(indexes[0]["path"]))
         if job and not self._groups:
             self._add_documents(*jobs.popitem())
         if not self._groups:
@@ -91,12 +94,11 @@ class RunSearch:
             )
         identity = folder.record["identity"][:12]
         base = storage.join(storage.absolute(self._run_url), "inspect", f"{name}-{identity}")
-        if whole := storage.list_files(f"{base}.zip"):  # earlier releases made one index of all files
-            self._add_group([whole[0].url], whole[0].num_bytes)
-            return
         checksums = {each["name"]: each["sha256"] for each in (folder.manifest() or {})["outputs"]}
         for number, piece in enumerate(pieces):
-            digest = hashlib.sha256(f"{piece.name} {checksums[piece.name]}".encode()).hexdigest()
+            digest = hashlib.sha256(
+                f"{piece.name} {checksums[piece.name]} {search.FORMAT}".encode()
+            ).hexdigest()
             url = storage.join(base, group_name(number // PER_GROUP), f"{digest[:16]}.zip")
             self._files.append(StepItem([asdict(piece), url], piece.num_bytes, [piece.url]))
             urls, num_bytes, _ = self._groups[-1] if self._groups else StepItem([], _MAX_JOINED_BYTES)

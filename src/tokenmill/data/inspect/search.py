@@ -1,14 +1,15 @@
 """Full-text search in documents, by an inverted index with BM25 scores (Tantivy).
 
 An index is a zip file, stored without compression since the index is compressed already. A job writes one per
-shard; a search queries all of them and merges the best hits.
+shard; a search queries all of them and merges the best hits. Format 1 had no columns, and did not split
+scripts without spaces; its texts are indexed again for each query.
 
 Robertson and Zaragoza 2009, "The Probabilistic Relevance Framework: BM25 and Beyond".
 """
 
-import re
+import logging
 import zipfile
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from html import escape
@@ -19,9 +20,11 @@ import orjson
 
 from tokenmill import storage
 from tokenmill.data.document import ByteSink, Document
+from tokenmill.data.inspect.queries import GAP, WORD_FIELDS, ParsedQuery, build_analyzer, mark_gaps
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.stats.groups import domain_of
+from tokenmill.data.user_values import list_user_values
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.native import optional
 from tokenmill.object_store.temporary import temporary_folder
@@ -31,14 +34,15 @@ from tokenmill.run_folder.jobs.ports import Ports, ports, role
 __all__ = ["Hit", "SearchIndexConfig", "run", "search"]
 
 EXAMPLE_QUERY = '"exact words" AND (one OR other) -without'
-_FORMAT = 1
+FORMAT = 2
 _INFO = "tokenmill.json"
 _SEGMENTS = "meta.json"
 _HEAP_BYTES = 128 << 20
 _SNIPPET_CHARACTERS = 300
-_PHRASE_OR_NOT = re.compile(r"""("(?:\\.|[^"\\])*"|(?<!\w)'[^']*')|(?<![^\s(])NOT\s+""")
+_ANALYZER = "words"
 _RAW_FIELDS = ("id", "url", "domain", "reason")
-FIELDS = ("text", *_RAW_FIELDS)
+FIELDS = ("text", *_RAW_FIELDS, "columns")
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,6 +66,8 @@ class Hit:
     """Block and reason that dropped it; empty if it was kept."""
     snippet: str
     """Part of its text around the matches, as HTML with ``<b>``; its start if nothing of it matches."""
+    column: str = "text"
+    """The column that the snippet is from."""
 
 
 @role("inspection")
@@ -87,13 +93,15 @@ def temporary_index_folder() -> AbstractContextManager[Path]:
     return temporary_folder("tokenmill-index-")
 
 
-def make_index(documents: Iterable[Document], folder: Path) -> int:
+def make_index(documents: Iterable[Document], folder: Path, *, has_columns: bool = True) -> int:
     """Index documents into an empty folder; returns their number.
 
-    Fields to search: ``text`` (the default), ``id``, ``url``, ``domain`` and ``reason`` (of dropped ones).
+    Fields to search: ``text`` and ``columns`` (the default), ``id``, ``url``, ``domain`` and ``reason`` (of
+    dropped ones). ``has_columns`` is false for documents that come from an index without them.
     """
     tantivy = optional("tantivy", "full-text search")
     index = tantivy.Index(_schema(tantivy), path=str(folder))
+    index.register_tokenizer(_ANALYZER, build_analyzer())
     writer = index.writer(heap_size=_HEAP_BYTES, num_threads=1)
     count = 0
     for document in documents:
@@ -106,13 +114,15 @@ def make_index(documents: Iterable[Document], folder: Path) -> int:
             "url": document.url,
             "domain": domain_of(document.url),
             "reason": dropped,
-            "text": document.text.encode("utf-8", "replace").decode(),
+            "text": mark_gaps(document.text),
+            "columns": [mark_gaps(value) for _, value in list_user_values(document)],
+            "metadata": orjson.dumps(metadata),
         }
         writer.add_document(tantivy.Document(**{name: value for name, value in fields.items() if value}))
         count += 1
     writer.commit()
     writer.wait_merging_threads()
-    (folder / _INFO).write_bytes(orjson.dumps({"format": _FORMAT, "documents": count}))
+    (folder / _INFO).write_bytes(orjson.dumps({"format": FORMAT, "documents": count, "columns": has_columns}))
     return count
 
 
@@ -120,8 +130,27 @@ def _schema(tantivy: Any) -> Any:
     builder = tantivy.SchemaBuilder()
     for name in _RAW_FIELDS:
         builder.add_text_field(name, stored=True, tokenizer_name="raw")
-    builder.add_text_field("text", stored=True)
+    builder.add_text_field("text", stored=True, tokenizer_name=_ANALYZER)
+    builder.add_text_field("columns", tokenizer_name=_ANALYZER)
+    builder.add_bytes_field("metadata", stored=True, indexed=False)
     return builder.build()
+
+
+def read_indexed(folder: Path) -> Iterator[Document]:
+    """Yield the documents of an unpacked index, in order."""
+    tantivy = optional("tantivy", "full-text search")
+    searcher = tantivy.Index.open(str(folder)).searcher()
+    found = searcher.search(tantivy.Query.all_query(), max(1, searcher.num_docs)).hits
+    for _, address in sorted(found, key=lambda hit: (hit[1].segment_ord, hit[1].doc)):
+        yield _restore(searcher.doc(address))
+
+
+def _restore(stored: Any) -> Document:
+    name, text, url, dropped = (stored.get_first(key) or "" for key in ("id", "text", "url", "reason"))
+    metadata = orjson.loads(bytes(stored.get_first("metadata") or b"{}"))
+    if dropped and not metadata:  # format 1
+        metadata["rejected_by"], _, metadata["reason"] = dropped.partition(": ")
+    return Document(name, text.replace(GAP, ""), url, metadata)
 
 
 def pack(folder: Path, file: ByteSink) -> None:
@@ -146,16 +175,38 @@ def open_index(url: str, *others: str) -> Iterator[Path]:
         yield folder
 
 
+def holds_columns(url: str) -> bool:
+    """Return whether a packed index has the columns of its documents."""
+    with _open_archive(url) as archive:
+        return bool(orjson.loads(archive.read(_INFO)).get("columns"))
+
+
+def warn_of_missing_columns(url: str) -> None:
+    """Log a warning if a packed index has only the texts."""
+    if not holds_columns(url):
+        _log.warning(
+            "only texts, ids and URLs are searched, since an earlier release made %s. For all columns, name "
+            "the job that has the documents: tokenmill inspect RUN JOB --search QUERY",
+            url,
+        )
+
+
 def _unpack(url: str, folder: Path) -> Any:
     """Unpack an index, and return Tantivy's list of its segments."""
+    with _open_archive(url) as archive:
+        archive.extractall(folder)
+        return orjson.loads(archive.read(_SEGMENTS))
+
+
+@contextmanager
+def _open_archive(url: str) -> Iterator[zipfile.ZipFile]:
     try:
         with storage.open_input(url) as file, zipfile.ZipFile(file) as archive:
-            if (version := orjson.loads(archive.read(_INFO)).get("format")) != _FORMAT:
+            if (version := orjson.loads(archive.read(_INFO)).get("format")) not in (1, FORMAT):
                 raise FormatError(
-                    "a search index of another version", where=url, expected=str(_FORMAT), got=str(version)
+                    "a search index of another version", where=url, expected=str(FORMAT), got=str(version)
                 )
-            archive.extractall(folder)
-            return orjson.loads(archive.read(_SEGMENTS))
+            yield archive
     except (zipfile.BadZipFile, KeyError, orjson.JSONDecodeError) as error:
         raise FormatError("not a search index", where=url, got=str(error)) from error
 
@@ -172,12 +223,15 @@ def search_folder(folder: Path, query: str, limit: int) -> tuple[int, list[Hit]]
         ConfigError: the query cannot be understood.
     """
     tantivy = optional("tantivy", "full-text search")
+    if orjson.loads((folder / _INFO).read_bytes())["format"] != FORMAT:
+        with temporary_index_folder() as present:
+            make_index(read_indexed(folder), present)
+            return search_folder(present, query, limit)
     index = tantivy.Index.open(str(folder))
-    # Tantivy finds nothing for `a AND NOT b`, but understands `a AND -b`.
-    with_minus = _PHRASE_OR_NOT.sub(lambda found: found[1] or "-", query)
+    index.register_tokenizer(_ANALYZER, build_analyzer())
     try:
-        parsed = index.parse_query(with_minus, ["text"])
-    except ValueError as error:
+        parsed = ParsedQuery(index, query)
+    except (ValueError, RecursionError) as error:
         raise ConfigError(
             "the query cannot be understood",
             expected=f"words, or FIELD:VALUE with one of {', '.join(FIELDS)}; a value with spaces in quotes",
@@ -185,22 +239,28 @@ def search_folder(folder: Path, query: str, limit: int) -> tuple[int, list[Hit]]
             fix=f"write it like {EXAMPLE_QUERY}",
         ) from error
     searcher = index.searcher()
-    result = searcher.search(parsed, limit)
-    snippets = tantivy.SnippetGenerator.create(searcher, parsed, index.schema, "text")
-    snippets.set_max_num_chars(_SNIPPET_CHARACTERS)
-    return int(result.count), [_hit(score, searcher.doc(address), snippets) for score, address in result.hits]
+    result = searcher.search(parsed.query, limit)
+    snippets = {}
+    for name in WORD_FIELDS:
+        snippets[name] = tantivy.SnippetGenerator.create(searcher, parsed.query, index.schema, name)
+        snippets[name].set_max_num_chars(_SNIPPET_CHARACTERS)
+    hits = [_build_hit(score, searcher.doc(address), parsed, snippets) for score, address in result.hits]
+    return int(result.count), hits
 
 
-def _hit(score: float, stored: Any, snippets: Any) -> Hit:
-    def first(name: str) -> str:
-        return str(stored.get_first(name) or "")
-
-    snippet = snippets.snippet_from_doc(stored).to_html()
+def _build_hit(score: float, stored: Any, parsed: ParsedQuery, snippets: Mapping[str, Any]) -> Hit:
+    document = _restore(stored)
+    values = [("text", document.text), *list_user_values(document)]
+    column, value = next((pair for pair in values if parsed.has_term(pair[1])), values[0])
+    name = "text" if value is document.text else "columns"
+    shown = optional("tantivy", "full-text search").Document(**{name: mark_gaps(value)})
+    snippet = snippets[name].snippet_from_doc(shown).to_html()
+    snippet = snippet.replace("</b><b>", "").replace(GAP, "").replace("<b></b>", "")
     if not snippet:  # another field matches
-        text = first("text")
-        is_cut = len(text) > _SNIPPET_CHARACTERS
-        snippet = escape(text[:_SNIPPET_CHARACTERS]) + (" …" if is_cut else "")
-    return Hit(score=score, id=first("id"), url=first("url"), reason=first("reason"), snippet=snippet)
+        is_cut = len(value) > _SNIPPET_CHARACTERS
+        snippet = escape(value[:_SNIPPET_CHARACTERS]) + (" …" if is_cut else "")
+    reason = stored.get_first("reason") or ""
+    return Hit(score=score, id=document.id, url=document.url, reason=reason, snippet=snippet, column=column)
 
 
 def search(urls: Sequence[str], query: str, limit: int = 10) -> tuple[int, list[Hit]]:
@@ -208,6 +268,7 @@ def search(urls: Sequence[str], query: str, limit: int = 10) -> tuple[int, list[
     total = 0
     hits: list[Hit] = []
     for url in urls:
+        warn_of_missing_columns(url)
         with open_index(url) as folder:
             count, found = search_folder(folder, query, limit)
         total += count

@@ -78,6 +78,8 @@ class RunFile:
     """Of its port."""
     has_tuning_rows: bool = False
     """Whether examples are made of its rows, so that each counts as a document, whatever its columns."""
+    has_figures: bool = False
+    """Whether its rows are our statistics of documents, and have no columns of the user."""
 
     @property
     def is_leftover(self) -> bool:
@@ -227,6 +229,7 @@ class RunFiles:
             port=port,
             content=content,
             has_tuning_rows=not roles.isdisjoint(("examples", "task_rows")),
+            has_figures=job_kind.is_built_in_for("inspection") and port != "index",
         )
 
     def list_files(self, *kinds: Kind) -> list[RunFile]:

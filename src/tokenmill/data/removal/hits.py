@@ -18,7 +18,7 @@ import hashlib
 import re
 import zlib
 from collections.abc import Iterator, Mapping, Set
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
 import numpy as np
@@ -63,7 +63,7 @@ class DocumentHit:
     signed: int
     """By which signatures know it."""
     digest: str
-    """For the record; empty if a domain or URL names it, or if its text is not at hand."""
+    """For the record; empty if a domain, URL or column names it, or if its text is not at hand."""
     grams: Grams
     """Of all its text if it has no URL, else of the start, by which an excerpt is known."""
     is_code: bool = False
@@ -72,6 +72,8 @@ class DocumentHit:
     """The ids of the files that it holds, if it is a part of a repository."""
     num_tokens: int = 0
     """Of an example for fine-tuning."""
+    columns: tuple[str, ...] = ()
+    """As ``Rules.find_columns`` gives them."""
 
     @property
     def is_removed(self) -> bool:
@@ -87,7 +89,7 @@ class DocumentHit:
     @classmethod
     def of(cls, values: Mapping[str, Any]) -> "DocumentHit":
         """Return the hit that ``to_plain`` has described."""
-        typed: dict[str, Any] = {key: tuple(values[key]) for key in ("keys", "members")}
+        typed: dict[str, Any] = {key: tuple(values.get(key, ())) for key in ("keys", "members", "columns")}
         typed |= {"causes": tuple(map(tuple, values["causes"])), "grams": load_grams(values["grams"])}
         return cls(**{**values, **typed})
 
@@ -219,7 +221,13 @@ class Matcher:
         causes = self.rules.match(document)
         if self.duplicates and hash_signed(document) in self.duplicates:
             causes.append((_OF_EARLIER, ""))
-        return _build_hit(document, path, job, causes) if causes else None
+        if not causes:
+            return None
+        hit = replace(_build_hit(document, path, job, causes), columns=self.rules.find_columns(document))
+        if hit.columns and "text" not in hit.columns and not document.url:
+            # The digest of its text would make later jobs drop another customer's row with the same words.
+            return replace(hit, digest="")
+        return hit
 
     def match_keys(self, document: Document, path: str, job: str) -> DocumentHit | None:
         """Return the hit if a document answers to a key."""

@@ -143,7 +143,7 @@ def _read_table(url: str, needs_documents: bool) -> Iterator[tuple[int, Any]]:
         if needs_documents and "text" not in schema.names and not {"id", "url"} <= set(schema.names):
             return
         types = optional("pyarrow", "searching Parquet and Arrow files").types
-        names = [each.name for each in schema if not types.is_floating(each.type)]
+        names = [each.name for each in schema if "text" in schema.names or not types.is_floating(each.type)]
         yield from enumerate(row for group in groups for row in group.select(names).to_pylist())
 
 
@@ -180,19 +180,14 @@ def _choose_rows(
 
 
 def _read_search_index(url: str) -> Iterator[tuple[int, Any]]:
-    tantivy = optional("tantivy", "searching a full-text index")
     with search.open_index(url) as folder:
-        searcher = tantivy.Index.open(str(folder)).searcher()
-        found = searcher.search(tantivy.Query.all_query(), max(1, searcher.num_docs)).hits
-        addresses = sorted((address for _, address in found), key=lambda each: (each.segment_ord, each.doc))
-        for number, address in enumerate(addresses):
-            row = {key: values[0] for key, values in searcher.doc(address).to_dict().items()}
-            block, colon, reason = row.pop("reason", "").partition(": ")
-            yield number, {"text": "", **row} | ({"rejected_by": block, "reason": reason} if colon else {})
+        for number, each in enumerate(search.read_indexed(folder)):
+            yield number, {"id": each.id, "text": each.text, "url": each.url, "metadata": each.metadata}
 
 
 def _cut_search_index(url: str, numbers: Container[int], sink: ByteSink) -> None:
     """Build the index anew, since Tantivy only marks a deleted document."""
     with search.temporary_index_folder() as folder:
-        search.make_index((each for each in read_rows(url) if each.position not in numbers), folder)
+        kept = (each for each in read_rows(url) if each.position not in numbers)
+        search.make_index(kept, folder, has_columns=search.holds_columns(url))
         search.pack(folder, sink)

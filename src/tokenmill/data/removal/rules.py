@@ -22,6 +22,7 @@ from tokenmill.data.document import Document
 from tokenmill.data.filters.regex import compile_pattern
 from tokenmill.data.list_entries import list_domains, list_pages, split_url
 from tokenmill.data.selection.copies import original_id
+from tokenmill.data.user_values import list_user_values
 from tokenmill.errors import ConfigError
 
 __all__: list[str] = []
@@ -147,6 +148,10 @@ def is_markup(text: str) -> bool:
     return "</" in text and text.lstrip("\ufeff \t\r\n").startswith("<")
 
 
+def _list_readings(text: str) -> list[str]:
+    return [text, html.unescape(_TAG.sub("", text))] if is_markup(text) else [text]
+
+
 def list_strings(value: object) -> Iterator[str]:
     """Yield the strings in a JSON value, without its keys."""
     if isinstance(value, str):
@@ -209,18 +214,16 @@ class Rules:
         return bool(self._ids)
 
     def is_removed(self, document: Document) -> bool:
-        """Return whether an entry matches a document, or any column of a row without text, such as a chat."""
+        """Return whether an entry matches a document, or the id of a row without text, such as a chat."""
         if self.match(document):
             return True
         columns = {} if document.text else document.metadata
-        words = (value for value in list_strings(columns) if " " not in value)
-        return any(map(self.match_text, words)) or bool(self.match_id(str(columns.get("id", ""))))
+        return bool(self.match_id(str(columns.get("id", ""))))
 
     def match(self, document: Document) -> list[tuple[str, str]]:
         """Return the kind and the stored form of each entry that matches a document.
 
-        Patterns and texts are also searched in HTML without its tags, and in those values of the metadata
-        that have a space, such as a title; the others are dates, codes and names of files.
+        Patterns and texts are also searched in HTML without its tags, and in all of the user's columns.
         """
         found = self.match_url(find_url(document))
         if self._ids:
@@ -229,11 +232,14 @@ class Rules:
         if self._documents and (digest := digest_document(document)) in self._documents:
             found.append(("document", digest))
         if self.reads_text:
-            texts = [document.text, *(value for value in list_strings(document.metadata) if " " in value)]
-            if is_markup(document.text):
-                texts.append(html.unescape(_TAG.sub("", document.text)))
-            found += dict.fromkeys(entry for text in texts for entry in self.match_text(text))
+            values = [document.text, *(value for _, value in list_user_values(document))]
+            found += self.match_text(*(text for value in values for text in _list_readings(value)))
         return found
+
+    def find_columns(self, document: Document) -> tuple[str, ...]:
+        """Return the columns in which a pattern or a text is found; the document's text is ``text``."""
+        values = [("text", document.text), *list_user_values(document)] if self.reads_text else []
+        return tuple(dict.fromkeys(name for name, value in values if self.match_text(*_list_readings(value))))
 
     def match_id(self, document_id: str) -> list[tuple[str, str]]:
         """Return the entries that are an id, its beginning up to a slash, or the repository of a part."""
@@ -254,9 +260,13 @@ class Rules:
             found += [("url", name) for name in sorted(self._urls.intersection(pages))]
         return found
 
-    def match_text(self, text: str) -> list[tuple[str, str]]:
-        """Return the kind (``pattern`` or ``text``) and the stored form of each entry found in a text."""
-        found = [("pattern", pattern.pattern) for pattern in self._patterns if pattern.search(text)]
+    def match_text(self, *texts: str) -> list[tuple[str, str]]:
+        """Return the kind (``pattern`` or ``text``) and the stored form of each entry found in any text."""
+        found = [
+            ("pattern", pattern.pattern) for pattern in self._patterns if any(map(pattern.search, texts))
+        ]
+        # One pass for all the short cells of a row. No entry has a NUL, so none can span two cells.
+        text = "\0".join(texts)
         for mode, index in self._texts.items():
             found += [("text", name) for name in sorted(index.find(_encode(text, mode)))]
         return found

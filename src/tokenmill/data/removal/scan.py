@@ -387,11 +387,16 @@ def _match_rules(matcher: Matcher, part: StepPart, file: RunFile) -> _FileResult
     ):
         if isinstance(row, Document):
             keys.extend(list_answered_keys(row, file.job))
-            _match_document(matcher, row, file, result)
+            _match_document(matcher, _keep_quotes(row) if file.has_figures else row, file, result)
         elif any(list_strings(row)):
             result.gaps["other"] += 1
     result.more = (part.store(keys.tobytes()), len(keys) * keys.itemsize)
     return result
+
+
+def _keep_quotes(record: Document) -> Document:
+    """Return one of tokenmill's own records without its numbers, digests and codes."""
+    return replace(record, metadata={"text": [text for text in list_strings(record.metadata) if " " in text]})
 
 
 def _match_document(matcher: Matcher, document: Document, file: RunFile, result: _FileResult) -> None:
@@ -413,7 +418,7 @@ def _match_examples(
         lengths.append(num_tokens)
         if document.position:
             _match_document(matcher, document, file, result)
-        elif matcher.rules.match(document):
+        elif matcher.rules.match(_keep_quotes(document)):
             result.gaps["header"] = 1
     result.hits = [replace(hit, num_tokens=lengths[hit.position]) for hit in result.hits]
     return result

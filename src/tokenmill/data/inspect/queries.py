@@ -1,0 +1,146 @@
+"""The words of a search index, and the queries on it.
+
+    query         alternatives, side by side      a b -c     a or b, without c
+    alternatives  conjunctions, joined by OR
+    conjunction   operands, joined by AND
+    operand       a term or a (query), after any NOT, - or +
+
+Tantivy reads only the single terms. Its own parser lets a negation match nothing unless something positive is
+beside it, so that ``a OR NOT b`` would be just ``a``.
+"""
+
+import re
+from typing import Any
+
+from tokenmill.native import optional
+
+__all__: list[str] = []
+
+WORD_FIELDS = ("text", "columns")
+GAP = "\ufdd0"
+"""A noncharacter that counts as a word, so that a term of several characters cannot span a comma."""
+_UNSPACED = (
+    "\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff"  # Thai, Lao, Myanmar, Khmer
+    "\u3005-\u3007\u3400-\u9fff\uf900-\ufaff\U00020000-\U0003ffff"  # Han
+    "\u3040-\u30ff\u31f0-\u31ff\uff66-\uff9f"  # kana
+    "\uac00-\ud7a3"  # Hangul, which joins particles to its words
+)
+"""Each of these characters is indexed as a word, and Tantivy searches a term of several words as a phrase."""
+_WORD = rf"[{_UNSPACED}{GAP}]|[[\p{{L}}\p{{N}}]--[{_UNSPACED}]][[\p{{L}}\p{{N}}\p{{M}}]--[{_UNSPACED}]]*"
+_BEFORE_GAP = re.compile(rf"[{_UNSPACED}](?=(?:[^\w{_UNSPACED}]|_)+[{_UNSPACED}])")
+_QUOTED = r""""(?:\\.|[^"\\])*"|(?<!\w)'[^']*'|[\[{][^\]}]*[\]}]"""
+_TOKEN = re.compile(rf"[-+)]|(?:\w+:)?\(|(?:{_QUOTED}|\\.|[^\s()])+")
+_FIELD = re.compile(r"(\w+):")
+_UNSUPPORTED = re.compile(r"[*|]|\w~|^!")
+"""Wildcards, fuzzy terms and operators of other programs, which Tantivy would take for punctuation."""
+
+Clause = tuple[Any, Any]
+"""Tantivy's ``Occur`` and ``Query``."""
+
+
+def build_analyzer() -> Any:
+    """Return the analyzer of ``WORD_FIELDS``, for texts that have passed ``mark_gaps``."""
+    tantivy = optional("tantivy", "full-text search")
+    builder = tantivy.TextAnalyzerBuilder(tantivy.Tokenizer.regex(_WORD))
+    return builder.filter(tantivy.Filter.lowercase()).build()
+
+
+def mark_gaps(text: str) -> str:
+    """Return a text as it is indexed: valid Unicode, with ``GAP`` where a script without spaces has one."""
+    if text.isascii():
+        return text
+    return _BEFORE_GAP.sub(rf"\g<0>{GAP}", text.encode("utf-8", "replace").decode())
+
+
+class ParsedQuery:
+    """A query on an index; ``query`` is Tantivy's.
+
+    Raises:
+        ValueError: it is malformed, or could not be answered exactly.
+    """
+
+    def __init__(self, index: Any, text: str) -> None:
+        self._tantivy = optional("tantivy", "full-text search")
+        self._occur = self._tantivy.Occur
+        self._index = index
+        self._analyzer = build_analyzer()
+        self._tokens: list[str] = _TOKEN.findall(text)
+        self._phrases: list[str] = []
+        self.query = self._read_query("")
+        if self._tokens:
+            raise ValueError("a bracket is closed that is not open")
+
+    def has_term(self, value: str) -> bool:
+        """Return whether a value contains one of the words or phrases."""
+        words = self._join_words(value)
+        return any(phrase in words for phrase in self._phrases)
+
+    def _join_words(self, text: str) -> str:
+        return f" {' '.join(self._analyzer.analyze(mark_gaps(text)))} "
+
+    def _take(self, *tokens: str) -> bool:
+        if not self._tokens or self._tokens[0] not in tokens:
+            return False
+        del self._tokens[0]
+        return True
+
+    def _combine(self, *clauses: Clause) -> Any:
+        queries = self._tantivy.Query
+        if all(occur == self._occur.MustNot for occur, _ in clauses):
+            clauses += ((self._occur.Must, queries.const_score_query(queries.all_query(), 0.0)),)
+        return clauses[0][1] if len(clauses) == 1 else queries.boolean_query(list(clauses))
+
+    def _join(self, clauses: list[Clause], occur: Any) -> Clause:
+        if len(clauses) == 1:
+            return clauses[0]
+        return self._occur.Should, self._combine(*((occur, self._combine(each)) for each in clauses))
+
+    def _read_query(self, field: str) -> Any:
+        clauses = [self._read_alternatives(field)]
+        while self._tokens and self._tokens[0] != ")":
+            clauses.append(self._read_alternatives(field))
+        return self._combine(*clauses)
+
+    def _read_alternatives(self, field: str) -> Clause:
+        clauses = [self._read_conjunction(field)]
+        while self._take("OR"):
+            clauses.append(self._read_conjunction(field))
+        return self._join(clauses, self._occur.Should)
+
+    def _read_conjunction(self, field: str) -> Clause:
+        clauses = [self._read_operand(field)]
+        while self._take("AND"):
+            clauses.append(self._read_operand(field))
+        return self._join(clauses, self._occur.Must)
+
+    def _read_operand(self, field: str) -> Clause:
+        """Read an operand; ``field`` is that of the brackets around it, as in ``domain:(a OR b)``."""
+        if self._take("NOT", "-"):
+            return self._occur.MustNot, self._combine(self._read_operand(field))
+        if self._take("+"):
+            return self._occur.Must, self._combine(self._read_operand(field))
+        if not self._tokens or self._tokens[0] in ("AND", "OR", ")"):
+            raise ValueError("a term is missing")
+        term = self._tokens.pop(0)
+        if named := _FIELD.match(term):
+            field = named[1]
+            term = term[named.end() :]
+        if term != "(":
+            return self._occur.Should, self._parse_term(field, term)
+        query = self._read_query(field)
+        if not self._take(")"):
+            raise ValueError("a bracket is not closed")
+        return self._occur.Should, query
+
+    def _parse_term(self, field: str, term: str) -> Any:
+        if term == "*" and not field:
+            return self._tantivy.Query.const_score_query(self._tantivy.Query.all_query(), 1.0)
+        has_words = field in ("", *WORD_FIELDS)
+        if _UNSUPPORTED.search(re.sub(_QUOTED, "", term)) or (has_words and re.search(r"\*|^\w+\?\w", term)):
+            raise ValueError(f"{term} has a wildcard or an unknown operator; join whole words by OR")
+        if has_words:
+            self._phrases.append(self._join_words(term))
+            if self._phrases[-1].isspace():
+                raise ValueError(f"{term} has no letter or digit, and nothing else is indexed")
+            term = mark_gaps(term)
+        return self._index.parse_query(f"{field}:{term}" if field else term, list(WORD_FIELDS))
