@@ -160,22 +160,18 @@ ACCEPTED = [
     ("info sft --json", "report runs/sft --json"),
 ]
 ANSWERED = [
+    ("evaluate a --tp 2", "evaluate a --gpus 2"),
+    ("export a b --adapter", "export a b --format adapter"),
     ("serve a --api-key secret --max-num-seqs 8", "serve a --api-key KEY --max-requests 8"),
-    ("serve a --api-key one secret --nonsense", "serve a --api-key KEY"),
     ("serv --model a --api-key one secret", "serve --model a --api-key KEY"),
     ("serv --api-key secret a", "serve --api-key KEY a"),
     ("serve a --apikey=secret", "serve a --api-key KEY"),
     ("serv a --api-key=secret", "serve a --api-key KEY"),
     ("serve a --api-key one secret", "serve MODEL --api-key KEY"),
     ("evaluate a --api-key secret", "evaluate a --api-key-file api_key"),
-    ("evaluate a --seed 1 --tp 2", "evaluate a --gpus 2"),
-    ("evaluate a --log-samples false", "evaluate a"),
-    ("serve a -ngl 20 -c 8", "serve a"),
-    ("serve a --gres gpu:a100", "serve a --gpus 1"),
     ("chat a Hello --temp 1", "generate --chat a Hello --temperature 1"),
     ("export a -o m.safetensors", "export a m"),
     ("repeat a --out r.json", "repeat a --run-dir r"),
-    ("site mine --probe --account x", "site mine --probe"),
     ("cancel --all", "cancel runs/sft"),
     ("show dpo", "recipes dpo"),
     ("stats", "status"),
@@ -201,7 +197,6 @@ ANSWERED = [
     ("chat --model a --ckpt_step 20", "chat --model a@20"),
     ("chat a --step 20 --prompt Hello", "generate --chat a@20 --prompt Hello"),
     ("serve a --load-step 20 --port 1", "serve a@20 --port 1"),
-    ("serve a --num-scheduler-steps 8", "serve a"),
     ("generate a/b Hello --revision step1000", "generate a/b@step1000 Hello"),
 ]
 OTHER_NAMES = [
@@ -267,7 +262,6 @@ def test_a_guess_with_the_same_meaning_is_accepted(guess, meant):
         *ANSWERED,
         ("chat a --prompt Hello", "generate --chat a --prompt Hello"),
         ("generate a --temprature 1", "generate a --temperature 1"),
-        ("generate --nonsense a", "generate a"),
         ("download a/b --repo-type dataset", "fetch hf://datasets/a/b data"),
         ("logs --job train", "logs runs/sft --follow"),
     ],
@@ -291,12 +285,17 @@ def test_every_example_and_every_advice_parses():
             arguments = "a b" if name == "export" and advice.is_flag else "a"
             option = f"{options.split()[-1]} {'' if advice.is_flag else 2}"
             # After a mapped command, an option may be that command's own, and gets other advice.
-            lines.append(f"map {option} a" if name == "map" else f"{name} {arguments} {option}")
+            line = f"map {option} a" if name == "map" else f"{name} {arguments} {option}"
+            if advice.words or advice.is_needless or options == "--revision":
+                lines.append(line)
+            else:
+                message = invoke(line, 2).stderr
+                assert advice.reason in message
+                assert "Try `" not in message
     for line in lines:
         parse(invoke(line, 2).stderr.split("Try `tokenmill ")[1].split("`")[0])
-    assert COMMANDS.keys().isdisjoint(
-        name for names in other_commands.SAME_COMMANDS.values() for name in names
-    )
+    other_names = {name for names in other_commands.SAME_COMMANDS.values() for name in names}
+    assert COMMANDS.keys() & other_names == {"submit"}  # of a script; with a recipe, it means run
 
 
 @pytest.mark.not_quick
@@ -399,3 +398,48 @@ def test_merge_points_to_a_section_on_averaging_that_exists():
     page = "docs/reference/pretraining.md"
     assert f"'Merge models' in {page}" in other_commands.advise_command(["merge"])
     assert "# Merge models" in (Path(__file__).parents[2] / page).read_text()
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "serve a --api-key one secret --nonsense",
+        "evaluate a --seed 1 --tp 2",
+        "evaluate a --log-samples false",
+        "serve a -ngl 20 -c 8",
+        "serve a --gres gpu:a100",
+        "site mine --probe --account x",
+        "serve a --num-scheduler-steps 8",
+        "generate --nonsense a",
+        "evaluate a --adapter unknown",
+        "export a b --overwrite",
+        "export a b --adapter c",
+        "export a hf://a/b --no-public",
+        "generate a --min-new-tokens 5",
+        "gc a --job train",
+        "chat a --step 2 --revision b",
+        "quantize a --bits 4",
+    ],
+)
+def test_no_command_is_offered_that_does_something_else(line):
+    message = invoke(line, 2).stderr
+    assert "Try `" not in message
+    assert "secret" not in message
+
+
+@pytest.mark.parametrize(
+    ("line", "answer"),
+    [
+        ("evaluate a/base --adapter tuned --limit 2", "evaluate tuned --limit 2"),
+        ("evaluate --model_args pretrained=a/base,peft=tuned", "evaluate --pretrained tuned"),
+        ("chat a/base --lora tuned", "chat tuned"),
+        ("serve a/base --lora-modules mine=tuned", "serve tuned --served-model-name mine"),
+    ],
+)
+def test_an_adapter_is_offered_as_the_model_only_on_its_own_base(line, answer):
+    Path("tuned").mkdir()
+    Path("tuned/adapter_config.json").write_text('{"base_model_name_or_path": "a/base"}')
+    assert f"Try `tokenmill {answer}`" in invoke(line, 2).stderr
+    parse(answer)
+    for other in (line.replace("a/base", "a/other"), f"{line} --lora second", f"{line} --revision b"):
+        assert "Try `" not in invoke(other, 2).stderr

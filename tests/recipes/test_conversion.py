@@ -21,6 +21,7 @@ from tokenmill.recipes.conversion.datasets import Dataset
 from tokenmill.recipes.conversion.trl_policy import OPEN_R1_DEFAULTS
 from tokenmill.recipes.flags.resources import NodeFacts
 from tokenmill.recipes.flags.translation import translate_flags
+from tokenmill.recipes.flags.trl_values import TRL_VALUES
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.tokens.shards import open_shards
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -64,6 +65,35 @@ def test_the_flag_of_the_vocabulary_reaches_the_written_model():
     values = config.load_yaml(str(RECIPE))
     overrides = translate_flags(values, [TypedFlag("vocab-size", ("512",))], NodeFacts())
     assert overrides == ["jobs.train.config.model.vocab_size=512"]
+
+
+TRL_KEYS = {"optimizer": "optim", "schedule": "lr_scheduler_type"}
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        *((name, value) for name, values in TRL_VALUES.items() for value in values),
+        ("lora-target-modules", "all-linear"),
+        ("max-grad-norm", "0"),
+        ("max-grad-norm", "0.3"),
+        ("max-steps", "-1"),
+        ("warmup-steps", "0.1"),
+    ],
+)
+def test_a_value_of_trl_means_the_same_in_a_file_and_as_a_flag(name, value):
+    key = TRL_KEYS.get(name, name.replace("-", "_"))
+    convert(
+        GRPO if name == "scale-rewards" else SFT,
+        "warmup_ratio=0.2",
+        f"{key}={value}",
+        lr_scheduler_kwargs={"min_lr_rate": 0.1},
+    )
+    overrides = translate_flags(config.load_yaml(str(RECIPE)), [TypedFlag(key, (value,))], NodeFacts())
+    assert overrides
+    converted, flagged = (load_recipe(str(RECIPE), each, need_inputs=False) for each in ([], overrides))
+    assert [job.config for job in flagged.jobs] == [job.config for job in converted.jobs]
 
 
 def test_a_fine_tuning_has_the_defaults_of_trl():

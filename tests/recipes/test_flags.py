@@ -564,8 +564,8 @@ def test_commas_separate_only_paths_that_exist():
 
 ANSWERS = {
     "continue-pretraining --data a.jsonl:4,b.jsonl:1": "--data a.jsonl --general b.jsonl --replay-share 0.2`",
-    "sft --lora --packing=false --save-strategy epoch": "`tokenmill run sft --lora`",
-    "own-model --epochs 2": "`tokenmill run own-model --max-epochs 2`",
+    "sft --lora --packing=false --save-strategy epoch": "2 flags cannot be used",
+    "own-model --epochs 2": "--max-epochs N limits",
     "own.yaml -p cpu --dependency afterok:1": ":1 -p cpu --wrap 'tokenmill run own.yaml -p cpu --detach'",
     "own.yaml --colour red": "`tokenmill fields own.yaml read`",
     "own.yaml -o x.jsonl -o y.jsonl": "--output is given more than once",
@@ -641,6 +641,21 @@ def test_the_folder_of_an_output_file_is_checked_before_the_run(project, monkeyp
     monkeypatch.setenv("HERE", str(project))
     assert "exists already" in invoke("plan own.yaml --data a.jsonl -o $HERE/a.jsonl", 1)
     assert "is no folder" in invoke("plan own.yaml --data a.jsonl -o a.jsonl/all.jsonl", 1)
+
+
+@pytest.mark.parametrize(
+    "typed", ["sft --packing=false", "sft --data a.jsonl:4,b.jsonl:1", "own-model --epochs 2"]
+)
+@pytest.mark.usefixtures("project")
+def test_no_command_is_offered_without_a_typed_wish(typed):
+    result = CliRunner().invoke(app, ["plan", *typed.split()])
+    assert "fix:" in result.output
+    assert "try `" not in result.output
+
+
+@pytest.mark.usefixtures("project")
+def test_an_export_to_ollama_names_its_format():
+    assert "--format ollama; then: ollama create mine" in invoke("export a ollama://mine", 1)
 
 
 @pytest.mark.usefixtures("project")

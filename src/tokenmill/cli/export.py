@@ -128,6 +128,10 @@ def export(
 
     To upload the model to the Hub, give hf://OWNER/NAME as the destination.
     """
+    if folder.startswith("ollama://"):
+        name = shlex.quote(folder.removeprefix("ollama://"))
+        fix = f"export to a FOLDER with --format ollama; then: ollama create {name} -f FOLDER/Modelfile"
+        raise ConfigError("Ollama imports a model from a folder", where=folder, fix=fix)
     allow_imports(permissions.allow_modules or ())
     url, is_file = storage.absolute(folder).rstrip("/"), folder.endswith(".gguf")
     dtype = dtype.lower()  # llama.cpp and Ollama write Q4_K_M

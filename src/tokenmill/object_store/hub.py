@@ -246,7 +246,7 @@ class HubStore:
         place = HubPath.of(refusal.url)
         page, kind = f"{self._endpoint}/{place.repository}", "data set" if place.is_dataset else "model"
         has_token = bool(self._headers(page))
-        again = "then the same command, or tokenmill resume RUN"
+        again = "then the same command"
         if code == "RevisionNotFound":
             what, fix = f"the {kind} has no such revision", f"name one of {page}/commits"
         elif code == "EntryNotFound" or (refusal.status == 404 and code != "RepoNotFound"):
@@ -257,6 +257,9 @@ class HubStore:
             what, fix = f"the {kind} is gated", f"accept its terms at {page}; {_LOGIN}; {again}"
         elif refusal.status in (401, 404):  # the Hub does not reveal private repositories
             what, fix = f"no such {kind}, or a private one", f"check {page}; for a private one {_LOGIN}"
+        elif not has_token:
+            what = "the request is refused, and no token was sent"
+            fix = f"check that your network or proxy allows {page}; if it needs an account, {_LOGIN}"
         else:
             what, fix = "the request is refused", f"check that the token may read {page}; {again}"
         got = f"{refusal.status} {message or refusal.reason}"

@@ -171,6 +171,12 @@ class Benchmarking:
     def _check_name(self, name: str) -> None:
         """Refuse a name that is no task of the harness, with the nearest of its and ours."""
         bare = name.removeprefix(PREFIX)
+        if name in ("list", "list_groups", "list_subtasks", "list_tags"):  # as in lm-eval
+            raise ConfigError(
+                f"{name!r} is no task",
+                where=self._where("tasks"),
+                fix="to list the tasks: tokenmill evaluate tasks",
+            )
         known = [*BENCHMARKS, *SUITES, PERPLEXITY]
         try:
             theirs = task_names(self._options.include)

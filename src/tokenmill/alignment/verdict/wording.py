@@ -169,7 +169,7 @@ def _explain_absence(evidence: TuningEvidence) -> str:
 def _format_figures(change: Change) -> str:
     rows = counted(change.num_rows, "held-out row" if change.metric == RIGHT else "row")
     if change.num_questions < change.num_rows:
-        rows += f" with {counted(change.num_questions, 'different question')}"
+        rows += f" in {counted(change.num_questions, 'group')} of similar questions"
     if change.metric == RIGHT:
         before, after = (round(share * change.num_rows) for share in (change.before, change.after))
         return f"right answers went from {before:,} to {after:,} of {rows}"

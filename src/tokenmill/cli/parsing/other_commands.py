@@ -129,12 +129,13 @@ def advise_command(words: Sequence[str]) -> str:
     name, *rest = words
     arguments, options = _split_arguments(rest)
     if name in ("push", "upload"):
-        return suggest(_build_upload(name, arguments))
+        return suggest(_build_upload(name, arguments), is_example=bool(options or arguments[2:]))
     if name == "download" and arguments and re.search(r"://|--repo.type[ =]dataset", " ".join(rest)):
         source = arguments[0] if "://" in arguments[0] else f"hf://datasets/{arguments[0]}"
-        return suggest(["fetch", source, "data"])
+        return suggest(["fetch", source, "data"], is_example=True)
     if name in ("quantize", "merge", "download", "pull") and options[:1] == ["--model"]:
         arguments = [*options[1:2], *arguments]
+        options = options[2:]
     if name in _SHOWING.split() and arguments and arguments[0] in list_recipes():
         name = "recipe"
     if name == "perplexity" and (arguments or {"-m", "--model"} & set(options)):  # else it is the recipe
@@ -145,7 +146,9 @@ def advise_command(words: Sequence[str]) -> str:
         return suggest(["run", *rest])
     for names, advice in _ADVICE.items():
         if name in names.split():
-            return f"{advice.reason} {suggest(_fill(advice.words, arguments, options))}".lstrip()
+            offered = _fill(advice.words, arguments, options)
+            drops_words = not {*arguments, *options} <= set(offered)
+            return f"{advice.reason} {suggest(offered, is_example=drops_words)}".lstrip()
     return suggest(["run", *words]) if name in list_recipes() or name.endswith((".yaml", ".yml")) else ""
 
 

@@ -121,13 +121,14 @@ class Advice(NamedTuple):
     words: str = ""
     """The words to type instead. For an option, ``{}`` stands for the value."""
     is_flag: bool = False
+    is_needless: bool = False
+    """Whether the command does the same without the option. If not, only ``words`` let one be offered."""
 
 
 _MODEL_COMMANDS = "generate chat serve evaluate"
+ADAPTER_ADVICE = Advice("Give the adapter as the model; its adapter_config.json names the base model.")
 OPTION_ADVICE = {
-    (_MODEL_COMMANDS, "--lora --adapter --peft --lora-modules"): Advice(
-        "A run of --lora has its merged model. For another adapter, see `tokenmill recipes merge-adapter`."
-    ),
+    (_MODEL_COMMANDS, "--lora --adapter --peft --lora-modules"): ADAPTER_ADVICE,
     (_MODEL_COMMANDS, "--revision"): Advice("Add it to the model's name, as in OWNER/NAME@REVISION."),
     ("generate chat serve", "--gpu-memory-utilization"): Advice(
         "The KV cache takes the free GPU memory, unless you limit it in tokens.", "--cache-tokens 65536"
@@ -146,18 +147,26 @@ OPTION_ADVICE = {
     ("evaluate", "--gpus-per-node"): Advice("Give the total.", "--gpus {}"),
     ("evaluate", "--tensor-parallel-size --tp"): Advice("Each GPU gets the whole model.", "--gpus {}"),
     ("serve", "--data-parallel-size"): Advice("A server splits one model over its GPUs.", "--gpus {}"),
-    ("evaluate", "--dtype"): Advice("The engine lacks this data type.", "--dtype bfloat16"),
-    ("evaluate", "--quantization --quantize --weights"): Advice(
-        "Choose int8, int4 or nf4.", "--quantization int8"
-    ),
+    ("evaluate", "--dtype"): Advice("Choose auto, float32 or bfloat16."),
+    ("evaluate", "--quantization --quantize --weights"): Advice("Choose int8, int4 or nf4."),
     ("evaluate", "--metric --metrics"): Advice("Each task reports its own metrics."),
     ("evaluate", "--seed"): Advice("The seeds of an evaluation are fixed."),
     ("serve evaluate", "--nodes --gres"): Advice(
-        "Give the number of GPUs; --gpu-type names their type.", "--gpus 1"
+        "--gpus N gives the number of GPUs, and --gpu-type their type."
+    ),
+    ("export", "--adapter --lora --peft"): Advice(
+        "--format adapter writes only the adapter.", "--format adapter", True
+    ),
+    ("export", "--overwrite --force -f"): Advice(
+        "An export overwrites nothing. Delete the old one, or choose another name.", is_flag=True
     ),
     ("export", "--push-to-hub"): Advice("The Hub is a destination.", "hf://{}"),
-    ("map", "-k --keep-order"): Advice("The outputs are always in the order of the items.", is_flag=True),
-    ("map", "--resume --resume-failed"): Advice("The same command runs only what is left.", is_flag=True),
+    ("map", "-k --keep-order"): Advice(
+        "The outputs are always in the order of the items.", is_flag=True, is_needless=True
+    ),
+    ("map", "--resume --resume-failed"): Advice(
+        "The same command runs only what is left.", is_flag=True, is_needless=True
+    ),
     ("map", "-n --max-args"): Advice("Each command gets one item. For sbatch's meaning, write --ntasks."),
     ("status", "-l"): Advice("Name a run to see its details.", is_flag=True),
     ("cancel", "--all"): Advice("Name each run; `tokenmill status` lists them.", is_flag=True),
@@ -166,7 +175,9 @@ OPTION_ADVICE = {
     ("ui", "--output -o"): Advice("`tokenmill report RUN` writes the curves into a page."),
     ("ui", "--host"): Advice("The page is served on this machine only; the command prints an ssh tunnel."),
     ("report record alerts sync nodes gc ui tokens", "--job"): Advice("This command covers the whole run."),
-    ("gc cancel", "--force -f"): Advice("This command asks for no confirmation.", is_flag=True),
+    ("gc cancel", "--force -f"): Advice(
+        "This command asks for no confirmation.", is_flag=True, is_needless=True
+    ),
 }
 """The answer to options that some commands lack, by those commands and options."""
 STEP_OPTION = r"--((\w+-)?step|steps|(ckpt|checkpoint)(-\w+)?|iter|iteration)"

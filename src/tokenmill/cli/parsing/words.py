@@ -1,17 +1,20 @@
 """The words of one command, rewritten with the names that the command declares."""
 
 import difflib
+import json
 import os
 import re
 import shlex
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any
 
 from tokenmill.api.arguments import DRY_RUN
 from tokenmill.cli.parsing.equivalents import CONTRADICTIONS, DTYPE_NAMES, FILE_NAME, find_equivalents
 from tokenmill.cli.parsing.path_values import find_run, resolve_value
 from tokenmill.cli.parsing.vocabulary import (
+    ADAPTER_ADVICE,
     ARGUMENT_NAMES,
     EXAMPLES,
     OPTION_ADVICE,
@@ -22,6 +25,7 @@ from tokenmill.cli.parsing.vocabulary import (
     Advice,
 )
 from tokenmill.errors import ConfigError
+from tokenmill.values import is_opposite
 
 __all__: list[str] = []
 
@@ -80,8 +84,11 @@ def _find_own_names(parameters: Sequence[Any]) -> dict[str, Any]:
     return {name: each for each in options for name in (*each.opts, *each.secondary_opts)}
 
 
-def suggest(words: Iterable[str]) -> str:
-    """Return the sentence that offers a command, with a placeholder for any key."""
+def suggest(words: Iterable[str], *, is_example: bool = False) -> str:
+    """Return the sentence that offers a command, with a placeholder for any key.
+
+    Unless it ``is_example``, the command must do what the user has typed.
+    """
     shown = ["tokenmill"]
     is_secret = False
     for word in words:
@@ -93,7 +100,8 @@ def suggest(words: Iterable[str]) -> str:
             is_secret = False
         elif not _is_further_key(word, shown):
             shown.append(_SECRET_SETTING.sub(r"\1KEY", word))
-    return f"Try `{shlex.join(shown)}`."
+    opening = "For example:" if is_example else "Try"
+    return f"{opening} `{shlex.join(shown)}`."
 
 
 def _is_further_key(word: str, before: Sequence[str]) -> bool:
@@ -332,14 +340,18 @@ class CommandLine:
         return any(item.name for item in self._find_items(None))
 
     def explain_options(self) -> str:
-        """Return why each unknown option is refused, and the whole command without these."""
+        """Return why each unknown option is refused, and a whole command if one does what was typed."""
         command = self._command
         lines = []
         words: list[str] = []
-        suffix = self._find_model_suffix()
+        suffix, naming = self._find_model_suffix()
+        adapter = "" if suffix else self._find_adapter()
+        # A word that is left over may be the value of an option that was taken for a flag.
+        is_same = all(item.name for item in self._find_items(None))
         for item in self._items:
-            if suffix and _is_model(item.parameter) and item.value:
-                words += replace(item, value=re.sub(r"@\d+$", "", item.value).rstrip("/") + suffix).words()
+            if (suffix or adapter) and _is_model(item.parameter) and item.value:
+                model = adapter or re.sub(r"@\d+$", "", item.value).rstrip("/") + suffix
+                words += replace(item, value=model).words()
                 continue
             if item.parameter is not None or not item.name:
                 words += item.words()
@@ -350,22 +362,42 @@ class CommandLine:
             else:
                 advice = self._advise(item)
                 words += [word.replace("{}", item.value or "VALUE") for word in shlex.split(advice.words)]
+            if advice is ADAPTER_ADVICE and adapter:
+                if command == "serve" and item.value != adapter:
+                    words += ["--served-model-name", str(item.value).partition("=")[0]]
+            elif not (advice.words or advice.is_needless or item is naming):
+                is_same = False
             is_known = find_equivalents(self._command, item.name.replace("_", "-"))
             problem = "Unsupported value of" if is_known else "No such option:"
             lines.append(f"{problem} {item.name}. {advice.reason}")
         if not words and any(each.required for each in self._arguments):
-            return "\n".join([*lines, f"For example: `tokenmill {EXAMPLES[self._command]}`."])
-        return "\n".join([*lines, suggest([*command.split(), *words])])
+            lines.append(f"For example: `tokenmill {EXAMPLES[self._command]}`.")
+        elif is_same:
+            lines.append(suggest([*command.split(), *words]))
+        return "\n".join(lines)
 
-    def _find_model_suffix(self) -> str:
-        """Return ``@STEP`` or ``@REVISION`` for an unknown option; the bare name is another model."""
-        for item in self._find_items(None):
+    def _find_adapter(self) -> str:
+        """Return the one adapter that an unknown option names, if its base is the model that was typed."""
+        adapters = [item.value for item in self._find_items(None) if self._advise(item) is ADAPTER_ADVICE]
+        models = [item.value for item in self._items if _is_model(item.parameter)]
+        if len(adapters) != 1 or len(models) != 1:
+            return ""
+        folder = re.sub(r"^[\w.-]+=", "", adapters[0] or "")  # vLLM takes NAME=PATH
+        try:
+            base = json.loads(Path(folder, "adapter_config.json").read_bytes())["base_model_name_or_path"]
+            return folder if os.path.realpath(base) == os.path.realpath(str(models[0])) else ""
+        except (OSError, ValueError, LookupError, TypeError):
+            return ""
+
+    def _find_model_suffix(self) -> tuple[str, _Item | None]:
+        """Return ``@STEP`` or ``@REVISION`` with its unknown option; the bare name is another model."""
+        for item in self._find_items(None) if any(map(_is_model, self._arguments)) else ():
             if item.name == "--revision":
-                return f"@{item.value or 'REVISION'}"
+                return f"@{item.value or 'REVISION'}", item
             if self._find_advice(item.name.replace("_", "-")) == STEP_ADVICE:
                 step = _STEP.fullmatch(item.value or "")
-                return f"@{step[1] if step else 'STEP'}"
-        return ""
+                return f"@{step[1] if step else 'STEP'}", item
+        return "", None
 
     def _advise(self, item: _Item) -> Advice:
         name = item.name.replace("_", "-")
@@ -375,12 +407,10 @@ class CommandLine:
             return Advice("Nothing here has that meaning.")
         value = "" if item.value is None else "{}"
         names = [known.removeprefix("--") for known in self._known if known.startswith("--")]
+        names = [known for known in names if not is_opposite(name, known)]
         if near := difflib.get_close_matches(name.lstrip("-"), names, 1, _MIN_TYPO_SIMILARITY):
             return Advice(f"Did you mean --{near[0]}?", f"--{near[0]} {value}")
-        # If an argument is missing, the option was a flag, and the word after it is that argument.
-        lacks_argument = any(each.required and not self._find_items(each) for each in self._arguments)
-        reason = f"`tokenmill {self._command} --help` lists the options."
-        return Advice(reason, value if lacks_argument else "")
+        return Advice(f"`tokenmill {self._command} --help` lists the options.")
 
     def _find_advice(self, name: str) -> Advice | None:
         for (commands, names), advice in OPTION_ADVICE.items():

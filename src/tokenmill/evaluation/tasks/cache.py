@@ -64,7 +64,7 @@ def fetch(name: str, publication: Publication) -> str:
             where=error.where,
             expected=error.expected,
             got=error.got,
-            fix=error.fix,
+            fix="; or ".join(filter(None, [error.fix, "evaluate on a local file with --tasks FILE"])),
         ) from error
     data = b"".join(map(storage.dump_json, rows))
     record = {

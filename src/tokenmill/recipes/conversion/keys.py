@@ -16,8 +16,6 @@ from tokenmill.recipes.conversion.datasets import Dataset
 __all__: list[str] = []
 
 Fate = Literal["carried", "without_effect", "lost"]
-NO_CLIPPING = 1e30
-"""A norm that no gradient reaches."""
 _REQUIRED = object()
 _TRUTHS = {"yes": True, "on": True, "true": True, "no": False, "off": False, "false": False}
 """The peers read YAML 1.1."""

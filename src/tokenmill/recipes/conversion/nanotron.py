@@ -9,8 +9,9 @@ import re
 from typing import Any
 
 from tokenmill.errors import ConfigError
-from tokenmill.recipes.conversion.keys import NO_CLIPPING, Conversion, Section
+from tokenmill.recipes.conversion.keys import Conversion, Section
 from tokenmill.recipes.conversion.nanotron_data import QWEN_KEYS, convert_data
+from tokenmill.recipes.flags.trl_values import NO_CLIPPING
 
 __all__: list[str] = []
 

@@ -5,14 +5,15 @@ that TRL has removed mean what they did in 0.19, for which the handbook was writ
 open-r1 follows 0.18.
 """
 
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
 from tokenmill.errors import ConfigError
-from tokenmill.recipes.conversion.keys import NO_CLIPPING, Conversion, Section
+from tokenmill.recipes.conversion.keys import Conversion, Section
 from tokenmill.recipes.conversion.trl_policy import OPEN_R1_DEFAULTS, convert_policy, is_for_open_r1
 from tokenmill.recipes.conversion.trl_rows import build_examples_job
-from tokenmill.recipes.flags.translation import PEFT_LAYERS
+from tokenmill.recipes.flags.trl_values import NO_CLIPPING, NOT_PAGED, TRL_VALUES
 from tokenmill.recipes.references import Reference
 from tokenmill.values import unknown
 
@@ -46,24 +47,6 @@ _WITHOUT_EFFECT = """
     precompute_ref_log_probs precompute_ref_batch_size use_vllm vllm_device vllm_gpu_memory_utilization
     vllm_mode vllm_tensor_parallel_size bnb_4bit_quant_storage
 """
-_SCHEDULES = {
-    "linear": "linear",
-    "cosine": "cosine",
-    "cosine_with_min_lr": "cosine",
-    "constant": "constant",
-    "constant_with_warmup": "constant",
-    "inverse_sqrt": "inverse_sqrt",
-}
-_OPTIMIZERS = {
-    "adamw_torch": "adamw",
-    "adamw_torch_fused": "adamw",
-    "paged_adamw_32bit": "adamw",
-    "adamw_8bit": "adamw_8bit",
-    "adamw_bnb_8bit": "adamw_8bit",
-    "paged_adamw_8bit": "adamw_8bit",
-    "rmsprop": "torch.optim.RMSprop",
-    "sgd": "torch.optim.SGD",
-}
 
 
 def convert_trl(config: Section, num_gpus: int | None, trainer: str | None) -> Conversion:
@@ -240,7 +223,7 @@ def _convert_schedule(config: Section, default_rate: float) -> dict[str, Any]:
     rate = config.take_positive("learning_rate", default_rate, float)
     options = {
         "learning_rate": rate,
-        "schedule": config.choose("lr_scheduler_type", _SCHEDULES, "linear"),
+        "schedule": config.choose("lr_scheduler_type", TRL_VALUES["schedule"], "linear"),
         "schedule_from_zero": True,
         "min_ratio": 0.0,
     }
@@ -260,12 +243,12 @@ def _convert_schedule(config: Section, default_rate: float) -> dict[str, Any]:
 
 def _convert_optimizer(result: Conversion) -> dict[str, Any]:
     config = result.config
-    options = {"kind": config.choose("optim", _OPTIMIZERS, "adamw_torch")}
+    options = {"kind": config.choose("optim", TRL_VALUES["optimizer"], "adamw_torch")}
     config.ignore("adam_beta1 adam_beta2 adam_epsilon")
     if options["kind"] == "adamw_8bit":
         result.to_do.append("Install the package bitsandbytes, which has the 8-bit optimizer")
     if str(config.values.get("optim")).startswith("paged_"):
-        result.notes.append("The optimizer's state is not paged to the host, but sharded over the GPUs.")
+        result.notes.append(NOT_PAGED)
     if options["kind"] in ("adamw", "adamw_8bit"):
         options |= {
             "beta1": config.take("adam_beta1", float, 0.9),
@@ -295,7 +278,7 @@ def _convert_lora(result: Conversion, trainer: str) -> dict[str, Any]:
     elif targets == ["all-linear"]:
         layers = []
     else:
-        layers = _rename(config, "lora_target_modules", PEFT_LAYERS)
+        layers = _rename(config, "lora_target_modules", TRL_VALUES["lora-target-modules"])
     dropout = config.take("lora_dropout", float, 0.05) if has_dropout else 0.0
     if dropout and trainer == "grpo":
         config.lose("lora_dropout", "reinforcement learning has no dropout")
@@ -312,7 +295,7 @@ def _convert_lora(result: Conversion, trainer: str) -> dict[str, Any]:
     return {"lora": lora}
 
 
-def _rename(config: Section, key: str, names: dict[str, str]) -> list[str]:
+def _rename(config: Section, key: str, names: Mapping[str, str]) -> list[str]:
     given = config.take_list(key)
     if others := [name for name in given if name not in names]:
         config.lose(key, f"{', '.join(others)}: only {', '.join(names)} are converted")

@@ -3,6 +3,7 @@
 from typing import Any
 
 from tokenmill.recipes.conversion.keys import Conversion, Section
+from tokenmill.recipes.flags.trl_values import TRL_VALUES
 
 __all__: list[str] = []
 
@@ -47,7 +48,7 @@ def convert_policy(result: Conversion) -> dict[str, Any]:
             "TRL 0.18 had beta 0.04 with kl_loss k3, and loss_type bnpo."
         )
     if isinstance(config.values.get("scale_rewards"), bool):
-        scale = "group" if config.take("scale_rewards", bool) else "none"
+        scale = TRL_VALUES["scale-rewards"][str(config.take("scale_rewards", bool)).lower()]
     else:
         scale = config.take("scale_rewards", str, "group")
     return {

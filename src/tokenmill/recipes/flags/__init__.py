@@ -8,6 +8,7 @@ Only the overrides are saved with a run, so nothing after this package knows of 
     built_in      flags that ask for what always happens
     computed      flags that determine other flags' values
     lists         several paths or rewards in one flag, with their weights
+    trl_values    the values that TRL names differently, also for ``convert``
     translation   from flags to overrides
 """
 

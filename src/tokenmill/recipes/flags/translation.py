@@ -22,6 +22,7 @@ from tokenmill.recipes.flags.declared import RecipeOption, list_flags, name_inpu
 from tokenmill.recipes.flags.lists import format_rewards, split_paths
 from tokenmill.recipes.flags.resources import NodeFacts, describe_resized_gangs, translate_resources
 from tokenmill.recipes.flags.resuming import translate_resuming
+from tokenmill.recipes.flags.trl_values import NO_CLIPPING, NOT_PAGED, TRL_VALUES
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.keys.options import OptionKey
 from tokenmill.recipes.keys.outline import RecipeOutline, read_mapping
@@ -37,6 +38,7 @@ from tokenmill.recipes.keys.walking import list_members
 from tokenmill.recipes.loading import expand_shorthand
 from tokenmill.recipes.overrides import RECIPE_KEYS
 from tokenmill.recipes.sweep.section import read_section
+from tokenmill.values import is_opposite
 
 __all__: list[str] = []
 
@@ -54,23 +56,7 @@ _OWN_NAMES = {
     "tokenizer-model": "tokenizer",
 }
 """Names of other tools -> the input or the declared option that means the same, where a recipe has it."""
-_OWN_VALUES = {
-    ("optimizer", "adamw_torch"): "adamw",
-    ("optimizer", "adamw_torch_fused"): "adamw",
-    ("optimizer", "adamw_bnb_8bit"): "adamw_8bit",
-    ("schedule", "constant_with_warmup"): "constant",
-    ("pp-schedule", "1F1B"): "1f1b",
-    ("pp-schedule", "GPipe"): "afab",
-}
-PEFT_LAYERS = {
-    "q_proj": "query",
-    "k_proj": "key",
-    "v_proj": "value",
-    "o_proj": "output",
-    "gate_proj": "gate",
-    "up_proj": "up",
-    "down_proj": "down",
-}
+_OWN_VALUES = {**TRL_VALUES, "pp-schedule": {"1f1b": "1f1b", "gpipe": "afab"}}
 
 
 def translate_flags(
@@ -170,7 +156,7 @@ class _Translator:
         self.errors: list[ConfigError] = []
         self.flags: Mapping[str, TypedFlag] = {}
         self.corrections: dict[TypedFlag, list[str]] = {}
-        """The words to type in place of a refused flag."""
+        """The words to type in place of a refused flag, if they do what it asks for."""
         self.declared = {name: option for name, option in read_options(outline.values).items() if option}
         self.presets = {name for name, option in self.declared.items() if option.set}
         self.inputs = name_input_flags(outline)
@@ -261,6 +247,8 @@ class _Translator:
         name = find_standard_name(name) or name
         if name == "tasks" and text.isdecimal():  # as in datatrove; no benchmark has such a name
             return "ntasks"
+        if name == "warmup-steps" and re.fullmatch(r"0?\.0*[1-9]\d*", text):  # as in transformers
+            name = "warmup-ratio"
         for role, meant in _MEANINGS.get(name, {}).items():
             if self.outline.select_jobs(role):
                 return meant
@@ -309,6 +297,12 @@ class _Translator:
             self.note(
                 f"{flag} is taken as --max-length, which drops longer rows, and not as --max-new-tokens"
             )
+        if name == "optimizer" and "".join(flag.words).startswith("paged_"):
+            self.note(f"{flag}: {NOT_PAGED}")
+        if name == "schedule" and flag.words == ("cosine_with_min_lr",):
+            self.note(f"{flag} is cosine; --min-ratio SHARE sets the last rate as a share of the peak")
+        if name == "steps" and flag.words == ("-1",) and not self.outline.select_jobs("pretraining"):
+            flag = replace(flag, words=("0",))  # in both programs, the epochs then count
         if overrides := translate_resuming(self.outline, name, flag, jobs):
             return overrides
         if name in STANDARD_OPTIONS and (targets := self.outline.find_targets(STANDARD_OPTIONS[name], jobs)):
@@ -317,7 +311,7 @@ class _Translator:
 
     def _translate_other(self, name: str, flag: TypedFlag, jobs: Sequence[str]) -> list[Override]:
         """Return the overrides of a flag that asks for what is built in, or is spelled like a key's end."""
-        if fact := self._describe_built_in(name, flag):
+        if fact := describe_built_in(self.outline, name, flag):
             self.note(fact)
             return []
         key = self._spell_key(flag.name)
@@ -333,20 +327,13 @@ class _Translator:
         # A word such as --model or --name must not reach a key that only happens to end alike.
         if len(paths[0]) == 1 or name in ("model", "data", "config") or _is_advised_against(name, paths[0]):
             raise self._refuse_unknown(name, flag)
-        return [self._assign(path, flag) for path in paths]
+        return [self._assign(path, _in_own_words(name, flag)) for path in paths]
 
     def _is_needless_dropout(self, flag: TypedFlag) -> bool:
         """Return whether it asks for no dropout where there is none; setting its key would turn LoRA on."""
         adapters = (read_mapping(read_mapping(job, "config"), "lora") for job in self.outline.jobs.values())
         is_zero = re.fullmatch(r"0(\.0*)?", " ".join(flag.words)) is not None
         return is_zero and not any(each.get("dropout") for each in adapters)
-
-    def _describe_built_in(self, name: str, flag: TypedFlag) -> str:
-        try:
-            return describe_built_in(self.outline, name, flag)
-        except ConfigError:
-            self.corrections[flag] = []
-            raise
 
     def _split_input(self, name: str, flag: TypedFlag) -> TypedFlag:
         """Return an input's flag with one word for each path; raises ConfigError if they have weights."""
@@ -362,7 +349,7 @@ class _Translator:
             share = f"{weights[1] / sum(weights):g}"
             words = [flag.option, paths[0], "--general", paths[1], "--replay-share", share]
             fix = f"{shlex.join(words)} mixes them in these shares"
-        self.corrections[flag] = words
+            self.corrections[flag] = words
         raise ConfigError("a path takes no weight", where=str(flag), fix=fix)
 
     def _spell_key(self, name: str) -> str:
@@ -450,12 +437,12 @@ class _Translator:
         # Only a slip of the finger is corrected. A name that is merely similar has another meaning,
         # and so has one with a further word: --wd-schedule is not --schedule.
         known = [each for each in known if not set(each[2:].split("-")) < set(name.split("-"))]
+        known = [each for each in known if not is_opposite(name, each)]
         near = difflib.get_close_matches(f"--{name}", set(known) - {f"--{name}"}, 1, 0.85)
         fix = find_advice(name, " ".join(flag.words))
         if name == "dependency":
             self.corrections[flag] = []
         if name == "epochs" and self.outline.select_jobs("size"):
-            self.corrections[flag] = ["--max-epochs", *flag.words]
             fix = "--max-epochs N limits the passes over the data; --minutes N or --steps N sets the length"
         if name in ("system", "system-prompt", "system-message") and self.outline.select_jobs("examples"):
             fix = "--set 'system_prompt=TEXT', or give your rows a column named system"
@@ -512,13 +499,17 @@ def _in_own_words(name: str, flag: TypedFlag) -> TypedFlag:
     items: list[Any]
     if name == "train-tokens":
         return replace(flag, words=(str(read_tokens(flag)),))
-    if word := _OWN_VALUES.get((name, " ".join(flag.words))):
-        return replace(flag, words=(word,))
+    text = " ".join(flag.words)
+    known = _OWN_VALUES.get(name, {})
+    if name == "max-grad-norm" and re.fullmatch(r"-?\d+\.?\d*", text) and float(text) <= 0:
+        return replace(flag, words=(config.format_value(NO_CLIPPING, name),))
     if name == "lora-target-modules":
-        items = [PEFT_LAYERS.get(item, item) for item in flag.read_items()]
+        items = [known.get(item, item) for item in flag.read_items()]
         items = [] if items == ["all-linear"] else items
     elif name == "report-to" and flag.words == ("none",):
         items = []
+    elif text.lower() in known:
+        return replace(flag, words=(known[text.lower()],))
     else:
         return flag
     return replace(flag, words=(config.format_value(items, str(flag)),))

@@ -1,0 +1,40 @@
+"""The values of TRL's options that have another name here, for flags and for ``tokenmill convert``."""
+
+from collections.abc import Mapping
+
+__all__: list[str] = []
+
+NO_CLIPPING = 1e30
+"""A norm that no gradient reaches, for a ``max_grad_norm`` of 0 or less."""
+TRL_VALUES: Mapping[str, Mapping[str, str]] = {
+    "optimizer": {
+        "adamw_torch": "adamw",
+        "adamw_torch_fused": "adamw",
+        "paged_adamw_32bit": "adamw",
+        "adamw_8bit": "adamw_8bit",
+        "adamw_bnb_8bit": "adamw_8bit",
+        "paged_adamw_8bit": "adamw_8bit",
+        "rmsprop": "torch.optim.RMSprop",
+        "sgd": "torch.optim.SGD",
+    },
+    "schedule": {
+        "linear": "linear",
+        "cosine": "cosine",
+        "cosine_with_min_lr": "cosine",
+        "constant": "constant",
+        "constant_with_warmup": "constant",
+        "inverse_sqrt": "inverse_sqrt",
+    },
+    "lora-target-modules": {
+        "q_proj": "query",
+        "k_proj": "key",
+        "v_proj": "value",
+        "o_proj": "output",
+        "gate_proj": "gate",
+        "up_proj": "up",
+        "down_proj": "down",
+    },
+    "scale-rewards": {"true": "group", "false": "none"},
+}
+"""By the name of our flag."""
+NOT_PAGED = "The optimizer's state is not paged to the host, but sharded over the GPUs."
