@@ -29,6 +29,7 @@ from tokenmill.executors.sites.section import SiteSection
 from tokenmill.executors.sites.site import Site, site_file_values
 from tokenmill.mapping.submitit import supervisor
 from tokenmill.mapping.submitit.call import NOTICE, CallSettings
+from tokenmill.run_folder.jobs.job import Resources
 
 __all__: list[str] = []
 
@@ -61,6 +62,9 @@ def start_group(group: CallGroup, code_names: Sequence[str]) -> None:
         words = ("-u", "-m", supervisor.__name__, json.dumps(settings), *group.job_ids, imports)
         command = python_command(*words, python=python)
         values: dict[str, Any] = {"jobs.script.resources.section": _SECTION}
+        if not any(name.startswith("mem") for name in request.resources):
+            # SLURM is asked for no memory, so a script's large default for GPUs must not rule out nodes.
+            values["jobs.script.resources.memory_bytes"] = Resources.memory_bytes
         start_script(load_script(command, group.run_dir, placement, flags, build_overrides(values)), *how)
     else:
         values = {"jobs.map.resources.section": _SECTION, "jobs.map.config.code_names": code_names}
