@@ -72,16 +72,16 @@ def serve(
 
 def _answer(requests: io.BufferedReader, answers: BinaryIO, watch: SignalWatch) -> None:
     function, codec = _load(pickle.load(requests))  # noqa: S301 - the run is trusted
-    working_dir = os.getcwd()
+    working_dir = os.open(".", getattr(os, "O_PATH", os.O_RDONLY))
     jobs = ItemJobs(function, codec, current_run_url(), list_stop_signals())
     while requests.peek(1):
         batch, positions, name = pickle.load(requests)  # noqa: S301 - the run is trusted
         items = codec.loads(batch)
         _send(answers, ItemRecord(RecordKind.LOADED))
+        jobs.begin_batch(name)
         for position in positions:
-            record = _call(jobs.enter(f"{name}-{position}"), items[position], position, codec)
-            with contextlib.suppress(OSError):
-                os.chdir(working_dir)  # or an item's folder would depend on the items before it in this task
+            record = _call(jobs.enter(position), items[position], position, codec)
+            os.fchdir(working_dir)  # or an item's folder would depend on the items before it in this task
             signals, should_end = watch.take()
             if signals:
                 _send(answers, ItemRecord(RecordKind.SIGNALLED, position, bytes(signals)))

@@ -154,8 +154,10 @@ class _Batch:
         last_message_at = time.monotonic()
         hang_seconds = task.job.resources.hang_seconds
         while process.exit_code is None:
-            for record in process.receive(task):
+            records = process.receive(task)
+            if records:
                 last_message_at = time.monotonic()
+            for record in self._keep_undisturbed(records):
                 if record.kind == RecordKind.ENDED:
                     return True
                 if record.kind == RecordKind.LOADED:
@@ -179,6 +181,18 @@ class _Batch:
         if self._left:
             self._note_death(process.exit_code, process.last_output, is_loaded=is_loaded)
         return False
+
+    def _keep_undisturbed(self, records: list[ItemRecord]) -> list[ItemRecord]:
+        """Keep the leading results at once if no signal has come, and return the other records."""
+        if self._signals or self._task.stop_requested():
+            return records
+        result = RecordKind.RESULT
+        results = list(itertools.takewhile(lambda record: record.kind == result, records))
+        for record in results:
+            self._left.remove(record.position)
+        self.results += results
+        self._unsaved += results
+        return records[len(results) :]
 
     def _pass_stop_on(self, process: FunctionProcess) -> None:
         for number in self._relay.take_due():

@@ -76,7 +76,7 @@ class FunctionProcess:
         code = self._process.poll()  # the pipes may stay open in the function's own children
         is_open = code is None and self._answers in self._selector.get_map()
         num_bytes = self._transfer(_POLL_SECONDS if is_open else _GATHER_SECONDS)
-        records = list(take_records(self._received[self._answers]))
+        records = take_records(self._received[self._answers])
         has_ended = bool(records) and records[-1].kind == RecordKind.ENDED
         if has_ended:
             seconds, peak_bytes = map(float, records[-1].data.split())

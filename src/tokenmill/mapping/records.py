@@ -9,7 +9,7 @@ import io
 import json
 import pickle
 import struct
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import cloudpickle
@@ -18,6 +18,7 @@ __all__: list[str] = []
 
 _HEADER = struct.Struct("<BIQ")
 _PROTOCOL = 5
+_ATOMS = frozenset({type(None), bool, int, float, str, bytes})
 
 
 class RecordKind(enum.IntEnum):
@@ -51,16 +52,20 @@ def failure_record(position: int, message: str, traceback: str = "") -> ItemReco
     return ItemRecord(RecordKind.FAILURE, position, json.dumps(texts).encode())
 
 
-def take_records(buffer: bytearray) -> Iterator[ItemRecord]:
-    """Remove and yield the whole records at the start of a buffer."""
-    while len(buffer) >= _HEADER.size:
-        kind, position, num_bytes = _HEADER.unpack_from(buffer)
-        end = _HEADER.size + num_bytes
-        if len(buffer) < end:
-            return
-        data = bytes(memoryview(buffer)[_HEADER.size : end])
-        del buffer[:end]
-        yield ItemRecord(kind, position, data)
+def take_records(buffer: bytearray) -> list[ItemRecord]:
+    """Remove and return the whole records at the start of a buffer."""
+    records = []
+    end = 0
+    size = len(buffer)
+    with memoryview(buffer) as view:
+        while (start := end + _HEADER.size) <= size:
+            kind, position, num_bytes = _HEADER.unpack_from(view, end)
+            if start + num_bytes > size:
+                break
+            end = start + num_bytes
+            records.append(ItemRecord(kind, position, view[start:end].tobytes()))
+    del buffer[:end]
+    return records
 
 
 class Codec:
@@ -72,6 +77,8 @@ class Codec:
 
     def dumps(self, value: object) -> bytes:
         """Return the pickle of a value."""
+        if _is_plain(value):  # making a cloudpickler costs more than all else that a small item needs
+            return pickle.dumps(value, _PROTOCOL)
         file = io.BytesIO()
         pickler = _Pickler(file, _PROTOCOL)
         pickler.digests = self._digests
@@ -80,9 +87,21 @@ class Codec:
 
     def loads(self, data: bytes) -> Any:
         """Return the value of a pickle."""
+        if b"_definition" not in data:
+            return pickle.loads(data)  # noqa: S301 - the run is trusted
         unpickler = _Unpickler(io.BytesIO(data))
         unpickler.definitions = self._definitions
         return unpickler.load()
+
+
+def _is_plain(value: Any) -> bool:
+    """Return whether a value is a number or a text, or a flat container of those."""
+    kind = type(value)
+    if kind is tuple or kind is list:
+        return _ATOMS.issuperset(map(type, value))
+    if kind is dict:
+        return _is_plain([*value, *value.values()])
+    return kind in _ATOMS
 
 
 def _definition(digest: bytes) -> object:

@@ -8,6 +8,7 @@ import signal
 import subprocess
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from types import FrameType
+from typing import Any
 
 from tokenmill import system
 from tokenmill.mapping.signals import handling_signals
@@ -33,7 +34,7 @@ Sink = Callable[[bytes], object]
 class ShellProcess:
     """A running script, whose stdout and stderr go to two sinks."""
 
-    def __init__(self, process: "subprocess.Popen[bytes]", sinks: Sequence[Sink]) -> None:
+    def __init__(self, process: "subprocess.Popen[Any]", sinks: Sequence[Sink]) -> None:
         self.process = process
         self._selector = selectors.PollSelector()
         for pipe, sink in zip((process.stdout, process.stderr), sinks, strict=True):

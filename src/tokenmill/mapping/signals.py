@@ -8,6 +8,7 @@ import contextlib
 import os
 import select
 import signal
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar
 
@@ -96,10 +97,14 @@ class SignalWatch:
 
     def take(self) -> tuple[set[int], bool]:
         """Return the stopping signals since the last call, and whether the batch should end."""
-        ready = {descriptor: os.read(descriptor, _MAX_BYTES) for descriptor, _ in self._poll.poll(0)}
-        numbers = set(ready.get(self._signals, b"")) & self._stopping
         # An event loop of asyncio takes the wakeup descriptor, and leaves none when it is closed.
-        other = signal.set_wakeup_fd(self._wakeup, warn_on_full_buffer=False)
-        if other not in (self._wakeup, -1):
-            signal.set_wakeup_fd(other)
+        if "asyncio" in sys.modules:
+            other = signal.set_wakeup_fd(self._wakeup, warn_on_full_buffer=False)
+            if other not in (self._wakeup, -1):
+                signal.set_wakeup_fd(other)
+        events = self._poll.poll(0)
+        if not events:
+            return set(), False
+        ready = {descriptor: os.read(descriptor, _MAX_BYTES) for descriptor, _ in events}
+        numbers = set(ready.get(self._signals, b"")) & self._stopping
         return numbers, bool(numbers) or self._stop in ready

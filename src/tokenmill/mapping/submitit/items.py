@@ -32,17 +32,25 @@ class ItemJobs:
         self._codec = codec
         self._folder = f"{run_url}/{PICKLES}"
         self._signals = signals
+        self._batch = ""
         has_method = callable(getattr(type(function), "checkpoint", None))
         self._initial_state = codec.dumps(function) if has_method and "submitit" in sys.modules else b""
         unset_variables(name for name in variables() if name.startswith("SUBMITIT_LOCAL_"))
         set_variables({"SUBMITIT_EXECUTOR": "local", "SUBMITIT_FOLDER": self._folder})
 
-    def enter(self, job_id: str) -> Callable[[Any], object]:
+    def begin_batch(self, name: str) -> None:
+        """Take the name of a batch, which is also the id of an item that is the first to import submitit."""
+        self._batch = name
+        set_variables({"SUBMITIT_LOCAL_JOB_ID": name})
+
+    def enter(self, position: int) -> Callable[[Any], object]:
         """Begin the job of the next item, and return the function to call for it."""
+        if "submitit" not in sys.modules:
+            return self._function
+        job_id = f"{self._batch}-{position}"
         set_variables({"SUBMITIT_LOCAL_JOB_ID": job_id})  # submitit derives MASTER_PORT from it
-        if "submitit" in sys.modules:
-            keep_own_gpus()
-            _leave_process_group()
+        keep_own_gpus()
+        _leave_process_group()
         if self._initial_state:
             return functools.partial(self._call_checkpointable, f"{self._folder}/{job_id}.checkpoint")
         return self._function
