@@ -192,7 +192,7 @@ def test_what_would_go_wrong_on_the_nodes_is_refused(command, flags, message):
 @pytest.mark.not_quick
 def test_the_batch_script_has_the_environment_and_the_notice():
     words = "submit -p gpu -N 2 --gpus-per-node 8 --signal USR2@300 --dry-run -- python train.py"
-    result = CliRunner().invoke(app, words)
+    result = CliRunner().invoke(app, words.split())
     for line in ("--export=ALL", "--signal=USR1@300", "--nodes=2", "--ntasks-per-node=8"):
         assert f"#SBATCH {line}\n" in result.stdout, result.output
     assert not Path("runs").exists()

@@ -1,5 +1,6 @@
 """submitit's API on our runner; tools/compare/submitit_examples compares it with submitit on a real SLURM."""
 
+import gzip
 import json
 import operator
 import os
@@ -68,6 +69,23 @@ def make_counter(num_interruptions, interrupt):
             return self.starts
 
     return Counter()
+
+
+def test_files_that_a_call_leaves_open_are_whole(executor, started):
+    def write():
+        sys.kept_files = [open("plain", "w"), gzip.open("packed", "wt")]  # noqa: SIM115
+        for file in sys.kept_files:
+            file.write("1,2")
+
+    work(executor.submit(write))
+    assert Path("plain").read_bytes() == gzip.decompress(Path("packed").read_bytes()) == b"1,2"
+
+
+def test_a_call_that_was_never_queued_fails(executor, started, monkeypatch):
+    job = executor.submit(abs, 1)
+    assert job.state == "PENDING"
+    monkeypatch.setattr(jobs, "MAX_QUEUEING_SECONDS", -1)
+    assert job.state == "FAILED"
 
 
 def test_plain_submitit_is_unchanged(executor):

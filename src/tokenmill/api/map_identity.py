@@ -101,10 +101,15 @@ def add_earlier_digests(definitions: Mapping[bytes, Any], stored: FunctionParts)
     return {**earlier, **definitions}
 
 
+def find_last_call(run_dir: str, call: MapConfig) -> tuple[str, MapConfig | None]:
+    """Return the folder and a job of the call before this one, whose default folder may have been another."""
+    last_dir = run_dir if is_run(run_dir) else _find_default_run(run_dir, call)
+    return last_dir, find_last_map(last_dir) if last_dir else None
+
+
 def describe_change(run_dir: str, call: MapConfig, parts: FunctionParts, version_option: str) -> str:
     """Return what makes a function another one than in the last call, and how to keep those results."""
-    last_dir = run_dir if is_run(run_dir) else _find_default_run(run_dir, call)
-    last = find_last_map(last_dir) if last_dir else None
+    last_dir, last = find_last_call(run_dir, call)
     if last is None or last.function_digest == call.function_digest:
         return ""
     place = "" if last_dir == run_dir else f" in {last_dir}"

@@ -153,6 +153,15 @@ def choose_batch_size(num_items: int, num_tasks: int) -> int:
     return max(1, -(-num_items // num_shards))
 
 
+def runs_items(jobs: Sequence[MapJob], executor: Executor) -> bool:
+    """Return whether any of some jobs is queued or running, with unfinished items of the call."""
+    for job in jobs:
+        scheduler = _find_scheduler(job, executor)
+        if scheduler and job.find_wanted_shards() & _find_open_shards(job) and _is_live(job, scheduler):
+            return True
+    return False
+
+
 def _warn_of_damage(error: TokenmillError) -> None:
     print_warning(f"warning: the results of an earlier call are not used: {error.what}: {error.where}")
 

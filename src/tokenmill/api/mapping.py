@@ -2,6 +2,7 @@
 
 import difflib
 import os
+import shlex
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -15,12 +16,13 @@ from tokenmill.api.flags import print_note, resolve_flags
 from tokenmill.api.map_identity import (
     add_earlier_digests,
     describe_change,
+    find_last_call,
     find_last_map,
     identify_by_code,
     identify_by_version,
     name_definitions,
 )
-from tokenmill.api.map_jobs import EarlierWork, NewItems, choose_batch_size, select_items
+from tokenmill.api.map_jobs import EarlierWork, NewItems, choose_batch_size, runs_items, select_items
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import Output, print_warning
 from tokenmill.api.placement import (
@@ -228,6 +230,7 @@ def start_map(
         confirm_run(run_url)
         confirm_remote_modules(run_url, ["its pickles"] if storage.list_names(run_url) else [])
     _note_unused_nodes(placement)
+    _warn_of_running_version(work, executor)
     while True:
         run = _prepare_call(work, executor, output, may_write=not manner.dry_run)
         try:
@@ -249,6 +252,19 @@ def _note_unused_nodes(placement: PlacementOptions) -> None:
         print_note(
             f"this SLURM job has {num_nodes} nodes, and the map uses only this one. To use all, "
             'add --executor allocation, or in Python executor="allocation"'
+        )
+
+
+def _warn_of_running_version(work: MapRun, executor: Executor) -> None:
+    """This is no error, since a sweep may map the same items with other arguments of one function."""
+    last_dir, last = find_last_call(work.run_dir, work.config)
+    if last is None or last.function_digest == work.config.function_digest:
+        return
+    same_items = replace(work.config, function_digest=last.function_digest)
+    if runs_items(list_jobs(storage.absolute(last_dir), same_items, work.item_digests), executor):
+        print_warning(
+            f"warning: an earlier version of {last.pickled} STILL RUNS some of these items. If both write "
+            f"the same files, `tokenmill cancel {shlex.quote(last_dir)}` and repeat this call"
         )
 
 
@@ -352,6 +368,13 @@ def _warn_of_differences(
             f"warning: OLD results are used, although {'; '.join(changes[:_MAX_NAMED])}{more}. "
             "To run all items again, choose another run folder"
         )
+    if work.options.version and done:
+        changed_parts = work.parts.name_changes(read_parts(work.run_dir, work.config.function_digest))
+        if changed_parts:
+            print_warning(
+                f"warning: OLD results are used, since version {work.options.version} keeps them after a "
+                f"change of {changed_parts}"
+            )
     if work.generators:
         print_warning(
             f"warning: each task gets a COPY of the random generator {', '.join(sorted(work.generators))}, "
@@ -398,10 +421,8 @@ def _describe_start(work: MapRun, earlier: EarlierWork) -> str:
     if earlier.done:
         text += f"; results from earlier calls: {len(earlier.done):,}"
     if work.options.version:
-        changes = work.parts.name_changes(read_parts(work.run_dir, values.function_digest))
-        if changes and earlier.done:
-            text += f"; version {work.options.version} keeps them after a change of {changes}"
-    elif change := describe_change(work.run_dir, values, work.parts, work.options.version_option):
+        return text
+    if change := describe_change(work.run_dir, values, work.parts, work.options.version_option):
         text += f"; {change}"
     return text
 

@@ -35,6 +35,7 @@ __all__: list[str] = []
 
 _POLL_SECONDS = 0.3
 _READ_BYTES = 1 << 20
+_SWEEP_HINT = "For a separate run with another variable, write it into the command: -- env SEED=2 COMMAND"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -107,8 +108,10 @@ def submit(
     if has_manifest(folder.url):
         print_warning(
             f"NOTHING RUNS: this command has finished before, and its code is unchanged. Its output is in "
-            f"{file}. To run it again, as after an edit of its config or data, add --again"
+            f"{file}. To run it again, as after an edit of its config or data, add --again. {_SWEEP_HINT}"
         )
+    elif folder.launch_order():
+        print_warning(f"This CONTINUES the run {run_dir}, and starts no second copy of it. {_SWEEP_HINT}")
     elif not output.quiet:
         _announce(run, placement, file)
     try:

@@ -169,8 +169,6 @@ class _Batch:
                 else:
                     raise self._load_error(*json.loads(record.data))
             if is_loaded and task.stop_requested():
-                if not is_stopping:
-                    process.request_stop()
                 is_stopping = True
                 self._pass_stop_on(process)
             if self._left and (is_stopping or time.monotonic() - self._saved_at >= SAVE_SECONDS):
@@ -195,6 +193,7 @@ class _Batch:
         return records[len(results) :]
 
     def _pass_stop_on(self, process: FunctionProcess) -> None:
+        process.request_stop()
         for number in self._relay.take_due():
             process.send_signal(number)
 

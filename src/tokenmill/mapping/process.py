@@ -61,6 +61,7 @@ class FunctionProcess:
         for descriptor in self._received:
             self._selector.register(descriptor, selectors.EVENT_READ)
         self._counted_seconds = 0.0
+        self._is_asked_to_stop = False
         self.last_output = ""
         """The end of what the current item has printed, which has the stack of a crash."""
         self.exit_code: int | None = None
@@ -68,6 +69,7 @@ class FunctionProcess:
 
     def submit(self, batch: bytes, positions: list[int], name: str) -> None:
         """Ask for some items of a batch, whose name is the same in every attempt."""
+        self._is_asked_to_stop = False
         self._unsent += pickle.dumps((batch, positions, name))
         self._selector.register(self._requests, selectors.EVENT_WRITE)
 
@@ -122,6 +124,9 @@ class FunctionProcess:
 
     def request_stop(self) -> None:
         """Let the batch end after the current item. A signal would reach the function's own handlers."""
+        if self._is_asked_to_stop:
+            return
+        self._is_asked_to_stop = True
         with contextlib.suppress(BrokenPipeError):
             os.write(self._stop, b"\0")
 

@@ -1,5 +1,6 @@
 """``tokenmill.AutoExecutor``. It inherits the checks of parameters, ``map_array`` and ``batch``."""
 
+import contextlib
 import shlex
 import sys
 import time
@@ -51,13 +52,20 @@ class PoolingExecutor(submitit.SlurmExecutor):
         )
         job_ids = list(group.job_ids)  # the group may grow
         if request.is_gang:
-            for job_id in group.job_ids:
-                self._start(replace(group, job_ids=[job_id]))
+            self._start_gangs(group)
         elif len(job_ids) == 1 and group == self._accepted:
             gather(group)
         else:  # a new request goes to SLURM at once, so that submit raises the error for a wrong partition
             self._start(group)
         return [PooledJob(self.folder, job_id, range(request.num_tasks)) for job_id in job_ids]
+
+    def _start_gangs(self, group: CallGroup) -> None:
+        """Queue all jobs or none, since after an error the caller has no job that it could cancel."""
+        with contextlib.ExitStack() as undo:
+            for job_id in group.job_ids:
+                self._start(replace(group, job_ids=[job_id]))
+                undo.callback(PooledJob(self.folder, job_id).cancel, check=False)
+            undo.pop_all()
 
     def _start(self, group: CallGroup) -> None:
         mark_pending(group, group.run_dir)

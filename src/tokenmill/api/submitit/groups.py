@@ -105,7 +105,9 @@ def gather(group: CallGroup) -> None:
 def mark_pending(group: CallGroup, run_dir: str) -> None:
     """Record the run in which the jobs of a group wait."""
     for job_id in group.job_ids:
-        JobFiles(group.folder, job_id).set_state("PENDING", JobID=job_id, Run=run_dir)
+        JobFiles(group.folder, job_id).set_state(
+            "PENDING", JobID=job_id, Run=run_dir, Submit=str(time.time())
+        )
 
 
 def _start_when_quiet(group: CallGroup) -> None:

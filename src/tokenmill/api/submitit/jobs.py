@@ -17,6 +17,7 @@ __all__: list[str] = []
 
 Result = TypeVar("Result")
 RUN_POLL_SECONDS = 30.0
+MAX_QUEUEING_SECONDS = 600.0
 _polls: dict[str, tuple[float, str, str]] = {}
 """For each run, the time of its last poll, and the ends that this poll and the one before it have found."""
 
@@ -35,6 +36,9 @@ class _FileWatcher(SlurmInfoWatcher):
         info = self._files.read_info()
         if info["State"] in FINAL_STATES or "Run" not in info or mode == "cache":
             return info
+        is_overdue = time.time() > float(info.get("Submit", "inf")) + MAX_QUEUEING_SECONDS
+        if is_overdue and not os.path.exists(info["Run"]):
+            return info | {"State": "FAILED", "Reason": "its program was killed before it queued the call"}
         return info | {"State": _find_end(info["Run"]) or info["State"]}
 
 

@@ -5,6 +5,9 @@ the start of an interpreter, which is most of the cost of a short call.
 """
 
 import atexit
+import contextlib
+import gc
+import io
 import os
 import signal
 import sys
@@ -112,14 +115,29 @@ def start_call(settings: CallSettings, paths: AttemptPaths, has_timed_out: Calla
             vars(threading)["_shutdown"]()
         atexit._run_exitfuncs()
         sys.stdout.flush()
+        _close_files()
     except BaseException:
         traceback.print_exc()
     finally:
         os._exit(code)
 
 
+def _close_files() -> None:
+    """Close the files that the call has left open, since ``os._exit`` would drop their buffers."""
+    objects = gc.get_objects()
+    kinds = {kind for kind in set(map(type, objects)) if issubclass(kind, io.IOBase)}
+    files = [each for each in objects if type(each) in kinds]
+    # Text is written into a compressor such as gzip, that into a buffer, and the buffer into the file.
+    depths = {io.TextIOWrapper: 0, io.BufferedWriter: 2, io.BufferedRandom: 2, io.FileIO: 3}
+    for file in sorted(files, key=lambda each: depths.get(type(each), 1)):
+        with contextlib.suppress(ValueError, AttributeError):  # it is closed, or was never opened
+            if file.writable():  # a thread may be blocked in a reader
+                file.close()
+
+
 def _detach(parent: int) -> None:
     """Drop what a new interpreter would not have inherited."""
+    gc.freeze()  # hides the worker's own files from _close_files
     for number in (NOTICE, signal.SIGTERM):
         signal.signal(number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [NOTICE])
