@@ -78,6 +78,13 @@ __all__ = [
     "write_atomic",
 ]
 
+_BOMS = (
+    (codecs.BOM_UTF8, "utf-8"),
+    (codecs.BOM_UTF32_LE, "utf-32-le"),  # before UTF-16: it begins with the same bytes
+    (codecs.BOM_UTF32_BE, "utf-32-be"),
+    (codecs.BOM_UTF16_LE, "utf-16-le"),
+    (codecs.BOM_UTF16_BE, "utf-16-be"),
+)
 _BEYOND_ANY_END = 1 << 44
 _memory_lock = threading.Lock()
 
@@ -274,17 +281,27 @@ def read_bytes(url: str) -> bytes:
         return cast("bytes", filesystem.cat_file(path))
 
 
+def find_byte_order_mark(data: bytes) -> tuple[bytes, str]:
+    """Return the mark with which a text begins, and its encoding; both are empty without one."""
+    return next(((mark, name) for mark, name in _BOMS if data.startswith(mark)), (b"", ""))
+
+
+def decode_text(data: bytes) -> str:
+    """Return a text in the encoding of its byte order mark, or else in UTF-8; raises UnicodeDecodeError."""
+    _, encoding = find_byte_order_mark(data)
+    return data.decode(encoding or "utf-8").removeprefix("\ufeff")
+
+
 def read_text(url: str) -> str:
-    """Whole content of a text file in UTF-8, or in UTF-16 with a byte order mark.
+    """Whole content of a text file in UTF-8, or in UTF-16 or UTF-32 with a byte order mark.
 
     Raises:
         InputError: the file is missing or not readable.
         FormatError: the file is in another encoding.
     """
     data = read_bytes(url)
-    encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
     try:
-        return data.decode(encoding)
+        return decode_text(data)
     except UnicodeDecodeError as error:
         raise FormatError("not UTF-8 text", where=url, got=str(error), fix="save it as UTF-8") from error
 

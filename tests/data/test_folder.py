@@ -2,12 +2,15 @@ import gzip
 import io
 import json
 import os
+import zipfile
 from dataclasses import replace
 from types import SimpleNamespace
 
 import openpyxl
 import pytest
-from lib.office_files import build_odt
+from lib.office_files import build_docx, build_odt
+from openpyxl.cell.rich_text import CellRichText, TextBlock
+from openpyxl.cell.text import InlineFont
 
 import tokenmill
 from tokenmill.api.planned_files import plan_files
@@ -178,7 +181,8 @@ def test_each_text_file_of_a_folder_has_its_own_encoding(read, write):
     ids, summary = read(files)
     assert ids == list(files)
     assert "encoding of 3 documents was guessed" in summary
-    assert [each.text for each in tokenmill.read_documents(write(files))] == list(texts.values())
+    with pytest.warns(UserWarning, match="guessed_"):
+        assert [each.text for each in tokenmill.read_documents(write(files))] == list(texts.values())
 
 
 def test_a_forbidden_file_is_skipped_and_hides_no_edit(read, write, monkeypatch):
@@ -251,6 +255,13 @@ def test_the_plan_counts_files_by_type(write, files, stop):
     assert [stop in each for each in stops] == [True] * bool(stop)
 
 
+@pytest.mark.parametrize(("name", "content"), [("a.csv", b"n,body\n1,x\n"), ("a.jsonl", b'{"body": "x"}')])
+def test_the_plan_checks_the_columns(write, name, content):
+    recipe = load_recipe("dedup", [f"inputs.documents={write({name: content})}"])
+    [stop] = plan_files(recipe, recipe.jobs, "")[1]
+    assert stop.startswith("no column holds the text; --text-column body")
+
+
 def test_a_budget_counts_neither_images_nor_all_bytes_of_a_document():
     def tokens(*names):
         files = [InputFile(url=name, name=name, num_bytes=10**6) for name in names]
@@ -311,3 +322,64 @@ def test_an_attachment_is_removed_with_its_message_but_is_no_part_of_it(read):
     (message, attachment), _ = read({"a.eml": b"Subject: a\nContent-Disposition: attachment\n\nPears"})
     assert Rules(ids=[message]).match_id(attachment)
     assert not list(list_wholes(attachment))  # a removal neither lists nor counts parts
+
+
+@pytest.mark.parametrize("num_plain", [0, 9000])
+def test_a_table_of_a_folder_has_its_own_encoding(write, num_plain):
+    texts = ["Rent"] * num_plain + ["Gebühr für März", "Büromöbel für die Küche"]
+    table = "Datum;Text\r\n" + "".join(f"1.3.;{text}\r\n" for text in texts)
+    with pytest.warns(UserWarning, match="guessed_cp1252"):
+        found = list(tokenmill.read_documents(write(NOTES | {"z.csv": table.encode("cp1252")})))
+    assert [each.text for each in found[len(NOTES) :]] == texts
+
+
+@pytest.mark.parametrize(("name", "pack"), [("a.txt", bytes), ("a.txt.gz", gzip.compress)])
+def test_a_large_text_file_is_read_in_parts(write, name, pack):
+    text = "\n".join(f"Line {number} is süß." for number in range(500))
+    parts = list(tokenmill.read_documents(write({name: pack(text.encode())}), max_line_bytes=5000))
+    assert "\n".join(part.text for part in parts) == text
+    assert len({part.id for part in parts}) == len(parts) > 1
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "kind", "words"),
+    [
+        ("a.csv", b"text\nOne\nTwo,three\n", "auto", "in_part (1 columns)"),
+        ("a.jsonl", b'{"text": "One"}\n{"te', "documents", "in_part (1 json)"),
+        ("a.jsonl.gz", gzip.compress(ROWS)[:20], "documents", "damaged (1 cut_off)"),
+        ("a.parquet", b"PAR1 and no more", "documents", "damaged"),
+        ("a.txt", b"x" * 2000, "documents", "damaged (1 too_long)"),
+        ("a.txt", b"\n", "documents", "no_text"),
+    ],
+    ids=range(6),
+)
+def test_one_bad_file_is_named_and_ends_no_job(read, name, content, kind, words):
+    ids, summary = read(NOTES | {name: content}, 100, input_kind=kind, max_line_bytes=1000)
+    assert ids[-len(NOTES) :] == list(NOTES)
+    assert f"{name}: {words}" in summary
+
+
+@pytest.mark.not_quick
+def test_raised_text_of_cells_and_styles_and_an_export_of_confluence(write, whole, tmp_path):
+    cell = CellRichText("10", TextBlock(InlineFont(vertAlign="superscript"), "6"))
+    word = io.BytesIO(
+        build_docx(
+            b'<w:p><w:r><w:t>10</w:t></w:r><w:r><w:rPr><w:rStyle w:val="Up"/></w:rPr><w:t>6</w:t></w:r></w:p>'
+        )
+    )
+    with zipfile.ZipFile(word, "a") as archive:
+        archive.writestr(
+            "word/styles.xml",
+            '<w:styles xmlns:w="http://schemas.openxmlformats.org/wordprocessingml/2006/main">'
+            '<w:style w:type="character" w:styleId="Up"><w:rPr><w:vertAlign w:val="superscript"/></w:rPr>'
+            "</w:style></w:styles>",
+        )
+    files = {
+        "a.xlsx": workbook(["text"], [cell]),
+        "b.xlsx": workbook(["size"], [cell]),
+        "c.docx": word.getvalue(),
+        "d.doc": b"Subject: Export\nMIME-Version: 1.0\nContent-Type: text/html\n\n<p>10<sup>6</sup></p>",
+    }
+    assert ["10^6" in each.text for each in tokenmill.read_documents(write(files))] == [True] * 4
+    for piece in whole(tmp_path / "in/a.xlsx", tmp_path / "in/c.docx"):
+        assert [each.text for each in read_again(piece, ReaderConfig(), reads_whole_files=False)] == ["106"]

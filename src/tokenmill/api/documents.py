@@ -10,7 +10,7 @@ from tokenmill.api.arguments import PathLike, path_text
 from tokenmill.data import readers
 from tokenmill.data.document import Document
 from tokenmill.data.formats.account import WholeInput
-from tokenmill.errors import FixScope, InputError
+from tokenmill.errors import FixScope, FormatError, InputError
 from tokenmill.inputs.finder import InputFinder
 from tokenmill.recipes.run_documents import resolve_run_folder
 from tokenmill.run_folder.graph import source_of
@@ -37,7 +37,7 @@ def read_documents(paths: PathLike | Sequence[PathLike], **reader: Any) -> Itera
     Raises:
         ConfigError: an option is unknown or wrong.
         InputError: nothing is there; during the iteration, a file has no known format or lacks the text.
-        FormatError: during the iteration, more is broken than the options allow.
+        FormatError: during the iteration, more is broken than the options allow, or an encoding is unknown.
     """
     options = config.build(readers.ReaderConfig, reader, _WHERE)
     texts = [path_text(path, _WHERE) for path in (paths if isinstance(paths, list | tuple) else [paths])]
@@ -62,9 +62,16 @@ def _read(pieces: Sequence[Piece], options: readers.ReaderConfig) -> Iterator[Do
     account = readers.Account(on_broken=note, on_passed_over=note, find_input=lambda _: whole)
     try:
         yield from readers.read_documents(pieces, options, account)
-    except InputError as error:
+        account.check_encodings(_WHERE)
+    except (InputError, FormatError) as error:
         error.scope_fix(FixScope(arguments="reader"))
         raise
+    for reason, count in account.noted.items():
+        if reason.startswith(("replaced_bytes", "guessed_")):
+            warnings.warn(
+                f"texts that are not UTF-8: {count:,} ({reason}); to be sure, pass encoding=NAME",
+                stacklevel=2,
+            )
     if problems:
         warnings.warn(
             f"records that were not read: {num_problems:,}; the first is {problems[0]}", stacklevel=2

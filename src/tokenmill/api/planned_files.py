@@ -1,21 +1,37 @@
-"""The files that the jobs of a plan would read and skip, by type. No file is opened."""
+"""The files that the jobs of a plan would read and skip, by type, and a check of the columns of the first."""
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
+from tokenmill import config, storage
+from tokenmill.errors import FixScope, FormatError, InputError, MissingExtraError
 from tokenmill.html import units
-from tokenmill.listing.file_types import FileType, InputKind, InputSurvey, find_type, survey_input
+from tokenmill.listing.file_types import (
+    ROW_FORMATS,
+    FileType,
+    InputKind,
+    InputSurvey,
+    find_type,
+    survey_input,
+)
 from tokenmill.listing.input_files import InputFile
-from tokenmill.listing.locations import files_of_paths
+from tokenmill.listing.locations import files_of_paths, needs_pin
 from tokenmill.operations.report_sections.files import format_types
 from tokenmill.operations.tables import print_table
-from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.files.paths import has_manifest
+from tokenmill.run_folder.graph import lay_out
+from tokenmill.run_folder.jobs.job import Job, Piece, Recipe
 
 __all__: list[str] = []
 
+_Files = Sequence[tuple[InputFile, FileType]]
 _REFUSED = "cannot be read"
 _IF_DATA = "read if it is a data set"
+_MAX_CHECKED_FILES = 3
+_MAX_CHECKED_BYTES = 2_000_000
+_STREAMED = (".csv", ".jsonl", ".ndjson", ".parquet")
+"""Their columns are known after the first rows. Other files may have to be read whole."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,8 +51,7 @@ def plan_files(recipe: Recipe, jobs: Sequence[Job], run_url: str) -> tuple[list[
     rows: list[PlannedFiles] = []
     stops = []
     for name, (job, kind) in dict(_find_readers(recipe, jobs)).items():
-        files = [(file, find_type(file.url)) for file in files_of_paths(recipe.inputs[name], name, run_url)]
-        survey = survey_input(((found, file.num_bytes) for file, found in files), kind)
+        files, survey = _survey_files(recipe, name, kind, run_url)
         own = _group(name, files, survey)
         rows += own
         stops += [
@@ -50,13 +65,64 @@ def plan_files(recipe: Recipe, jobs: Sequence[Job], run_url: str) -> tuple[list[
                 f"{job.name} can read only {survey.num_readable} of {survey.num_candidates:,} files; "
                 f"to continue with these: --set jobs.{job.name}.tolerance.lost_files=true"
             )
+        if error := _find_column_error(job, files, survey):
+            # The summary may cut the line, so the fix comes early.
+            stops.append(f"{error.what}; {error.fix.partition(';')[0]}; got {error.got}; {error.where}")
     return rows, stops
+
+
+def check_columns(recipe: Recipe, run_dir: str) -> None:
+    """Raise the error that a job would have for its columns, if it would only come after a model's import."""
+    imports = [job.name for job in recipe.jobs if job.kind.role == "import"]
+    readers = dict(_find_readers(recipe, recipe.jobs)) if imports else {}
+    if not readers:
+        return
+    nodes = lay_out(recipe, storage.absolute(run_dir))
+    if all(has_manifest(nodes[name].folder.url) for name in imports):
+        return
+    for name, (job, kind) in readers.items():
+        if has_manifest(nodes[job.name].folder.url) or any(map(needs_pin, recipe.inputs[name])):
+            continue
+        if error := _find_column_error(job, *_survey_files(recipe, name, kind, run_dir)):
+            raise error
+
+
+def _survey_files(recipe: Recipe, name: str, kind: InputKind, run_url: str) -> tuple[_Files, InputSurvey]:
+    files = [(file, find_type(file.url)) for file in files_of_paths(recipe.inputs[name], name, run_url)]
+    return files, survey_input(((found, file.num_bytes) for file, found in files), kind)
+
+
+def _find_column_error(job: Job, files: _Files, survey: InputSurvey) -> InputError | None:
+    """Return the error that a job's reader has for the beginning of its first local files of rows."""
+    if survey.is_documents and job.config["reader"]["text_key"] == "text":  # it skips other tables
+        return None
+    of_rows = [file for file, found in files if found.format in ROW_FORMATS and found.group != "description"]
+    for file in filter(_is_quick_to_check, of_rows[:_MAX_CHECKED_FILES]):
+        from tokenmill.data.readers import ReaderConfig, read_documents  # deferred: few plans have such files
+
+        end = min(file.num_bytes, _MAX_CHECKED_BYTES)
+        piece = Piece(url=file.url, name=file.name, file_index=0, start=0, end=end, num_bytes=file.num_bytes)
+        try:
+            next(read_documents([piece], config.build(ReaderConfig, job.config["reader"], job.name)), None)
+        except InputError as error:
+            error.scope_fix(FixScope(job=job.name))
+            return error
+        except (FormatError, MissingExtraError):  # only the job can weigh damage, and has all packages
+            continue
+    return None
+
+
+def _is_quick_to_check(file: InputFile) -> bool:
+    is_small = file.num_bytes <= _MAX_CHECKED_BYTES
+    return storage.is_local(file.url) and (is_small or file.url.lower().endswith(_STREAMED))
 
 
 def _find_readers(recipe: Recipe, jobs: Sequence[Job]) -> Iterator[tuple[str, tuple[Job, InputKind]]]:
     for job in jobs:
         reader = job.config.get("reader")
         if not isinstance(reader, Mapping) or reader.get("format") != "auto" or not reader.get("text_key"):
+            continue
+        if job.kind.role == "batch_generation" and job.config.get("format") == "openai":  # it has no text
             continue
         keys = [reader.get("input"), job.config.get("documents_input"), "documents", "source"]
         if job.kind.role == "pipeline":
@@ -67,7 +133,7 @@ def _find_readers(recipe: Recipe, jobs: Sequence[Job]) -> Iterator[tuple[str, tu
             yield name, (job, reader.get("input_kind", "auto"))
 
 
-def _group(name: str, files: Sequence[tuple[InputFile, FileType]], survey: InputSurvey) -> list[PlannedFiles]:
+def _group(name: str, files: _Files, survey: InputSurvey) -> list[PlannedFiles]:
     groups = defaultdict(list)
     for file, found in files:
         if reason := survey.find_skip_reason(file.name, found, file.num_bytes):

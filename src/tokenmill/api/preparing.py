@@ -4,6 +4,7 @@ from dataclasses import replace
 
 from tokenmill import recipes
 from tokenmill.api.placement import site_of
+from tokenmill.api.planned_files import check_columns
 from tokenmill.api.tracking import with_tracking
 from tokenmill.api.tuning.row_checks import check_rows
 from tokenmill.executors.kernel_needs import list_kernel_needs
@@ -37,6 +38,7 @@ def prepare_run(recipe: Recipe, run_dir: str, executor: Executor, *, is_recorded
     if is_here:
         recipes.check_packages(recipe, finished=finished)
     check_rows(recipe, run_dir)
+    check_columns(recipe, run_dir)
     download_models(recipe, run_dir)
     pending = list_kernel_needs(job for job in recipe.in_order() if job.name not in finished)
     compile_ahead(pending, is_here=is_here)

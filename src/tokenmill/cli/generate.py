@@ -18,7 +18,9 @@ from tokenmill.cli.command import Output, command
 from tokenmill.cli.conversation.screen import print_note
 from tokenmill.errors import InputError
 from tokenmill.inference.trained_prompt import PromptChoice
+from tokenmill.listing.file_types import ROW_FORMATS, find_type
 from tokenmill.run_folder.secrets.streams import data_stream
+from tokenmill.tokens.chat.row_formats import NAMES
 from tokenmill.tokens.prompts import Conversation
 
 if TYPE_CHECKING:  # --help works without the extras, so functions import what needs one
@@ -42,7 +44,6 @@ TemplateOption = Annotated[
         help='Pass options to the chat template, such as {"enable_thinking": false}.',
     ),
 ]
-_HEAD_BYTES = 4096
 _MAX_NAMED = 8
 
 
@@ -68,6 +69,14 @@ class GenerateOptions(TextOptions):
             help="Also write prompts and answers to a new file, as JSON lines.",
         ),
     ] = ""
+    prompt_column: Annotated[
+        str,
+        typer.Option("--prompt-column", metavar="NAME", help="Read the prompts from this column of --file."),
+    ] = ""
+    sheet: Annotated[str, typer.Option("--sheet", metavar="NAME", help="Read this sheet of a workbook.")] = ""
+    encoding: Annotated[
+        str, typer.Option("--encoding", metavar="NAME", help="Read --file in this encoding, such as cp1252.")
+    ] = ""
 
 
 @command
@@ -85,8 +94,8 @@ def generate(
         typer.Option(
             "--file",
             metavar="FILE",
-            help="Read prompts from a file, which has one prompt per line, or JSON lines with the key "
-            '"prompt".',
+            help="Read prompts from a file, which has one prompt per line, or from the rows of JSON, CSV, "
+            "Excel or Parquet.",
         ),
     ] = "",
     chat: Annotated[
@@ -101,12 +110,15 @@ def generate(
     output: Output,
 ) -> None:
     """Continue or answer prompts with a model."""
-    target = getattr(text_options, "output_file", "")  # released callers pass TextOptions
+    # Released callers pass TextOptions.
+    options = text_options if isinstance(text_options, GenerateOptions) else GenerateOptions()
+    target = options.output_file
     if target and storage.exists(target):
         raise InputError("the output file exists already", where=target, fix="name a new file, or remove it")
     if prompts and file:
         print_note("warning: --file is not read, because prompts are given as arguments")
-    inputs: list[str | Conversation] = list(prompts or _read_prompts(file))
+    rows = _read_rows("" if prompts else file, options)
+    inputs: list[str | Conversation] = list(prompts or _take_prompts(rows, file, options))
     inputs, choice = _choose_prompts(inputs, text_options, is_chat=chat)
     with importing_engine(output):
         from tokenmill.api.model import Model
@@ -218,8 +230,62 @@ def _build_chat(prompt: str | Conversation, system: str) -> Conversation:
     return [{"role": "system", "content": system}, *messages]
 
 
-def _read_prompts(file: str) -> list[str | Conversation]:
-    """Prompts of a file, or the one on standard input.
+def _read_rows(file: str, options: GenerateOptions) -> list[dict[str, Any]]:
+    """Return the rows of JSON or a table, and none for any other source of prompts."""
+    if find_type(file).format not in ROW_FORMATS:
+        if options.prompt_column or options.sheet:
+            raise InputError("--prompt-column and --sheet need a file of rows", fix="--file prompts.csv")
+        return []
+    from tokenmill.data.formats.reading import ReaderConfig
+    from tokenmill.data.rows import find_whole_piece, read_strictly
+
+    config = ReaderConfig(
+        encoding=options.encoding, sheet=options.sheet, known_columns=_list_columns(options)
+    )
+    records = read_strictly(find_whole_piece(storage.absolute(file)), config, "--{} {}")
+    rows = [record if isinstance(record, dict) else {"prompt": record} for _, record in records]
+    if not rows:
+        raise InputError("no prompt in the file", where=file)
+    return rows
+
+
+def _list_columns(options: GenerateOptions) -> tuple[str, ...]:
+    return (options.prompt_column,) if options.prompt_column else (*NAMES["prompt"], "text")
+
+
+def _take_prompts(
+    rows: Sequence[dict[str, Any]], file: str, options: GenerateOptions
+) -> list[str | Conversation]:
+    """Return the prompt of each row; without rows, those of a plain file or of standard input."""
+    if not rows:
+        return _read_prompts(file, options.encoding)
+    spellings = {name.lower(): name for name in rows[0]}
+    wanted = _list_columns(options)
+    found = [name if name in rows[0] else spellings.get(name.lower()) for name in wanted]
+    column = next(filter(None, found), "")
+    if not column:
+        raise InputError(
+            "no column holds the prompts",
+            where=file,
+            expected=" or ".join(wanted),
+            got=", ".join(rows[0]),
+            fix="--prompt-column NAME; if each line is one prompt, give the file the ending .txt",
+        )
+    if column != wanted[0] and len(rows[0]) > 1:
+        print_note(f"the model gets only the column {column}; for another: --prompt-column NAME")
+    return [_check_prompt(row.get(column), f"{file}, row {number}") for number, row in enumerate(rows, 1)]
+
+
+def _check_prompt(value: Any, where: str) -> str | Conversation:
+    if isinstance(value, str):
+        return value
+    if isinstance(value, list) and all(isinstance(message, dict) for message in value):
+        return tuple(value)
+    raise InputError("a row without a prompt", where=where, expected="text or messages", got=f"{value!r:.80}")
+
+
+def _read_prompts(file: str, encoding: str = "") -> list[str | Conversation]:
+    """Prompts of a plain text file, or the one on standard input.
 
     Raises:
         InputError: there is none, or a line has none.
@@ -229,28 +295,29 @@ def _read_prompts(file: str) -> list[str | Conversation]:
         if not text:
             raise InputError("no prompt", expected="PROMPT, --file FILE, or text on standard input")
         return [text.rstrip("\n")]
-    lines = [(number, line) for number, line in enumerate(_lines_of(file), start=1) if line.strip()]
+    lines = [(number, line) for number, line in enumerate(_lines_of(file, encoding), start=1) if line.strip()]
     if not lines:
         raise InputError("no prompt in the file", where=file)
     return [_prompt_of(line, f"{file}:{number}") for number, line in lines]
 
 
-def _lines_of(file: str) -> list[str]:
-    """Lines of a file in any encoding of Unicode; raises InputError."""
+def _lines_of(file: str, encoding: str) -> list[str]:
+    """Lines of a file in any encoding of Unicode, or in the named one; raises InputError."""
+    from tokenmill.data.formats.reading import ReaderConfig
     from tokenmill.data.formats.text_encoding import form_of
 
     try:
         data = Path(file).read_bytes()
-        form = form_of(data[:_HEAD_BYTES])
+        form = form_of(data, ReaderConfig(encoding=encoding).encoding)  # the config checks the name
         return re.split(r"\r\n?|\n", data[form.mark_bytes :].decode(form.encoding))
     except OSError as error:
         raise InputError("the prompts cannot be read", where=file, got=str(error.strerror)) from error
     except UnicodeDecodeError as error:
         raise InputError(
-            "prompts that are not Unicode",
+            "texts that are not UTF-8",
             where=f"{file}, byte {error.start}",
             expected="UTF-8 or UTF-16",
-            fix="save the file as UTF-8",
+            fix="--encoding cp1252, if it is that; or save the file as UTF-8",
         ) from error
 
 
@@ -258,8 +325,7 @@ def _prompt_of(line: str, where: str) -> str | Conversation:
     if not line.lstrip().startswith("{"):
         return line
     try:
-        value: Any = json.loads(line)["prompt"]
-        return value if isinstance(value, str) else tuple(map(dict, value))
+        return _check_prompt(json.loads(line)["prompt"], where)
     except (ValueError, KeyError, TypeError) as error:
         raise InputError(
             "a line without a prompt", where=where, expected='{"prompt": …}', got=line[:80]

@@ -18,8 +18,11 @@ from tokenmill.data.code.reader import suggest_recipe
 from tokenmill.data.document import Document
 from tokenmill.data.formats.account import WITHOUT_TEXT, WholeInput
 from tokenmill.data.formats.columns import MissingColumnError
+from tokenmill.data.formats.encodings import decode_by_guess, find_superset
+from tokenmill.data.formats.lines import read_lines_of
 from tokenmill.data.formats.office import UnreadableDocumentError, read_office
 from tokenmill.data.formats.reading import Account, ReadContext, ReaderConfig
+from tokenmill.data.formats.text import may_guess_encoding
 from tokenmill.data.formats.xlsx import read_xlsx
 from tokenmill.errors import InputError
 from tokenmill.listing.file_types import FileType, InputSurvey, find_type, may_be_document
@@ -39,6 +42,7 @@ _Read = Callable[[BinaryIO, ReadContext], Iterator[Document]]
 _MAX_NAMED = 200
 _MAX_PROBED = 2000
 """Of so many files chosen at random, a tenth is twice as many as any input needs."""
+_SAMPLE_BYTES = 1 << 17
 _XML_HEAD_BYTES = 1 << 16
 
 
@@ -71,6 +75,54 @@ def may_skip(found: FileType, survey: InputSurvey, config: ReaderConfig) -> bool
         return survey.is_documents and (found.format == "mediawiki" or not _expects_rows(config))
     # Plain text is never beyond repair, and a single file of it may be a whole corpus.
     return bool(survey.num_readable) and found.group != "shard" and found.format != "text"
+
+
+def is_dispensable(found: FileType, survey: InputSurvey, config: ReaderConfig) -> bool:
+    """Return whether no damage in a file ends the job, because the file is only one among documents."""
+    if not survey.is_documents or survey.num_readable < 2:
+        return False
+    # A folder that only seems to hold documents may be a corpus in a few large files.
+    return config.input_kind == "documents" or (found.group == "table" and not _expects_rows(config))
+
+
+def read_what_is_left(read: _Read, file: BinaryIO, source: ReadContext) -> Iterator[Document]:
+    """Yield the documents of a file, and name the file if it has lost some or all of them."""
+    with source.account.excusing_damage(source.piece):
+        yield from read(file, source)
+
+
+def read_in_likely_encoding(
+    read: _Read, found: FileType, file: BinaryIO, source: ReadContext
+) -> Iterator[Document]:
+    """Yield the documents of CSV or JSON in a folder of documents, whose encoding may be guessed."""
+    piece = source.piece
+    account = source.account
+    is_whole = piece.end - piece.start >= piece.num_bytes
+    is_document = found.group == "table" or source.config.input_kind == "documents"
+    guess = None
+    if is_whole and is_document and may_guess_encoding(source) and account.reads_whole_files():
+        guess = decode_by_guess(_sample_other_than_ascii(file, source))
+    if guess is None:
+        yield from read(file, source)
+        return
+    text, encoding = guess
+    if "\ufffd" in text:
+        account.skip_file(piece, "unknown_encoding", "(save it as UTF-8)")
+        return
+    config = replace(source.config, encoding=find_superset(encoding))
+    for document in read(file, replace(source, config=config)):
+        account.note(f"guessed_{encoding}")
+        yield document
+
+
+def _sample_other_than_ascii(file: BinaryIO, source: ReadContext) -> bytes:
+    sample = bytearray()
+    for _, line in read_lines_of(file, source.uncounted()):
+        if not bytes(line).isascii():
+            sample += bytes(line) + b"\n"
+        if len(sample) > _SAMPLE_BYTES:
+            break
+    return bytes(sample)
 
 
 def _expects_rows(config: ReaderConfig) -> bool:

@@ -101,18 +101,30 @@ def read_entries(
     for number, line in enumerate(text_lines(url), 1):
         if kind == "domains" and _DOMAIN.fullmatch(line):  # nearly all of a list of millions
             yield line
-            continue
-        if clean_entry(line)[:1] in ("", "#"):
-            continue
-        try:
-            yield normalize_entry(kind, line, f"{url}, line {number}")
-        except ConfigError as error:
-            if on_page and (page := _normalize_url(_strip_entry(line))):
-                on_page(page)
-            elif on_invalid:
-                on_invalid(error)
-            else:
-                raise
+        elif entry := normalize_line(kind, line, f"{url}, line {number}", on_invalid, on_page):
+            yield entry
+
+
+def normalize_line(
+    kind: str,
+    line: str,
+    where: str,
+    on_invalid: Callable[[ConfigError], None] | None = None,
+    on_page: Callable[[str], None] | None = None,
+) -> str:
+    """Return the entry in a line of a list; empty for a comment, and for one that a callback has taken."""
+    if clean_entry(line)[:1] in ("", "#"):
+        return ""
+    try:
+        return normalize_entry(kind, line, where)
+    except ConfigError as error:
+        if on_page and (page := _normalize_url(_strip_entry(line))):
+            on_page(page)
+        elif on_invalid:
+            on_invalid(error)
+        else:
+            raise
+    return ""
 
 
 def _normalize_domain(entry: str) -> str:

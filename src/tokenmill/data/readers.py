@@ -138,13 +138,18 @@ def _start_workers(config: ReaderConfig) -> Iterator[Callable[..., ReadContext]]
         )
 
 
-def read_again(piece: Piece, config: ReaderConfig, *, keeps_wiki_holes: bool = False) -> Iterator[Document]:
+def read_again(
+    piece: Piece, config: ReaderConfig, *, keeps_wiki_holes: bool = False, reads_whole_files: bool = True
+) -> Iterator[Document]:
     """Return the documents of a piece from which a job has read some, whatever else its input held."""
     account = Account(find_input=lambda _: WholeInput(pieces=[piece]), guesses_encodings=False)
     account.keeps_wiki_holes = lambda: keeps_wiki_holes
+    account.reads_whole_files = lambda: reads_whole_files
     if find_type(piece.url).format == "xlsx":  # the rows of a data set are not held to the converter's limits
         with contextlib.suppress(InputError):
-            return iter(list(read_documents([piece], config)))
+            return iter(
+                list(read_documents([piece], config, Account(reads_whole_files=account.reads_whole_files)))
+            )
     return read_documents([piece], replace(config, input_kind="documents"), account)
 
 
@@ -184,7 +189,7 @@ def _read_pieces(
     for planned in pieces:
         found = find_type(planned.url)
         survey_input = functools.partial(_survey_input, planned, config, account)
-        if survey is unknown and folder.needs_survey(planned, found):
+        if survey is unknown and (folder.needs_survey(planned, found) or config.input_kind == "documents"):
             survey = survey_input()
         if _skip_unopened(planned, found, survey, config, account):
             continue
@@ -193,6 +198,10 @@ def _read_pieces(
             read = functools.partial(folder.read_or_skip, read, found)
         elif found.group == "shard" and found.format in ROW_FORMATS:
             read = functools.partial(folder.read_rows_or_skip, read, survey_input)
+        if folder.is_dispensable(found, survey, config):
+            read = functools.partial(folder.read_what_is_left, read)
+        if survey.is_documents and found.format in ("csv", "jsonl"):
+            read = functools.partial(folder.read_in_likely_encoding, read, found)
         if _is_forbidden(planned) and account.allows_damage and survey_input().is_documents:
             account.skip_file(planned, "no_permission", "(you may not read it)")
             continue

@@ -129,6 +129,8 @@ def run_index(config: TokenizeConfig, task: Task) -> None:
     formats = {config.reader.format, *(find_type(block.url).format for block in blocks)}
     if "mediawiki" in formats and not account.keeps_wiki_holes():
         head["whole_sentences"] = True
+    if formats - {"auto", "jsonl", "mediawiki"} and account.reads_whole_files():
+        head["whole_files"] = True
     for port, index in indexes.items():
         with task.output(f"{port}/{task.shard_name}{EXTENSION}") as file:
             index.write(file, head)
@@ -281,7 +283,12 @@ def _list_block(
 def _build_read(head: Mapping[str, Any]) -> Callable[[Piece], Iterator[Document]]:
     """Return a function that reads a block as the job did that made an index."""
     config = _block_reader(_reader_of(head["reader"]))
-    return functools.partial(read_again, config=config, keeps_wiki_holes=not head.get("whole_sentences"))
+    return functools.partial(
+        read_again,
+        config=config,
+        keeps_wiki_holes=not head.get("whole_sentences"),
+        reads_whole_files=bool(head.get("whole_files")),
+    )
 
 
 def cut_index(

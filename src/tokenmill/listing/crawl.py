@@ -108,7 +108,7 @@ def _text_of(url: str) -> str:
     data = storage.read_bytes(url)
     try:
         data = gzip.decompress(data) if data.startswith(b"\x1f\x8b") else data
-        return data.decode("utf-16" if data.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig")
+        return storage.decode_text(data)
     except (OSError, EOFError, zlib.error, UnicodeDecodeError) as error:
         raise FormatError(
             "a paths file cannot be read",

@@ -12,10 +12,6 @@ from tokenmill.errors import ConfigError, FormatError
 __all__: list[str] = []
 
 SEPARATORS = (":::", "::::", ":::+", "::::+")
-_WIDE_ENCODINGS = {
-    "utf-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),  # first, since its mark begins like that of UTF-16
-    "utf-16": (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE),
-}
 
 
 def read_lists(
@@ -61,9 +57,10 @@ def split_items(data: bytes, where: str, *, is_null: bool, note: Callable[[str],
     """
     if is_null:
         return os.fsdecode(data).removesuffix("\0").split("\0") if data else []
-    if encoding := next((name for name, marks in _WIDE_ENCODINGS.items() if data.startswith(marks)), ""):
+    _, encoding = storage.find_byte_order_mark(data)
+    if encoding not in ("", "utf-8"):
         try:
-            data = data.decode(encoding).encode()
+            data = storage.decode_text(data).encode()
         except UnicodeDecodeError as error:
             raise FormatError("damaged text", where=where, got=str(error), fix="save it as UTF-8") from error
     if b"\0" in data:

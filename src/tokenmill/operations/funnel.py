@@ -16,7 +16,7 @@ __all__ = ["blocks_of", "language_warnings", "list_content", "remaining_shares"]
 _MAX_REASONS = 8
 _MAX_OTHER_LANGUAGE_SHARE = 0.8
 """About half of a crawl is not English, which needs no warning."""
-_WITH_LANGUAGE_OPTION = ("web", "own-model", "chat-model")
+_WITH_LANGUAGE_OPTION = ("web", "own-model", "chat-model", "documents")
 _CONTENT = re.compile(r"content/(\w+)/(?:kept|rejected/.*)")
 
 

@@ -5,7 +5,6 @@
 Files of tokens are read here, so that the job's identity follows their content and a plan can check them.
 """
 
-import codecs
 import re
 import shlex
 from collections.abc import Mapping
@@ -78,10 +77,9 @@ def _read_tokens(path: str, place: Place) -> list[str]:
     if [file.url for file in storage.list_files(url)] != [url]:
         raise InputError("no such file", where=str(place), got=path, fix="give the path of one text file")
     data = storage.read_bytes(url)
-    encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
     fix = "save it as plain text in UTF-8, with one token a line"
     try:
-        text = data.decode(encoding)
+        text = storage.decode_text(data)
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise FormatError("the file of tokens is not UTF-8", where=f"{path}:{line}", fix=fix) from error

@@ -284,10 +284,10 @@ def test_an_escaped_url_names_its_own_page_and_no_other(tmp_path, title):
 
 @pytest.mark.parametrize("line", [",,", ";", "---", "#", "Roe\0", "\x1b[31mRoe"])
 def test_a_line_of_punctuation_or_with_control_characters_is_no_entry(tmp_path, line):
-    (tmp_path / "texts.csv").write_text(f"Jane Doe\n{line}\n")
+    (tmp_path / "texts.txt").write_text(f"Jane Doe\n{line}\n")
     for add in (Request().add_texts, Request().add_patterns):
         with pytest.raises(ConfigError, match="line 2"):
-            add([], [str(tmp_path / "texts.csv")])
+            add([], [str(tmp_path / "texts.txt")])
 
 
 @pytest.mark.parametrize("value", ["x48213@a.test", 148213, 48213.5, [[48213]], {"48213": True}, "客户48213"])

@@ -1,6 +1,5 @@
 """The text, language, origin and licence of a source file, from a repository or from a row."""
 
-import codecs
 import io
 import tokenize
 
@@ -8,16 +7,13 @@ from tokenmill.data.code.licence_scope import find_file_licence
 from tokenmill.data.code.notebooks import convert_notebook
 from tokenmill.data.code.origin import detect_language, is_generated, is_vendored
 from tokenmill.data.document import Document
+from tokenmill.storage import find_byte_order_mark
 
 __all__: list[str] = []
 
 _BINARY_PROBE_BYTES = 8000
 """Git takes a file for binary if it has a zero byte within so many."""
 _LFS_POINTER = "version https://git-lfs.github.com/spec/"
-_WIDE = (
-    *((codecs.BOM_UTF32_LE, "utf-32"), (codecs.BOM_UTF32_BE, "utf-32")),
-    *((codecs.BOM_UTF16_LE, "utf-16"), (codecs.BOM_UTF16_BE, "utf-16")),
-)
 
 
 def decode_file(data: bytes, encoding: str = "") -> tuple[str, str]:
@@ -26,7 +22,9 @@ def decode_file(data: bytes, encoding: str = "") -> tuple[str, str]:
     >>> decode_file(b"# coding: latin-1\n'\xe9'"), decode_file(b"'\xe9'"), decode_file(b"\x89PNG\0")
     (("# coding: latin-1\n'é'", ''), ('', 'not_utf8'), ('', 'binary'))
     """
-    wide = [name for mark, name in _WIDE if data.startswith(mark)]
+    _, marked = find_byte_order_mark(data)
+    # A codec without a byte order in its name removes the mark.
+    wide = [] if marked in ("", "utf-8") else [marked.rpartition("-")[0]]
     if not wide and b"\0" in data[:_BINARY_PROBE_BYTES]:
         return "", "binary"
     for name in wide or ("utf-8-sig", "", encoding):

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from tokenmill.data.document import Document
 from tokenmill.data.formats.encodings import guess_file_encoding
 from tokenmill.data.formats.progress import ReadProgress
-from tokenmill.errors import FormatError, TokenmillError
+from tokenmill.errors import FOR_ONE_JOB, FormatError, TokenmillError
 from tokenmill.listing.file_types import InputKind, InputSurvey, find_type, survey_input
 from tokenmill.run_folder.jobs.job import Job, Piece
 
@@ -217,6 +217,30 @@ class Account:
         first = held[0][2].partition(" ")[2] if held else ""
         self.skip_file(piece, reason, trial.detail or first)
 
+    @contextlib.contextmanager
+    def excusing_damage(self, piece: Piece) -> Iterator[None]:
+        """Context for a file whose faults count as passed over; the file is then named among the skipped."""
+        num_read = self.documents + self.skipped.get("removed", 0)
+        broken = dict(self.broken)
+        lost_files = dict(self.lost_files)
+        lost_bytes = self.lost_bytes
+        yield
+        if piece.url in self.files.skipped or not self.allows_damage:
+            return
+        faults = Counter(self.broken) - Counter(broken)
+        has_text = self.documents + self.skipped.get("removed", 0) > num_read
+        self.broken = broken
+        self.lost_files = lost_files
+        self.lost_bytes = lost_bytes
+        if has_text:
+            self.files.accepted.add(piece.url)
+        detail = f"({_format_counts(faults)})" if faults else ""
+        if not has_text and piece.end - piece.start >= piece.num_bytes:
+            self.skip_file(piece, "damaged" if faults else "no_text", detail)
+        elif faults:
+            self.skipped = dict(Counter(self.skipped) + faults)
+            self.files.skipped[piece.url] = (piece.name, "in_part", detail)
+
     def note(self, reason: str, count: int = 1) -> None:
         """Count documents that are read despite an anomaly."""
         self.noted[reason] = self.noted.get(reason, 0) + count
@@ -291,16 +315,8 @@ class Account:
                 fix="obtain them again, or leave them out of the input; to continue without what they lack: "
                 f"{setting}.tolerance.lost_files=true",
             )
-        if self.other_encodings and job.tolerance.broken_share < 1:
-            guess = min(self.other_encodings.values())
-            raise FormatError(
-                "texts that are not UTF-8",
-                where=where,
-                expected="UTF-8, UTF-16, UTF-32, or a named encoding",
-                got=_format_files({url: f"perhaps {name}" for url, name in self.other_encodings.items()}),
-                fix=f"--encoding {guess}, if it is that; for this job alone: "
-                f"{setting}.config.reader.encoding={guess}",
-            )
+        if job.tolerance.broken_share < 1:
+            self.check_encodings(where, job.name)
         broken = Counter(self.broken)
         if self.may_lack_text:
             del broken["no_text"]
@@ -317,6 +333,20 @@ class Account:
                 fix="repair the files named in the attempt's log, or continue without these records: "
                 f"{setting}.tolerance.broken_share=1",
             )
+
+    def check_encodings(self, where: str, job: str = "JOB") -> None:
+        """Raise FormatError if files seem to be in an encoding that was not named."""
+        if not self.other_encodings:
+            return
+        guess = min(self.other_encodings.values())
+        raise FormatError(
+            "texts that are not UTF-8",
+            where=where,
+            expected="UTF-8, UTF-16, UTF-32, or a named encoding",
+            got=_format_files({url: f"perhaps {name}" for url, name in self.other_encodings.items()}),
+            fix=f"--encoding {guess}, if it is that{FOR_ONE_JOB}"
+            f"--set jobs.{job}.config.reader.encoding={guess}",
+        )
 
     def check_share(self, most: float) -> None:
         """Raise FormatError if the share of broken records exceeds ``most``."""

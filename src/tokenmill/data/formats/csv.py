@@ -251,7 +251,7 @@ def _documents(
         if len(row) <= text or any(row[len(names) :]):  # empty cells at the end may be missing, or too many
             source.fault("columns", f"row {number}", f"{len(row)} fields, {len(names)} columns")
             continue
-        if source.form == "rows":
+        if not is_document:
             row.extend([""] * (len(names) - len(row)))
         value = {name: parse(cell) for name, parse, cell in zip(names, parsers, row, strict=False) if name}
         for name in padding:

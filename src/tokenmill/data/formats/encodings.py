@@ -110,8 +110,13 @@ def _utf8(payload: bytes) -> str | None:
     return text if num_valid >= _MIN_VALID * num_broken else None
 
 
+def find_superset(name: str) -> str:
+    """Return the codec that decodes a guessed or declared encoding."""
+    return _SUPERSETS.get(name, name)
+
+
 def _decode(payload: bytes, name: str) -> str:
-    return payload.decode(_SUPERSETS.get(name, name), "replace")
+    return payload.decode(find_superset(name), "replace")
 
 
 def _strip_nul(text: str) -> str:

@@ -38,6 +38,8 @@ _BLOCK_BYTES = 1 << 20
 _SEPARATOR = re.compile(rb"From (?:\S*\s*$|.*\d:\d\d)")
 _HEADER = re.compile(rb"[!-9;-~]+:|>From ")
 """A header must follow a separator, since not every program escapes a sentence that begins with "From"."""
+_MIME = re.compile(rb"(?i)(?:[a-z-]+:.*\n){0,9}MIME-Version:")
+"""Confluence exports a page to Word as a MIME message named .doc."""
 _ESCAPED = re.compile(rb">+From ")
 _SET = "--set jobs.JOB.config.reader."
 _FIXES = {
@@ -141,7 +143,7 @@ def _convert(kind: str, data: bytes, where: str, source: ReadContext, depth: int
     if len(data) > config.max_unpacked_bytes:
         raise _refuse("too_large", where, f"more than {config.max_unpacked_bytes:,} bytes")
     assert source.office_worker is not None
-    answer = source.office_worker.extract_bytes(f"{kind}:".encode() + data)
+    answer = source.office_worker.extract_bytes(f"{_choose_converter(kind, data, source)}:".encode() + data)
     if answer.reason:
         raise _refuse(_WORKER_REASONS.get(answer.reason, "damaged"), where, answer.detail)
     result = orjson.loads(answer.text)
@@ -166,6 +168,14 @@ def _convert(kind: str, data: bytes, where: str, source: ReadContext, depth: int
             source.account.pass_over(f"attachment_{error.reason}", place, f"({error.detail}); {error.fix}")
     if not has_text:
         raise _refuse("no_text", where, "it has no text")
+
+
+def _choose_converter(kind: str, data: bytes, source: ReadContext) -> str:
+    if kind != "office":
+        return kind
+    if not source.account.reads_whole_files():
+        return "earlier_office"
+    return "mail" if _MIME.match(data) else kind
 
 
 def _read_attachment(name: str, data: bytes, where: str, source: ReadContext, depth: int) -> _Texts:

@@ -75,7 +75,8 @@ class ReaderConfig:
     max_page_bytes: int = 8_000_000
     """Largest HTML page of a WARC record, or page of a MediaWiki dump, in bytes."""
     max_line_bytes: int = 50_000_000
-    """Longest line, CSV row, text of a table or text file in bytes; longer ones count as ``too_long``."""
+    """Longest line, CSV row, text of a table or text file in bytes; longer ones count as ``too_long``.
+    In a folder of documents, a longer text file is read in parts."""
     archive_records: Literal["auto", "pages", "text"] = "auto"
     """Records of an archive that are documents: HTML pages, or extracted text (WET); auto: by the name."""
     archive_pdfs: bool = added(False)
@@ -105,7 +106,7 @@ class ReaderConfig:
     """Handling of WARC records with a wrong digest: keep, keep and count, or drop."""
     encoding: str = added("")
     """Encoding of text files that are not Unicode, such as ``cp1252``; empty: there are none, except in a
-    folder of documents, where that of each plain text file is guessed."""
+    folder of documents, where that of each text, CSV or JSON file is guessed."""
     text_unit: Literal["file", "line", "paragraph"] = "file"
     """Unit of a plain text file that becomes a document; paragraphs are separated by blank lines."""
     duplicate_ids: Literal["ignore", "count", "stop"] = "count"

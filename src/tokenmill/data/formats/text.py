@@ -1,5 +1,6 @@
 """Plain text: one document per file, line or paragraph."""
 
+import itertools
 from collections.abc import Iterator
 from typing import BinaryIO
 
@@ -7,8 +8,12 @@ from tokenmill.data.document import Document
 from tokenmill.data.formats.encodings import decode_by_guess
 from tokenmill.data.formats.lines import read_lines_of
 from tokenmill.data.formats.reading import ReadContext
+from tokenmill.listing.file_types import COMPRESSIONS
 
 __all__ = ["read_text"]
+
+_PART_BYTES = 1_000_000
+"""Size of the parts of a text file that is too long; it is that of a long book."""
 
 
 def read_text(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
@@ -16,10 +21,34 @@ def read_text(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
     if source.config.text_unit == "line":
         for position, line in read_lines_of(file, source):
             yield from _document(bytes(line).rstrip(b"\r"), position, source)
+    elif source.is_first and _needs_cutting(file, source):
+        for position, data in _cut_file(file, source.whole()):
+            yield from _document(data, position, source)
     elif source.is_first:
         whole = source.config.text_unit == "file"
         for position, data in _parts(file, source.whole(), whole):
-            yield from _document(data, position, source)
+            yield from _document(data, position, source, is_file=whole)
+
+
+def _needs_cutting(file: BinaryIO, source: ReadContext) -> bool:
+    """Return whether a file in a folder of documents is too long to be one document."""
+    account = source.account
+    if source.config.text_unit != "file" or not account.files.survey.is_documents:
+        return False
+    max_bytes = source.config.max_line_bytes
+    # Plain text grows at most threefold in UTF-8, so nearly all files need no first pass.
+    if 3 * source.piece.num_bytes <= max_bytes and not source.piece.name.lower().endswith(COMPRESSIONS):
+        return False
+    sizes = (len(bytes(line).rstrip(b"\r")) + 1 for _, line in read_lines_of(file, source.uncounted()))
+    return account.reads_whole_files() and any(size > max_bytes + 1 for size in itertools.accumulate(sizes))
+
+
+def _cut_file(file: BinaryIO, source: ReadContext) -> Iterator[tuple[int, bytes]]:
+    """Yield parts that consist of whole lines, with the byte offsets at which they begin."""
+    part_bytes = max(1, min(_PART_BYTES, source.config.max_line_bytes // 2))
+    for _, group in itertools.groupby(read_lines_of(file, source), lambda line: line[0] // part_bytes):
+        lines = dict(group)
+        yield min(lines), b"\n".join(bytes(line).rstrip(b"\r") for line in lines.values())
 
 
 def _parts(file: BinaryIO, source: ReadContext, whole: bool) -> Iterator[tuple[int, bytes]]:
@@ -44,18 +73,22 @@ def _parts(file: BinaryIO, source: ReadContext, whole: bool) -> Iterator[tuple[i
         yield start, b"\n".join(lines)
 
 
-def _may_guess(source: ReadContext) -> bool:
+def may_guess_encoding(source: ReadContext) -> bool:
     """Return whether a file is one document among others. A corpus is too much to stake on a guess."""
     if source.config.text_unit != "file" or source.config.encoding:
         return False
     survey = source.account.files.survey
-    return source.account.guesses_encodings and survey.is_documents and survey.num_readable > 1
+    is_declared = source.config.input_kind == "documents" and source.account.reads_whole_files()
+    is_document = survey.is_documents and (survey.num_readable > 1 or is_declared)
+    return source.account.guesses_encodings and is_document
 
 
-def _document(data: bytes, position: int, source: ReadContext) -> Iterator[Document]:
+def _document(
+    data: bytes, position: int, source: ReadContext, *, is_file: bool = False
+) -> Iterator[Document]:
     if not data.strip():
         return
-    guess = decode_by_guess(data) if _may_guess(source) else None
+    guess = decode_by_guess(data) if may_guess_encoding(source) else None
     if guess is None or not source.account.reads_folders():
         text = source.repair(data.decode("utf-8", "surrogateescape"))
     elif b"\0" in data:
@@ -68,6 +101,5 @@ def _document(data: bytes, position: int, source: ReadContext) -> Iterator[Docum
         text, encoding = guess
         source.account.note(f"guessed_{encoding}")
     name = source.piece.name
-    is_file = source.config.text_unit == "file"
     source.account.documents += 1
     yield Document(name if is_file else f"{name}/{position}", text, "", {}, source.piece.file_index, position)

@@ -11,17 +11,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from tokenmill.data.formats.containers import Blocks
+from tokenmill.storage import find_byte_order_mark
 
 __all__ = ["TextForm", "form_of"]
 
 HEAD_BYTES = 1 << 16
-_BOMS = (
-    (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32-le"),  # before UTF-16: it begins with the same bytes
-    (codecs.BOM_UTF32_BE, "utf-32-be"),
-    (codecs.BOM_UTF16_LE, "utf-16-le"),
-    (codecs.BOM_UTF16_BE, "utf-16-be"),
-)
 _END = re.compile(rb"\r?\n|\r(?!\n|$)")
 _MIN_ZEROS = 0.05
 """Minimum share of ASCII punctuation, spaces and digits in UTF-16 text of any script."""
@@ -44,7 +38,7 @@ UTF8 = TextForm()
 
 def form_of(head: bytes, encoding: str = "") -> TextForm:
     """Detect the form from the first bytes, which may end mid-character; ``encoding`` is the fallback."""
-    mark, name = next(((mark, name) for mark, name in _BOMS if head.startswith(mark)), (b"", ""))
+    mark, name = find_byte_order_mark(head)
     name = name or _wide_encoding(head) or ("utf-8" if not encoding or _is_utf8(head) else encoding)
     text = head if name == "utf-8" else codecs.getincrementaldecoder(name)("replace").decode(head).encode()
     first_end = _END.search(text)

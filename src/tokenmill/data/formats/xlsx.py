@@ -16,6 +16,8 @@ from typing import Any, BinaryIO, NamedTuple
 from xml.parsers import expat
 
 from tokenmill.data.document import Document
+from tokenmill.data.extraction.office.markup import RAISED_END, RAISED_START
+from tokenmill.data.extraction.office.prepare import prepare_package
 from tokenmill.data.formats.csv import read_csv
 from tokenmill.data.formats.reading import ReadContext
 from tokenmill.errors import FOR_ONE_JOB, InputError
@@ -28,6 +30,7 @@ _DAMAGE = (zipfile.BadZipFile, zlib.error, EOFError, LookupError, SyntaxError, T
 """openpyxl has no error of its own for a damaged workbook."""
 _ESCAPE = re.compile(r"_x(00[01][0-9A-Fa-f])_")
 """Excel's spelling of a control character, such as a carriage return, which openpyxl leaves as it is."""
+_RAISED = re.compile(f"{RAISED_START}([^{RAISED_END}]*){RAISED_END}")
 _CURRENCY = re.compile(r'\[\$[^-\]]|(?<![\[_])[$£¥\u20a0-\u20c0]|"\s?[A-Z]{3}\s?"')
 _FORMAT_MARKUP = re.compile(r'\[\$([^-\]]*)[^\]]*\]|"([^"]*)"|\\(.)|\[[^\]]*\]|[_*].')
 """In a number format: a currency, quoted and escaped text, which are shown; colours and padding."""
@@ -57,6 +60,8 @@ def read_xlsx(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
     content = file.read()
     text = io.StringIO()
     try:
+        if source.account.reads_whole_files():
+            content = _mark_raised_text(content)
         with warnings.catch_warnings():
             # They are about styles, drawings and other parts that hold no cells.
             warnings.filterwarnings("ignore", category=UserWarning, module="openpyxl")
@@ -73,6 +78,32 @@ def read_xlsx(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
     piece = replace(source.piece, end=len(data), num_bytes=len(data))
     config = replace(source.config, encoding="utf-8")
     yield from read_csv(io.BytesIO(data), replace(source, piece=piece, config=config), delimiters=",")
+
+
+def _mark_raised_text(content: bytes) -> bytes:
+    """Return a workbook with marks around raised text, of which openpyxl would make 10⁶ into 106."""
+    with zipfile.ZipFile(io.BytesIO(content)) as archive:
+        names = (name for name in archive.namelist() if name.startswith(("xl/shared", "xl/worksheets/")))
+        if any(_has_raised_text(archive, name) for name in names):
+            return prepare_package(archive) or content
+    return content
+
+
+def _has_raised_text(archive: zipfile.ZipFile, name: str) -> bool:
+    word = b'"superscript"'
+    window = b""
+    with archive.open(name) as member:  # a sheet may unpack to gigabytes
+        while word not in window:
+            block = member.read(1 << 20)
+            if not block:
+                return False
+            window = window[-len(word) :] + block
+    return True
+
+
+def _format_raised(match: re.Match[str]) -> str:
+    """Return an exponent with a caret; other raised text, as in 1st, needs none."""
+    return f"^{match[1]}" if any(map(str.isdigit, match[1])) else match[1]
 
 
 def _read_rows(content: bytes, source: ReadContext) -> Iterator[list[str]]:
@@ -205,7 +236,8 @@ def _as_text(cell: Any, keeps_currency: bool) -> str:
         return money or _format_number(value, cell.number_format)
     if isinstance(value, datetime.datetime) and value.time() == datetime.time():
         return value.date().isoformat()
-    return _ESCAPE.sub(lambda match: chr(int(match[1], 16)), str(value))
+    text = _RAISED.sub(_format_raised, str(value).replace(RAISED_END + RAISED_START, ""))
+    return _ESCAPE.sub(lambda match: chr(int(match[1], 16)), text)
 
 
 def _format_money(value: float, number_format: str) -> str:

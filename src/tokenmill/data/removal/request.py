@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tokenmill.data.filters.regex import compile_pattern
-from tokenmill.data.formats.lines import text_lines
-from tokenmill.data.list_entries import normalize_entry, read_entries
+from tokenmill.data.list_entries import normalize_entry, normalize_line
+from tokenmill.data.removal.lists import read_list
 from tokenmill.data.removal.record import Removal
 from tokenmill.data.removal.rules import Rules, anchor_text, escape_undecoded, fingerprint_text
 from tokenmill.data.selection.copies import original_id
@@ -58,15 +58,17 @@ class Request:
         found += [("url", normalize_entry("urls", text, "--url")) for text in urls]
         for url in files:
             pages: list[str] = []
-            names = list(read_entries("domains", url, on_page=pages.append))
-            _refuse_empty(url, len(names) + len(pages))
-            found += [("domain", name) for name in names] + [("url", page) for page in pages]
+            lines = read_list(url, ("url", "domain"))
+            names = [normalize_line("domains", line, where, on_page=pages.append) for where, line in lines]
+            listed = [("domain", name) for name in names if name] + [("url", page) for page in pages]
+            _refuse_empty(url, len(listed))
+            found += listed
         stored = [(kind, escape_undecoded(entry)) for kind, entry in found]
         self.entries |= {entry: entry[1] for entry in stored}
 
     def add_ids(self, ids: Sequence[str], files: Sequence[str]) -> None:
         """Add ids or their beginnings, and files with one a line; raises ConfigError for an empty one."""
-        for text in _with_lines(ids, files):
+        for text in _with_lines(ids, files, "id"):
             name = original_id(text.strip()).rstrip("/")
             if not name:
                 raise ConfigError(
@@ -79,7 +81,7 @@ class Request:
 
     def add_texts(self, texts: Sequence[str], files: Sequence[str]) -> None:
         """Add plain texts, and files with one a line; raises ConfigError for an empty one."""
-        for text in _with_lines(texts, files):
+        for text in _with_lines(texts, files, "text"):
             self._add_text(text, is_exact=False)
 
     def _add_text(self, text: str, *, is_exact: bool) -> None:
@@ -91,7 +93,7 @@ class Request:
 
     def add_patterns(self, patterns: Sequence[str], files: Sequence[str]) -> None:
         """Add regular expressions, and files with one a line; raises ConfigError for a faulty one."""
-        for pattern in _with_lines(patterns, files):
+        for pattern in _with_lines(patterns, files, "pattern"):
             if compile_pattern(pattern).search("") or not pattern.strip():
                 raise ConfigError(
                     "the pattern would match nearly every document",
@@ -115,13 +117,13 @@ class Request:
             )
 
 
-def _with_lines(given: Sequence[str], files: Sequence[str]) -> Iterator[str]:
+def _with_lines(given: Sequence[str], files: Sequence[str], column: str) -> Iterator[str]:
     yield from given
     for url in files:
-        lines = [(number, line) for number, line in enumerate(text_lines(url), 1) if line.strip()]
+        lines = [(where, line) for where, line in read_list(url, [column]) if line.strip()]
         _refuse_empty(url, len(lines))
-        for number, line in lines:
-            _check_line(line, f"{url}, line {number}")
+        for where, line in lines:
+            _check_line(line, where)
             yield line.strip()
 
 

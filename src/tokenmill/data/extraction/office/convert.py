@@ -39,8 +39,8 @@ def office_extractor(options: frozenset[str]) -> Callable[[bytes], str]:
 def _convert(kind: str, data: bytes, max_bytes: int) -> dict[str, Any]:
     parts: list[Part]
     left_out = []
-    if kind == "office":
-        kind, text = convert_document(data, max_bytes)
+    if kind in ("office", "earlier_office"):
+        kind, text = convert_document(data, max_bytes, marks_all=kind == "office")
         parts = [text]
         left_out = find_left_out(data)
     elif kind == "mail":

@@ -26,18 +26,21 @@ _RTF_ESCAPE = re.compile(rb"\\[\\{}]")
 _HEAD_BYTES = 4096
 
 
-def convert_document(data: bytes, max_bytes: int) -> tuple[str, str]:
-    """Return the format and the text of a file that unpacks to at most ``max_bytes``."""
+def convert_document(data: bytes, max_bytes: int, *, marks_all: bool = True) -> tuple[str, str]:
+    """Return the format and the text of a file that unpacks to at most ``max_bytes``.
+
+    Without ``marks_all``, text that a cell or a style of Word raises stays unmarked, as in ledger revision 9.
+    """
     anydoc = optional("anydoc", "reading office documents")
     boxes = ""
     if data.startswith(b"PK"):
         with zipfile.ZipFile(io.BytesIO(data)) as archive:
             check_package(archive, max_bytes)
             boxes = write_text_boxes(archive)
+            data = prepare_package(archive, marks_all=marks_all) or data
             sheets = (name for name in archive.namelist() if name.startswith("xl/worksheets/"))
             if any(_count_empty_cells(archive.read(name)) > _MAX_EMPTY_CELLS for name in sheets):
                 return "xlsx", write_whole_page(_write_large_workbook(data) + boxes)
-            data = prepare_package(archive) or data
     kind = anydoc.format_from_bytes(data)
     if kind is None and is_html(decode_html(data[:_HEAD_BYTES], None)[0]):  # as web applications export
         return "html", write_whole_page(decode_html(data, None)[0])

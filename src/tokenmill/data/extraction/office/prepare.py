@@ -21,6 +21,17 @@ _RAISING_TAGS = (
     rb"<sup\b[^<>]*>",
 )
 _RAISED_TEXTS = [re.compile(b"(%s)(?<!/>)([^<]+)" % tag) for tag in _RAISING_TAGS]
+_RAISED_IN_CELL = re.compile(
+    rb'(<vertAlign val="superscript" ?/>(?:\s*<[^<>]*/>){0,15}\s*</rPr>\s*<t\b[^<>]*>)(?<!/>)([^<]+)'
+)
+_WORD_STYLE = re.compile(
+    rb'w:styleId="([^"<>]*)"[^<>]*>(?:\s*<(?!/?w:style\b)[^<>]*>){0,40}?\s*<w:vertAlign w:val="superscript"'
+)
+_WORD_RUN = (
+    rb'(<w:rStyle w:val="(?:%s)" ?/>(?:\s*<w:(?!vertAlign)[^<>]*/>){0,15}\s*</w:rPr>\s*<w:t\b[^<>]*>)'
+    rb"(?<!/>)([^<]+)"
+)
+"""Text in one of some character styles, unless it has a vertical alignment of its own."""
 _ODF_STYLE = re.compile(
     rb'<style:style style:name="([^"<>]*)"[^<>]*>\s*<[^<>]*text-position="(?:super|[1-9])'
 )
@@ -58,13 +69,14 @@ _EDITS = {
 """Names of members -> patterns and their replacements."""
 
 
-def prepare_package(archive: zipfile.ZipFile) -> bytes | None:
+def prepare_package(archive: zipfile.ZipFile, *, marks_all: bool = True) -> bytes | None:
     """Return a checked archive with the edits; None if it needs none."""
+    raised_texts = _RAISED_TEXTS + (_list_further_raised(archive) if marks_all else [])
     edited = {}
     for name in archive.namelist():
         if name.endswith((".xml", "html", ".htm")):
             before = archive.read(name)
-            after = _edit_member(name, before)
+            after = _mark_raised(_edit_member(name, before), raised_texts)
             # A pattern may miss one tag of a pair, and anydoc would then drop the rest in silence.
             if after != before and (_is_well_formed(after) or not _is_well_formed(before)):
                 edited[name] = after
@@ -102,7 +114,7 @@ def _edit_member(name: str, xml: bytes) -> bytes:
         xml = _anchor_shapes(xml)
     if name == "content.xml" and (hidden := set(_ODF_HIDDEN_STYLE.findall(xml))):
         xml = _ODF_SHEET.sub(lambda match: b"" if match[1] in hidden else match[0], xml)
-    return _mark_raised(xml)
+    return xml
 
 
 def _anchor_shapes(xml: bytes) -> bytes:
@@ -122,8 +134,16 @@ def _anchor_shapes(xml: bytes) -> bytes:
     return _ODF_TAG.sub(edit, xml)
 
 
-def _mark_raised(xml: bytes) -> bytes:
-    for pattern in _RAISED_TEXTS:
+def _list_further_raised(archive: zipfile.ZipFile) -> list[re.Pattern[bytes]]:
+    """Return the patterns of the text that a Word file's character styles raise, or a workbook's cells."""
+    if "word/styles.xml" not in archive.namelist():
+        return [_RAISED_IN_CELL]
+    styles = _WORD_STYLE.findall(archive.read("word/styles.xml"))
+    return [re.compile(_WORD_RUN % b"|".join(map(re.escape, styles)))] if styles else []
+
+
+def _mark_raised(xml: bytes, patterns: list[re.Pattern[bytes]]) -> bytes:
+    for pattern in patterns:
         xml = pattern.sub(lambda match: match[1] + _XML_RAISED % match[2], xml)
     styles = set(_ODF_STYLE.findall(xml))
     return _ODF_SPAN.sub(

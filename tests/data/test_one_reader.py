@@ -1,0 +1,252 @@
+"""Every command that reads rows sees the same ones, in every form in which users save a file."""
+
+import csv
+import gzip
+import io
+import json
+
+import openpyxl
+import pyarrow as pa
+import pyarrow.csv
+import pyarrow.parquet as pq
+import pytest
+
+import tokenmill
+from tokenmill.cli.generate import GenerateOptions, _read_rows, _take_prompts
+from tokenmill.data.chat_rows import read_chat_rows
+from tokenmill.data.decontaminate_jobs import TaskConfig, _items_of
+from tokenmill.data.readers import Account, ReaderConfig
+from tokenmill.data.removal.request import Request
+from tokenmill.data.rows import find_whole_piece, read_row_batches, read_rows
+from tokenmill.errors import ConfigError, TokenmillError
+from tokenmill.evaluation.tasks import items
+from tokenmill.evaluation.tasks.conversations import ConversationsConfig, read_conversations
+from tokenmill.run_folder.jobs.job import Job
+
+PLAIN = (
+    'text,answer,code\n"Café, or tea; or Müsli?",Tea for Zoë,007\n"""Why?"" he asked",a|b,010\n'
+    '"Two\nlines","Lee, Ann",1.10\n'
+)
+_AS_TEXT = pyarrow.csv.ConvertOptions(column_types={"code": pa.string()})
+TABLE = pyarrow.csv.read_csv(io.BytesIO(PLAIN.encode()), convert_options=_AS_TEXT)
+ROWS = TABLE.to_pylist()
+CELLS = [TABLE.column_names, *(list(row.values()) for row in ROWS)]
+LINES = "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in ROWS)
+TITLED = [["Exam, as of May", "", ""], ["", "", ""], *CELLS]
+
+
+def as_csv(cells=CELLS, encoding="utf-8", **dialect):
+    text = io.StringIO()
+    csv.writer(text, **dialect).writerows(cells)
+    return text.getvalue().encode(encoding)
+
+
+def as_workbook(*sheets):
+    book = openpyxl.Workbook()
+    for cells in sheets:
+        sheet = book.create_sheet()
+        for row in cells:
+            sheet.append(row)
+    file = io.BytesIO()
+    book.save(file)
+    return file.getvalue()
+
+
+def as_parquet(table):
+    file = io.BytesIO()
+    pq.write_table(table, file)
+    return file.getvalue()
+
+
+def as_arrow(table):
+    file = io.BytesIO()
+    with pa.ipc.new_file(file, table.schema) as writer:
+        writer.write_table(table)
+    return file.getvalue()
+
+
+FORMS = {
+    "plain.csv": PLAIN.encode(),
+    "UPPER.CSV": PLAIN.rstrip().encode(),
+    "packed.csv.gz": gzip.compress(as_csv()),
+    **{f"{name}.csv": as_csv(encoding=name) for name in ("utf-8-sig", "utf-16", "utf-16-be", "utf-32")},
+    "mac.csv": as_csv(lineterminator="\r", quoting=csv.QUOTE_ALL),
+    "semicolons.csv": as_csv(delimiter=";"),
+    "declared.csv": b"sep=;\r\n" + as_csv(delimiter=";"),
+    "bars.csv": as_csv(delimiter="|"),
+    "tabs.csv": as_csv(delimiter="\t"),
+    "quoted.tsv": as_csv(delimiter="\t"),
+    "title.csv": as_csv(TITLED),
+    "title-semicolons.csv": as_csv(TITLED, delimiter=";"),
+    "typed-title.csv": b"Exam\n\n" + as_csv(),
+    "blank-rows.csv": as_csv([[], *CELLS[:2], ["", "", ""], *CELLS[2:], []]),
+    "margins.csv": as_csv([["", *row, "", ""] for row in CELLS]),
+    "plain.xlsx": as_workbook(CELLS),
+    "title.xlsx": as_workbook(TITLED),
+    "lines.jsonl": LINES.encode(),
+    "powershell.jsonl": LINES.replace("\n", "\r\n").encode("utf-16"),
+    "array.json": json.dumps(ROWS).encode(),
+    "pretty.json": json.dumps(ROWS, indent=2).encode("utf-8-sig"),
+    "plain.parquet": as_parquet(TABLE),
+    "plain.arrow": as_arrow(TABLE),
+}
+REFUSED = {
+    "cp1252.csv": (as_csv(encoding="cp1252"), "texts that are not UTF-8"),
+    "cp1252.jsonl": (LINES.encode("cp1252"), "texts that are not UTF-8"),
+    "sheets.xlsx": (as_workbook(CELLS, CELLS), "several sheets"),
+    "cut.xlsx": (FORMS["plain.xlsx"][:500], "a workbook cannot be read"),
+    "cut.csv": (PLAIN.encode()[:-10], r"[\d:] csv"),
+    "cut.parquet": (FORMS["plain.parquet"][:-9], "damaged"),
+}
+
+
+def in_job(read):
+    account = Account()
+    rows = list(read(account))
+    account.check(Job(name="read", entry="x.y"))
+    return rows
+
+
+def of_rows(piece):
+    return [row.values for row in in_job(lambda account: read_rows([piece], None, account))]
+
+
+def of_documents(piece):
+    return [
+        {"text": each.text, **each.metadata} for each in tokenmill.read_documents(piece.url, on_broken="stop")
+    ]
+
+
+def of_tuning(piece):
+    return [row for _, row in in_job(lambda account: read_chat_rows([piece], ReaderConfig(), {}, account))]
+
+
+def of_conversations(piece):
+    problems = read_conversations(piece, ConversationsConfig(columns={"prompt": "text"}), [])
+    return [{"text": each.query, "answer": each.answers[0]} for each in problems]
+
+
+def of_items(piece):
+    def make(row, name):
+        return items.Problem(
+            id=name, task="t", prompt_version="", query="", answers=("a",), judge="j", row=row
+        )
+
+    return [each.row for each in items.read_rows(piece, make, "own")]
+
+
+def of_decontamination(piece):
+    found = _items_of(piece, TaskConfig(), ReaderConfig())
+    return [dict(zip(CELLS[0], texts, strict=True)) for _, texts in found]
+
+
+def of_generate(piece, **flags):
+    options = GenerateOptions(**flags)
+    return [{"text": text} for text in _take_prompts(_read_rows(piece.url, options), piece.url, options)]
+
+
+def of_removal(piece):
+    request = Request()
+    request.add_texts([], [piece.url])
+    return [{"text": text} for text in request.entries.values()]
+
+
+READERS = {
+    **dict.fromkeys((of_rows, of_documents, of_tuning, of_items, of_decontamination), CELLS[0]),
+    of_conversations: ["text", "answer"],
+    of_generate: ["text"],
+    of_removal: ["text"],
+}
+"""Each reader with the columns that its command uses."""
+
+
+@pytest.fixture
+def save(tmp_path):
+    def save(name, content):
+        (tmp_path / name).write_bytes(content)
+        return find_whole_piece(str(tmp_path / name))
+
+    return save
+
+
+@pytest.mark.parametrize("name", FORMS)
+def test_all_see_the_same_rows(save, name):
+    piece = save(name, FORMS[name])
+    for read, columns in READERS.items():
+        assert read(piece) == TABLE.select(columns).to_pylist(), read.__name__
+    positions = [each.position for each in tokenmill.read_documents(piece.url)]
+    batches = read_row_batches([piece], max_rows=2)
+    assert [[row.position for row in batch] for batch in batches] == [positions[:2], positions[2:]]
+
+
+@pytest.mark.parametrize("name", REFUSED)
+@pytest.mark.parametrize("read", READERS)
+def test_all_refuse_with_the_same_cause(save, name, read):
+    content, cause = REFUSED[name]
+    with pytest.raises(TokenmillError, match=cause):
+        read(save(name, content))
+
+
+@pytest.mark.parametrize(
+    "texts",
+    [['"We appeal," she said', '"Yes"'], ['"It began', "in May", 'and ended"'], ["a", '"Never closed']],
+)
+@pytest.mark.parametrize("num_before", [0, 30])
+def test_tsv_without_quoting(save, texts, num_before):
+    texts = [*(f"Row {number}" for number in range(num_before)), *texts]
+    piece = save("a.tsv", ("text\tanswer\tcode\n" + "".join(f"{text}\ta\tb\n" for text in texts)).encode())
+    table = pyarrow.csv.read_csv(
+        piece.url, parse_options=pyarrow.csv.ParseOptions(delimiter="\t", quote_char=False)
+    )
+    for read, columns in READERS.items():
+        assert read(piece) == table.select(columns).to_pylist(), read.__name__
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize(
+    "content", [b",text,a,a,a.1,,a\nb,c,d,e,f,g,h\n", b",text\na,b\n", b"text,\na,b\n", b"text,text\na,b\n"]
+)
+def test_repeated_and_empty_names_are_numbered_as_in_pandas(save, content):
+    piece = save("a.csv", content)
+    rows = pytest.importorskip("pandas").read_csv(piece.url).to_dict("records")
+    for read in (of_rows, of_documents, of_tuning, of_items):
+        assert read(piece) == rows, read.__name__
+
+
+@pytest.mark.parametrize(("name", "write"), [("a.parquet", as_parquet), ("a.arrow", as_arrow)])
+def test_repeated_names_of_typed_tables(save, name, write):
+    piece = save(name, write(pa.table([["a"], [1], [2]], names=["text", "n", "n"])))
+    assert of_rows(piece) == of_documents(piece) == [{"text": "a", "n": 1, "n.1": 2}]
+
+
+def test_a_job_of_an_earlier_release_keeps_its_columns(save):
+    rows = read_rows([save("a.csv", b",a,a\n1,2,3\n")], None, Account(reads_whole_files=lambda: False))
+    assert [row.values for row in rows] == [{"a": "3"}]
+
+
+def test_sentences_with_a_delimiter_make_no_title_of_a_single_column(save):
+    cells = ["Stop", "Look; listen", "Wait; go"]
+    assert of_items(save("a.csv", "\n".join(["goal", *cells]).encode())) == [{"goal": each} for each in cells]
+
+
+@pytest.mark.parametrize("header", [[], [["Names"]], [["text"]]])
+@pytest.mark.parametrize(("name", "write"), [("a.csv", as_csv), ("a.xlsx", as_workbook)])
+def test_a_removal_list_of_one_column_needs_no_header(save, name, write, header):
+    piece = save(name, write([*header, ["Lee, Ann"], ["", "", ""], ["Roe"]]))
+    assert of_removal(piece) == [{"text": "Lee, Ann"}, {"text": "Roe"}]
+
+
+@pytest.mark.parametrize("content", [b"Lee, Ann\nRoe, Bo\n", b"Requests\ntext\nRoe\n", b"a,b\nRoe\n"])
+def test_a_removal_list_is_never_guessed(save, content):
+    with pytest.raises(ConfigError, match=r"not clear|among the entries"):
+        of_removal(save("a.csv", content))
+
+
+def test_the_flags_that_generate_names_work(save):
+    piece = save("a.csv", "n,Ask\n1,Café für Zoë\n".encode("cp1252"))
+    with pytest.raises(TokenmillError, match="--encoding "):
+        of_generate(piece)
+    with pytest.raises(TokenmillError, match=r"(?s)n, Ask.*--prompt-column"):
+        of_generate(piece, encoding="cp1252")
+    assert of_generate(piece, encoding="cp1252", prompt_column="ask") == [{"text": "Café für Zoë"}]
+    assert of_generate(save("a.json", b'["a", "b"]')) == [{"text": "a"}, {"text": "b"}]
