@@ -12,6 +12,7 @@ import pyarrow
 import pyarrow.parquet
 import pytest
 from lib.hub_benchmarks import publish, publish_benchmark
+from lib.web_mock import Reply
 
 from tokenmill.errors import ConfigError, InputChangedError, InputError
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
@@ -131,6 +132,13 @@ def test_core_needs_no_files_of_examples(monkeypatch: pytest.MonkeyPatch) -> Non
     recipe = evaluation("core")
     assert stems(recipe.inputs["items"]) == [f"{name}.all" for name in SUITES["core"].asks]
     assert set(recipe.inputs) == {"model", "items"}
+
+
+def test_a_refusal_without_a_token_names_local_files(hub: Any) -> None:
+    hub.fault = lambda path, _: Reply(403)
+    with pytest.raises(InputError, match=r"(?s)no token was sent.*--tasks FILE") as caught:
+        evaluation("piqa")
+    assert "resume" not in caught.value.fix
 
 
 def test_a_gated_benchmark_needs_a_token(hub: Any, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -653,6 +653,11 @@ def test_no_command_is_offered_without_a_typed_wish(typed):
     assert "try `" not in result.output
 
 
+def test_the_task_list_of_lm_eval_names_our_command():
+    with pytest.raises(ConfigError, match="to list the tasks: tokenmill evaluate tasks"):
+        load("sft --tasks list")
+
+
 @pytest.mark.usefixtures("project")
 def test_an_export_to_ollama_names_its_format():
     assert "--format ollama; then: ollama create mine" in invoke("export a ollama://mine", 1)
