@@ -225,7 +225,9 @@ def _list_notes(findings: ScanResult, request: Request, readers: Sequence[JobFol
 def print_findings(value: Mapping[str, Any]) -> None:
     """Print the hits of ``describe_findings``."""
     entries = sorted(value["entries"], key=lambda entry: bool(entry["documents"]))
-    rows = [(each["kind"], each["entry"][:100], f"{each['documents']:,}") for each in entries]
+    rows: list[tuple[str, ...]] = [
+        (each["kind"], each["entry"][:100], f"{each['documents']:,}") for each in entries
+    ]
     _print_some(["kind", "entry", "documents"], rows)
     rows = [
         (each["name"] or "(no id)", *(", ".join(each[key]) for key in ("matched_by", "columns", "jobs")))
