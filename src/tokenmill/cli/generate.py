@@ -110,8 +110,7 @@ def generate(
     output: Output,
 ) -> None:
     """Continue or answer prompts with a model."""
-    # Released callers pass TextOptions.
-    options = text_options if isinstance(text_options, GenerateOptions) else GenerateOptions()
+    options = GenerateOptions(**vars(text_options))  # released callers pass TextOptions
     target = options.output_file
     if target and storage.exists(target):
         raise InputError("the output file exists already", where=target, fix="name a new file, or remove it")
