@@ -128,10 +128,7 @@ def export(
 
     To upload the model to the Hub, give hf://OWNER/NAME as the destination.
     """
-    if folder.startswith("ollama://"):
-        name = shlex.quote(folder.removeprefix("ollama://"))
-        fix = f"export to a FOLDER with --format ollama; then: ollama create {name} -f FOLDER/Modelfile"
-        raise ConfigError("Ollama imports a model from a folder", where=folder, fix=fix)
+    _refuse_ollama_address(folder)
     allow_imports(permissions.allow_modules or ())
     url, is_file = storage.absolute(folder).rstrip("/"), folder.endswith(".gguf")
     dtype = dtype.lower()  # llama.cpp and Ollama write Q4_K_M
@@ -302,6 +299,13 @@ def _upload(write: _Writer, url: str, *, public: bool) -> tuple["ExportedModel",
 
 def _print_progress(text: str, left_seconds: float | None, share: float | None) -> None:
     typer.echo(text if left_seconds is None else f"{text}, {rough_duration(left_seconds)} left", err=True)
+
+
+def _refuse_ollama_address(folder: str) -> None:
+    if folder.startswith("ollama://"):
+        name = shlex.quote(folder.removeprefix("ollama://"))
+        fix = f"export to a FOLDER with --format ollama; then: ollama create {name} -f FOLDER/Modelfile"
+        raise ConfigError("Ollama imports a model from a folder", where=folder, fix=fix)
 
 
 def _check_target(url: str, kind: str, *, is_file: bool, public: bool) -> None:
