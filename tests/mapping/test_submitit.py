@@ -10,6 +10,7 @@ import subprocess
 import sys
 import threading
 import time
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -71,14 +72,35 @@ def make_counter(num_interruptions, interrupt):
     return Counter()
 
 
-def test_files_that_a_call_leaves_open_are_whole(executor, started):
-    def write():
-        sys.kept_files = [open("plain", "w"), gzip.open("packed", "wt")]  # noqa: SIM115
-        for file in sys.kept_files:
-            file.write("1,2")
-
-    work(executor.submit(write))
+@pytest.mark.parametrize("is_oracle", [True, False])
+def test_files_that_a_call_leaves_open_are_whole(executor, started, is_oracle):
+    Path("writers.py").write_text("""
+import gzip, io, sys, zipfile
+plain = open("plain", "w")
+plain.write("1,2")
+packed = io.BufferedWriter(gzip.open("packed", "wb"))
+packed.write(b"1,2")
+archive = zipfile.ZipFile("archive", "w")
+archive.writestr("a", "3")
+with open("log", "w") as sys.stdout:
+    pass
+""")
+    if is_oracle:
+        subprocess.run([sys.executable, "-c", "import writers"], check=True)
+    else:
+        job = executor.submit(exec, "import writers")
+        work(job)
+        assert job.state == "COMPLETED"
+    with zipfile.ZipFile("archive") as archive:
+        assert archive.read("a") == b"3"
     assert Path("plain").read_bytes() == gzip.decompress(Path("packed").read_bytes()) == b"1,2"
+
+
+def test_the_programs_of_items_get_different_ids():
+    def read_id(item):
+        return subprocess.getoutput("echo $SUBMITIT_LOCAL_JOB_ID")
+
+    assert len(set(tokenmill.map(read_id, range(5), "run", batch_size=5, executor="local"))) == 5
 
 
 def test_a_call_that_was_never_queued_fails(executor, started, monkeypatch):

@@ -112,7 +112,7 @@ def submit(
         )
     elif folder.launch_order():
         print_warning(f"This CONTINUES the run {run_dir}, and starts no second copy of it. {_SWEEP_HINT}")
-    elif not output.quiet:
+    if not (output.quiet or has_manifest(folder.url)):
         _announce(run, placement, file)
     try:
         with contextlib.nullcontext() if output.quiet or output.json else _printing_new_output(file):

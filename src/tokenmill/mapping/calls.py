@@ -78,9 +78,8 @@ def _answer(requests: io.BufferedReader, answers: BinaryIO, watch: SignalWatch) 
         batch, positions, name = pickle.load(requests)  # noqa: S301 - the run is trusted
         items = codec.loads(batch)
         _send(answers, ItemRecord(RecordKind.LOADED))
-        jobs.begin_batch(name)
         for position in positions:
-            record = _call(jobs.enter(position), items[position], position, codec)
+            record = _call(jobs.enter(name, position), items[position], position, codec)
             os.fchdir(working_dir)  # or an item's folder would depend on the items before it in this task
             signals, should_end = watch.take()
             if signals:

@@ -4,14 +4,11 @@ As under submitit, no call sees the modules, variables or GPU memory of another.
 the start of an interpreter, which is most of the cost of a short call.
 """
 
-import atexit
-import contextlib
+import ctypes
 import gc
-import io
 import os
 import signal
 import sys
-import threading
 import traceback
 from collections.abc import Callable
 from pathlib import Path
@@ -33,6 +30,7 @@ REQUEUE_CODE = 144
 NO_REQUEUE_CODE = 145
 """The exit codes of a call that has got the notice, and is or is not to start again."""
 NOTICE: int = SlurmJobEnvironment._usr_sig()
+_MAX_EXIT_SECONDS = 10
 _RANK_VARIABLES = {
     "num_tasks": "WORLD_SIZE",
     "num_nodes": "GROUP_WORLD_SIZE",
@@ -110,34 +108,27 @@ def start_call(settings: CallSettings, paths: AttemptPaths, has_timed_out: Calla
         environments["slurm"] = _Environment()
         environments["slurm"].has_timed_out = has_timed_out
         code = _run(settings.folder)
-        # These are the steps of an interpreter's exit, in which trackers upload their last values.
-        if code == 0:
-            vars(threading)["_shutdown"]()
-        atexit._run_exitfuncs()
-        sys.stdout.flush()
-        _close_files()
+        _exit_interpreter(code)
     except BaseException:
         traceback.print_exc()
     finally:
         os._exit(code)
 
 
-def _close_files() -> None:
-    """Close the files that the call has left open, since ``os._exit`` would drop their buffers."""
-    objects = gc.get_objects()
-    kinds = {kind for kind in set(map(type, objects)) if issubclass(kind, io.IOBase)}
-    files = [each for each in objects if type(each) in kinds]
-    # Text is written into a compressor such as gzip, that into a buffer, and the buffer into the file.
-    depths = {io.TextIOWrapper: 0, io.BufferedWriter: 2, io.BufferedRandom: 2, io.FileIO: 3}
-    for file in sorted(files, key=lambda each: depths.get(type(each), 1)):
-        with contextlib.suppress(ValueError, AttributeError):  # it is closed, or was never opened
-            if file.writable():  # a thread may be blocked in a reader
-                file.close()
+def _exit_interpreter(code: int) -> None:
+    """End the fork as a program ends: it joins threads, runs exit handlers and closes the files left open.
+
+    ``sys.exit`` would first return into the worker's own code, and ``os._exit`` would lose buffered output.
+    """
+    if code:  # the threads of a failed or interrupted call may never end
+        signal.signal(signal.SIGALRM, lambda *_: os._exit(code))
+        signal.alarm(_MAX_EXIT_SECONDS)
+    ctypes.pythonapi.Py_Exit(code)
 
 
 def _detach(parent: int) -> None:
     """Drop what a new interpreter would not have inherited."""
-    gc.freeze()  # hides the worker's own files from _close_files
+    gc.freeze()  # the collections at exit then visit only the call's own objects
     for number in (NOTICE, signal.SIGTERM):
         signal.signal(number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [NOTICE])

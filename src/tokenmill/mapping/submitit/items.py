@@ -8,6 +8,7 @@ import functools
 import os
 import signal
 import sys
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -20,6 +21,9 @@ __all__: list[str] = []
 
 TORCH_VARIABLES = ("MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
 """``TorchDistributedEnvironment.export`` sets these, and raises an error if one is set already."""
+_UNSEEN_SECONDS = 1e-4
+"""Within this time no item can import submitit or start a program, so its unused id can serve the next item.
+Setting a variable would cost more than such an item."""
 
 
 class ItemJobs:
@@ -32,25 +36,23 @@ class ItemJobs:
         self._codec = codec
         self._folder = f"{run_url}/{PICKLES}"
         self._signals = signals
-        self._batch = ""
+        self._named_at = 0.0
         has_method = callable(getattr(type(function), "checkpoint", None))
         self._initial_state = codec.dumps(function) if has_method and "submitit" in sys.modules else b""
         unset_variables(name for name in variables() if name.startswith("SUBMITIT_LOCAL_"))
         set_variables({"SUBMITIT_EXECUTOR": "local", "SUBMITIT_FOLDER": self._folder})
 
-    def begin_batch(self, name: str) -> None:
-        """Take the name of a batch, which is also the id of an item that is the first to import submitit."""
-        self._batch = name
-        set_variables({"SUBMITIT_LOCAL_JOB_ID": name})
-
-    def enter(self, position: int) -> Callable[[Any], object]:
+    def enter(self, batch: str, position: int) -> Callable[[Any], object]:
         """Begin the job of the next item, and return the function to call for it."""
-        if "submitit" not in sys.modules:
+        has_submitit = "submitit" in sys.modules
+        if not has_submitit and time.monotonic() < self._named_at + _UNSEEN_SECONDS:
             return self._function
-        job_id = f"{self._batch}-{position}"
+        job_id = f"{batch}-{position}"
         set_variables({"SUBMITIT_LOCAL_JOB_ID": job_id})  # submitit derives MASTER_PORT from it
-        keep_own_gpus()
-        _leave_process_group()
+        self._named_at = time.monotonic()
+        if has_submitit:
+            keep_own_gpus()
+            _leave_process_group()
         if self._initial_state:
             return functools.partial(self._call_checkpointable, f"{self._folder}/{job_id}.checkpoint")
         return self._function
