@@ -20,7 +20,7 @@ inputs:
   eval_data: []        # validation rows; without them, a share of the data is held out
 
 options: [lr, epochs, steps, batch-size, max-length, lora, lora-rank, qlora, chat-template, prompt-column,
-          completion-column, encoding, suite, report-to, seed]
+          completion-column, system, encoding, suite, report-to, seed]
 
 jobs:
   examples:

@@ -17,6 +17,7 @@ import types
 import typing
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -32,6 +33,7 @@ _CALLERS = frozenset({"tokenmill", "torch", *sys.stdlib_module_names})
 """Packages whose frames come before those of a user's code."""
 _PLAIN = (str, int, float, bool, type(None), Any, list, dict)
 _CONTAINERS = (list, tuple, dict, Sequence, Mapping, typing.Union, types.UnionType)
+_added_folders: set[str] = set()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -126,6 +128,19 @@ def find_user_line(error: Exception, name: str) -> str:
         ]
         name = next((each for each in modules if each.partition(".")[0] not in _CALLERS), name)
     return import_site(error, name) if isinstance(error, ImportError) else line_of(error, name)
+
+
+def add_module_folder(folder: str) -> None:
+    """Let imports search a folder. It comes last, so its files hide no package and no frozen module."""
+    if folder not in sys.path:
+        sys.path.append(folder)
+        _added_folders.add(folder)
+
+
+def is_on_path(module: str) -> bool:
+    """Return whether a top-level module's file is found without the folders of ``add_module_folder``."""
+    spec = PathFinder.find_spec(module, [entry for entry in sys.path if entry not in _added_folders])
+    return spec is not None and spec.origin is not None
 
 
 def import_custom(name: str, what: str, where: str, *, is_block: bool = True) -> Any:

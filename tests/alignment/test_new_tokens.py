@@ -189,7 +189,7 @@ def test_an_adapter_names_a_base_only_while_that_has_its_published_weights(tmp_p
     folder = Path(trained["adapter"][0].url).parent
     options = json.loads((folder / "adapter_config.json").read_text())
     assert (options["base_model_name_or_path"], options["revision"]) == ("team/small", commit)
-    assert f"--model team/small@{commit}" in CliRunner().invoke(app, ["generate", str(folder), "a"]).output
+    assert f"team/small@{commit}" in CliRunner().invoke(app, ["generate", str(folder), "a"]).output
     content = {path.name: path.read_bytes() for path in folder.iterdir()}
     card = build_card(content, "adapter").decode()
     assert "base_model: team/small\n" in card

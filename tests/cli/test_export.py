@@ -178,6 +178,13 @@ def plan_sft(made, *settings, code=1):
 
 
 @pytest.mark.not_quick
+def test_the_adapter_of_a_run_is_a_model(made, tmp_path):
+    invoke("export", f"{made}/lora:sft.adapter", tmp_path / "whole")
+    assert (tmp_path / "whole/model.safetensors").exists()
+    plan_sft(made, f"inputs.model={made}/lora/latest/sft/adapter", code=0)
+
+
+@pytest.mark.not_quick
 def test_a_run_given_as_a_model_means_its_checkpoint(made):
     fitting = [f"inputs.model={made}/full:sft.checkpoint", f"inputs.tokenizer={made}/full:examples.tokenizer"]
     assert f"fix: --model {made}/full:sft.checkpoint" in plan_sft(made, f"inputs.model={made}/full:sft")
@@ -211,7 +218,6 @@ def test_a_plan_refuses_a_pointer_that_it_would_read_and_an_unknown_family(made,
         ("rows.jsonl OUT", "no model in the input"),
         ("model OUT", "--tokenizer FILE"),
         ("lora OUT", "only an adapter"),
-        ("lora:sft.adapter OUT", "merge-adapter"),
         ("lora OUT --format adapter --dtype nf4", "keeps its dtype"),
         ("full OUT --format adapter", "has no adapter: it was trained without --lora"),
         ("published OUT --format adapter", "no adapter here"),

@@ -297,15 +297,16 @@ def test_a_run_begun_from_the_copy_of_another_program_keeps_its_jobs(run, hub, f
     assert sorted(Path().glob("**/jobs/*")) == jobs
 
 
+@pytest.mark.slow_except("generate", "evaluate-dry-run")
 @pytest.mark.parametrize("command", COMMANDS | PLANS)
-def test_an_adapter_as_the_model_gets_the_command_that_merges_it(command, run, hub, files):
-    Path("tuned").mkdir()
-    for name, data in adapter_files(files).items():
-        Path("tuned", name).write_bytes(data)
-    fix = "tokenmill run merge-adapter --run-dir runs/merged --model team/small"
-    for adapter in ("tuned", "team/lora"):
-        assert f"{fix} --adapter {adapter};" in run(command, adapter, code=1)
+def test_an_adapter_is_a_model_if_its_base_is_there(command, run, hub, files):
+    said = run(command, "team/lora", code=1)
+    assert "the adapter's base model is not there" in said
+    assert "merge-adapter --run-dir runs/merged --model BASE_MODEL --adapter" in said
     assert transferred(hub, "team/lora") == ["adapter_config.json"]
+    hub.commit("team/small", files)
+    run(command, "team/lora")
+    assert list(filter(is_weights, transferred(hub))) == ([] if command in PLANS else SHARDS)
 
 
 def test_a_submitted_server_gets_its_model_from_the_login_node(run, hub, files, monkeypatch):

@@ -4,6 +4,7 @@ import functools
 import json
 import shlex
 import sys
+from pathlib import Path
 
 import pytest
 from typer.main import get_command
@@ -630,11 +631,22 @@ def test_a_site_file_may_be_called_default(project, options):
         assert {each.is_default for each in (site, site.for_controller(), *site.job_sites())} == {not file}
 
 
-def test_the_path_of_a_reward_is_answered_with_its_module(project):
-    with pytest.raises(ConfigError) as caught:
-        translate("grpo --reward ./sub/mine.py:score")
-    assert caught.value.fix.startswith(f"export PYTHONPATH={project}/sub$")
-    assert caught.value.fix.endswith("--reward mine:score")
+def test_a_reward_is_named_by_its_file(project, monkeypatch):
+    monkeypatch.setattr("sys.path", [entry for entry in sys.path if entry])
+    (project / "sub").mkdir()
+    for name in ("sub/deep_reward.py", "sub/json.py", "near_reward.py"):
+        (project / name).write_text("def score(completions, **columns): ...")
+    for path in map(Path, ("sub/deep_reward.py", "near_reward.py", "near_reward.py")):
+        _, [rewards] = translate(f"grpo --reward {path}:score")
+        folder = str(project / path.parent)
+        assert rewards.value == [{"kind": "function", "function": f"{path.stem}.score", "folder": folder}]
+    for word, text in {
+        "sub/json.py:a": "rename",
+        "sub/no.py:a": "no such",
+        "near_reward.py": "FUNCTION",
+    }.items():
+        with pytest.raises(ConfigError, match=text):
+            translate(f"grpo --reward {word}")
 
 
 def test_the_folder_of_an_output_file_is_checked_before_the_run(project, monkeypatch):
@@ -693,8 +705,9 @@ def test_eval_steps_is_exact_except_in_a_run_that_has_begun(recipe):
 def test_sft_explains_columns_system_prompts_and_resources(capsys):
     shown = invoke("run sft --help")
     assert all(flag in shown for flag in ("--prompt-column", "--completion-column", "--encoding"))
-    with pytest.raises(ConfigError, match="a column named system"):
-        translate("sft --system Translate.")
+    for flag in ("--system", "--system-prompt"):
+        _, [system] = translate(f"sft {flag} Translate.")
+        assert (system.path, system.value) == (("jobs", "examples", "config", "system_prompt"), "Translate.")
     print_flag_values(translate("sft --gpus 2 --mem 32G")[1], Output())
     printed = capsys.readouterr().err
     assert "gpus=1 per task" in printed

@@ -12,6 +12,7 @@ model (``model``, ``microbatches``, ``lora``) in one loop (``loop``), on the ran
 ``result`` collects the master weights. ``new_tokens`` supports adapters of a model with added tokens.
 ``heldout`` chooses the rows on which ``verdict`` says whether a training has helped.
 ``stages`` records a model's history, and ``adapter_base`` the weights that an adapter belongs to.
+``adapter_models`` lets an adapter stand for a model, and ``adapter_embeddings`` reads its rows of tokens.
 ``planning`` predicts a job's memory and chooses the options that fit it into its GPUs.
 
 >>> import torch

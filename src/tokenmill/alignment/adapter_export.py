@@ -5,7 +5,7 @@ from dataclasses import replace
 from tokenmill import checkpoint, storage, values
 from tokenmill.alignment.adapter_base import take_fingerprint
 from tokenmill.alignment.adapter_card import build_card, drop_local_base
-from tokenmill.alignment.adapters import CONFIG_NAME, TUNING_NAME, WEIGHTS_NAME, build_adapter
+from tokenmill.alignment.adapters import CONFIG_NAME, WEIGHTS_NAME, build_adapter
 from tokenmill.alignment.configs import LoraConfig
 from tokenmill.alignment.new_tokens import TOKENS_NAME
 from tokenmill.alignment.stages import add_history
@@ -13,6 +13,7 @@ from tokenmill.checkpoint import Checkpoint
 from tokenmill.checkpoint_index import TUNING_KEY, has_index
 from tokenmill.errors import InputError
 from tokenmill.inference.merged_checkpoints import has_adapter, open_base
+from tokenmill.inputs.adapter_names import TUNING_NAME
 from tokenmill.models.huggingface.convert import MULTIMODAL_KEY
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.tuning import Tuning

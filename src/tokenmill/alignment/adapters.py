@@ -9,6 +9,7 @@ Of Gemma 4's per-layer embeddings, only the rows of new tokens are stored, as PE
 tools/compare/alignment holds both directions against PEFT.
 """
 
+import functools
 import logging
 import math
 import re
@@ -22,20 +23,21 @@ from torch import Tensor
 
 from tokenmill import checkpoint, storage
 from tokenmill.alignment.adapter_base import check_base
+from tokenmill.alignment.adapter_embeddings import EMBED, HEAD, EmbeddingChanges, resize_table
 from tokenmill.alignment.configs import LoraConfig
 from tokenmill.alignment.lora import adaptable_layers
 from tokenmill.alignment.new_tokens import (
     TOKENS_NAME,
-    find_lost_stops,
-    with_chat_format_of_adapter,
+    choose_tokenizer,
     with_tokens_of_adapter,
 )
 from tokenmill.alignment.prepare import write_tokenizer
 from tokenmill.alignment.stages import UNRECORDED, describe_merge
 from tokenmill.alignment.weights import write_weights
-from tokenmill.checkpoint import Box, Checkpoint
+from tokenmill.checkpoint import Box, Checkpoint, State
 from tokenmill.checkpoint_index import NEW_TOKENS_KEY, ORIGIN_KEY, TUNING_KEY
 from tokenmill.errors import ConfigError, FormatError, InputError
+from tokenmill.inputs.adapter_names import TUNING_NAME
 from tokenmill.kernels.packed_products import pack, unpacked
 from tokenmill.models.huggingface.convert import (
     MULTIMODAL_KEY,
@@ -57,8 +59,9 @@ from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.reading import find_output_revision
 from tokenmill.tokens.chat.defaults import PromptDefaults
 from tokenmill.tokens.files import load_tokenizer
-from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX, show_tokens
-from tokenmill.tokens.special import TOKENIZER_NAME, parse_companion
+from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX
+from tokenmill.tokens.special import PIECES_NAME, TOKENIZER_NAME, parse_companion
+from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.checkpointing.masters import exact_name
 from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
 from tokenmill.training.checkpointing.saving import adopt_checkpoint
@@ -69,10 +72,9 @@ __all__ = ["CONFIG_NAME", "WEIGHTS_NAME", "AdapterMergeConfig", "run_merge"]
 _log = logging.getLogger("tokenmill.alignment")
 
 CONFIG_NAME, WEIGHTS_NAME = "adapter_config.json", "adapter_model.safetensors"
-TUNING_NAME = "tuning.json"
-"""The record of an adapter's training and of its base; see ``models.tuning``."""
 _PREFIX = "base_model.model."
-_EMBED, _HEAD = "embed.weight", "head.weight"
+_WRAPPED = re.compile(r"\.(?:modules_to_save|(?:token_adapter\.)?base_layer)(?=\.(?:weight|bias)$)")
+"""The part of a key that comes from one of PEFT's wrappers around a saved module."""
 _PER_LAYER = "embed.per_layer.embed.weight"
 _PER_LAYER_MODULE = "embed_tokens_per_layer"
 _PER_LAYER_ROWS = f"model.{_PER_LAYER_MODULE}.token_adapter.trainable_tokens_delta"
@@ -207,9 +209,9 @@ def _their_embeddings(
     options: dict[str, Any] = {}
     for name in lora.saved_weights(is_tied=config.tied_embeddings):
         key = _saved_keys(config)[name].removeprefix(_PREFIX)
-        tensors[key] = ours[_EMBED if config.tied_embeddings else name].clone()
+        tensors[key] = ours[EMBED if config.tied_embeddings else name].clone()
         options.setdefault("modules_to_save", []).append(key.split(".")[-2])
-        if name == _HEAD:  # PEFT replaces the whole module, so it needs the bias too, which has not learnt
+        if name == HEAD:  # PEFT replaces the whole module, so it needs the bias too, which has not learnt
             for bias, bias_key in _find_head_bias(config).items():
                 value = ours[bias] if base is None else base.read(exact_name(base, f"model.{bias}"))
                 tensors[bias_key.removeprefix(_PREFIX)] = value.clone()
@@ -229,16 +231,16 @@ def _saved_keys(config: TransformerConfig) -> dict[str, str]:
     embedding = next(iter(tensor_table(config)))
     if config.is_whole:
         paths = load_with_torch("whole.tensors").list_paths(replace(config, tied_embeddings=False))
-        return {_EMBED: _PREFIX + embedding, _HEAD: _PREFIX + paths[_HEAD][0]}
+        return {EMBED: _PREFIX + embedding, HEAD: _PREFIX + paths[HEAD][0]}
     # PEFT goes by the module, which is lm_head also where the files have another name, as those of GPT-NeoX
-    return {_EMBED: _PREFIX + embedding, _HEAD: f"{_PREFIX}lm_head.weight"}
+    return {EMBED: _PREFIX + embedding, HEAD: f"{_PREFIX}lm_head.weight"}
 
 
 def _find_head_bias(config: TransformerConfig) -> dict[str, str]:
     """Return our name of the output layer's bias -> its key in an adapter's file; empty without a bias."""
     if not config.is_whole:
         return {}
-    key = _saved_keys(config)[_HEAD].removesuffix("weight") + "bias"
+    key = _saved_keys(config)[HEAD].removesuffix("weight") + "bias"
     paths = load_with_torch("whole.tensors").list_paths(config)
     return {name: key for name, own in paths.items() if key.removeprefix(_PREFIX) in own}
 
@@ -280,6 +282,9 @@ def read_adapter(pieces: Sequence[Piece], config: TransformerConfig) -> Factors:
     options, tensors, where = _open(pieces, config)
     for key in (_saved_keys(config) | _find_head_bias(config)).values():
         tensors.pop(key, None)
+    changed = _find_changes(options, tensors, where, config).list_keys()
+    for key in changed:
+        del tensors[key]
     if config.per_layer_size:
         tensors.pop(_PREFIX + _PER_LAYER_ROWS, None)
     left_out = sorted(key for key in tensors if is_left_out(key.removeprefix(_PREFIX)))
@@ -299,7 +304,7 @@ def read_adapter(pieces: Sequence[Piece], config: TransformerConfig) -> Factors:
         scaled = {theirs: factor_b * _scale(options, module, len(factor_a))}
         for name, own in assemble_parameters({theirs: parts}, narrow, scaled.__getitem__, where=where):
             found[name] = own / mup_factor(name), factor_a
-    if tensors or not found:
+    if tensors or not (found or changed):
         raise FormatError(
             "the adapter has tensors that do not fit the model",
             where=where,
@@ -316,7 +321,7 @@ def read_saved(pieces: Sequence[Piece], config: TransformerConfig) -> dict[str, 
     keys = _saved_keys(config) | _find_head_bias(config)
     found = {name: tensors[key] for name, key in keys.items() if key in tensors}
     for name, value in found.items():
-        shape = [config.vocab_size, config.hidden_size] if name in (_EMBED, _HEAD) else [config.vocab_size]
+        shape = [config.vocab_size, config.hidden_size] if name in (EMBED, HEAD) else [config.vocab_size]
         if list(value.shape) != shape:
             raise FormatError(
                 f"the adapter's {name} does not fit the model",
@@ -324,17 +329,74 @@ def read_saved(pieces: Sequence[Piece], config: TransformerConfig) -> dict[str, 
                 expected=str(shape),
                 got=str(list(value.shape)),
                 fix="give the model that it was trained on, or merge it with PEFT's merge_and_unload()"
-                + (f"; {ADD_TOKENS_FIX}" if len(value) > config.vocab_size else ""),
+                + (
+                    f"; save its tokenizer into its folder; {ADD_TOKENS_FIX}"
+                    if len(value) > config.vocab_size
+                    else ""
+                ),
             )
     return found
 
 
-def _read_per_layer(pieces: Sequence[Piece], source: Checkpoint) -> dict[str, Tensor]:
+def _find_changes(
+    options: Mapping[str, Any], tensors: Mapping[str, Tensor], where: str, config: TransformerConfig
+) -> EmbeddingChanges:
+    modules = {name: key.removesuffix(".weight") for name, key in _saved_keys(config).items()}
+    return EmbeddingChanges(options=options, tensors=tensors, modules=modules, where=where)
+
+
+def _count_rows(changes: EmbeddingChanges, vocab_size: int, own: Tokenizer | None) -> int:
+    """Return the ``vocab_size`` of an adapter's training; only its ``own`` tokenizer can name new rows."""
+    if own is None:
+        return vocab_size
+    for module in changes.modules.values():
+        if (table := changes.tensors.get(f"{module}.weight")) is not None:
+            return len(table) if len(table) >= own.vocab_size else vocab_size
+    return max(vocab_size, own.vocab_size) if changes.list_keys() else vocab_size
+
+
+def _read_tables(
+    pieces: Sequence[Piece], source: Checkpoint, own: Tokenizer | None
+) -> tuple[dict[str, Tensor], TransformerConfig]:
+    """Return the tensors with a row for each token that an adapter changes, and the model's new sizes."""
+    before = TransformerConfig(**source.state.model)
+    changes = _find_changes(*_open(pieces, before), before)
+    sizes = replace(before, vocab_size=_count_rows(changes, before.vocab_size, own))
+    saved = read_saved(pieces, sizes)
+    if not saved and not changes.list_keys():
+        return {}, sizes
+    is_tied = sizes.tied_embeddings
+    mup_factor = fold_mup_factors(sizes, lambda _: torch.ones(()))
+
+    def read(name: str) -> Tensor:
+        return resize_table(source.read(exact_name(source, f"model.{name}")), sizes.vocab_size)
+
+    def scale(name: str, module: str, rank: int) -> float:
+        return _scale(changes.options, module.removeprefix(_PREFIX), rank) / float(mup_factor(name))
+
+    old_shapes = shapes_of(before)
+    resized = {name for name, shape in shapes_of(sizes).items() if shape != old_shapes[name]}
+    tables = {name: read(name) for name in sorted(resized - {EMBED, HEAD})} | saved
+    for name, other in ((EMBED, HEAD), (HEAD, EMBED)):
+        is_shared = changes.options.get("ensure_weight_tying") or not changes.is_copied(other)
+        if name in saved:
+            table = saved[name]
+        elif is_tied and is_shared and other in saved:
+            table = saved[other]
+        else:
+            table = read(EMBED if is_tied else name)
+        tables[name] = changes.apply(name, table, functools.partial(scale, name), is_tied=is_tied)
+    if is_tied and torch.equal(tables[EMBED], tables[HEAD]):
+        del tables[HEAD]
+    return tables, replace(sizes, tied_embeddings=HEAD not in tables)
+
+
+def _read_per_layer(pieces: Sequence[Piece], source: Checkpoint, vocab_size: int) -> dict[str, Tensor]:
     """Return the per-layer embeddings by our name, if an adapter replaces some of their rows."""
     options, tensors, where = _open(pieces, TransformerConfig(**source.state.model))
     if (rows := tensors.get(_PREFIX + _PER_LAYER_ROWS)) is None:
         return {}
-    table = source.read(exact_name(source, f"model.{_PER_LAYER}"))
+    table = resize_table(source.read(exact_name(source, f"model.{_PER_LAYER}")), vocab_size)
     try:
         ids = torch.tensor(options["trainable_token_indices"][_PER_LAYER_MODULE])
         return {_PER_LAYER: table.index_copy(0, ids, rows.to(table.dtype))}
@@ -347,7 +409,7 @@ def _read_per_layer(pieces: Sequence[Piece], source: Checkpoint) -> dict[str, Te
         ) from error
 
 
-def _find_files(pieces: Sequence[Piece]) -> dict[str, str]:
+def find_files(pieces: Sequence[Piece]) -> dict[str, str]:
     """Return name -> URL. The top folder wins: a trainer's output has checkpoint-N folders with the same."""
     return {piece.url.rpartition("/")[2]: piece.url for piece in sorted(pieces, key=lambda p: -len(p.url))}
 
@@ -356,7 +418,7 @@ def _open(
     pieces: Sequence[Piece], config: TransformerConfig
 ) -> tuple[dict[str, Any], dict[str, Tensor], str]:
     """Return the options, the tensors under the names of the model, and the URL of the tensors."""
-    urls = _find_files(pieces)
+    urls = find_files(pieces)
     if CONFIG_NAME not in urls or WEIGHTS_NAME not in urls:
         raise InputError(
             "no adapter here",
@@ -379,6 +441,8 @@ def _open(
         stored = safetensors.torch.load(storage.read_bytes(urls[WEIGHTS_NAME]))
     except safetensors.SafetensorError as error:
         raise FormatError("the adapter is damaged", where=urls[WEIGHTS_NAME], got=str(error)) from error
+    # Beside a trained copy of an embedding, PEFT may store the frozen original.
+    stored = {_WRAPPED.sub("", key): value for key, value in stored.items() if ".original_module." not in key}
     tensors = stored if config.is_whole else {_text_only_key(key): value for key, value in stored.items()}
     return options, tensors, urls[WEIGHTS_NAME]
 
@@ -417,49 +481,87 @@ def run_merge(config: AdapterMergeConfig, task: Task) -> None:
 
     It raises what ``read_adapter`` and ``check_base`` raise.
     """
-    source = given = checkpoint.open_pieces(task.inputs("checkpoint"))
+    source = checkpoint.open_pieces(task.inputs("checkpoint"))
     tokenizer = load_tokenizer(task.inputs("tokenizer"))
     grown_folder = storage.join(task.progress_url, "grown")
-    urls = _find_files(task.inputs("adapter"))
-    defaults = PromptDefaults()
-    warnings = []
+    merged = merge_adapter(source, tokenizer, task.inputs("adapter"), config, grown_folder, job=task.job.name)
+    _warn(task, merged.warnings)
+    state = merged.state
+    if find_output_revision(task) < HISTORY_REVISION:
+        tuning = _describe_last_stage(source, find_files(task.inputs("adapter")))
+        state = replace(state, extra={**state.extra, TUNING_KEY: tuning})
+    folder = storage.join(task.progress_url, "result")
+    boxes = ((name.removeprefix("model."), Box.whole(value)) for name, value in merged.weights)
+    write_weights(boxes, folder, state, alone(torch.device("cpu")))
+    adopt_checkpoint(task, folder, "checkpoint")
+    write_tokenizer(task, merged.tokenizer)
+    checkpoint.remove(grown_folder)
+    task.counters.add("merged_matrices", merged.num_matrices)
+
+
+@dataclass(frozen=True, kw_only=True)
+class MergedModel:
+    """A model with an adapter."""
+
+    weights: Iterator[tuple[str, Tensor]]
+    """Under their names in a checkpoint; each is computed when it is read."""
+    state: State
+    tokenizer: Tokenizer
+    num_matrices: int
+    warnings: Sequence[str]
+
+
+def merge_adapter(
+    source: Checkpoint,
+    tokenizer: Tokenizer,
+    pieces: Sequence[Piece],
+    config: AdapterMergeConfig,
+    grown_folder: str,
+    *,
+    own: Tokenizer | None = None,
+    job: str = "",
+) -> MergedModel:
+    """Merge an adapter into a model; raises what ``read_adapter`` and ``check_base`` raise.
+
+    Args:
+        source: the model.
+        tokenizer: its tokenizer.
+        pieces: the adapter's files.
+        config: the options of the merge.
+        grown_folder: gets a copy of the model if the adapter lists new tokens.
+        own: the adapter's tokenizer, in place of any among its files.
+        job: the job to which the user has given the model; empty if the adapter itself names it.
+    """
+    given = source
+    urls = find_files(pieces)
     if TOKENS_NAME in urls:
         source, tokenizer = with_tokens_of_adapter(source, tokenizer, urls[TOKENS_NAME], grown_folder)
-    if TOKENIZER_NAME in urls:
-        pieces = [piece for piece in task.inputs("adapter") if piece.url in urls.values()]
-        own = load_tokenizer(pieces, where="input adapter")
-        if lost := find_lost_stops(tokenizer, own):
-            warnings.append(
-                f"the model's tokenizer lacks the adapter's stop tokens {show_tokens(lost)} under their ids, "
-                "so the merged model may not stop; give the model that the adapter was trained on"
-            )
-        tokenizer = with_chat_format_of_adapter(tokenizer, own)
-        defaults = own.special.prompt_defaults
-    sizes = TransformerConfig(**source.state.model)
-    factors = read_adapter(task.inputs("adapter"), sizes)
-    folder = storage.join(task.progress_url, "result")
-    saved = read_saved(task.inputs("adapter"), sizes)
-    plan = _plan_merge(config, task, given, _read_history(urls, defaults))
-    _warn(task, [*plan.warnings, *warnings])
-    rounded = {f"{name}.weight": plan.nf4_dtype for name in _layer_names(sizes) if plan.nf4_dtype}
+    if own is None and urls.keys() & {TOKENIZER_NAME, PIECES_NAME}:
+        own = load_tokenizer([piece for piece in pieces if piece.url in urls.values()], where="input adapter")
+    factors = read_adapter(pieces, TransformerConfig(**source.state.model))
+    saved, sizes = _read_tables(pieces, source, own)
+    defaults = own.special.prompt_defaults if own else PromptDefaults()
+    plan = _plan_merge(config, job, given, _read_history(urls, defaults))
+    chosen, warnings = choose_tokenizer(tokenizer, own, sizes.vocab_size)
     dropped = ("gptq", MULTIMODAL_KEY, ORIGIN_KEY, *([NEW_TOKENS_KEY] if saved else []))
     extra = {key: each for key, each in source.state.extra.items() if key not in dropped}
-    has_history = find_output_revision(task) >= HISTORY_REVISION
-    extra[TUNING_KEY] = plan.tuning.to_record() if has_history else _describe_last_stage(source, urls)
-    state = replace(source.state, extra=extra | {CHANGE_KEY: _change(source, factors, saved)})
-    if saved and sizes.tied_embeddings:  # PEFT trains a copy of each, which unties them
-        before = source.read(f"model.{_EMBED}")
-        saved |= {name: saved.get(name, before) for name in (_EMBED, _HEAD)}
-        if torch.equal(saved[_EMBED], saved[_HEAD]):
-            del saved[_HEAD]
-        else:
-            state = replace(state, model={**state.model, "tied_embeddings": False})
-    saved |= _read_per_layer(task.inputs("adapter"), source) if sizes.per_layer_size else {}
-    write_weights(_merged(source, factors, rounded, saved), folder, state, alone(torch.device("cpu")))
-    adopt_checkpoint(task, folder, "checkpoint")
-    write_tokenizer(task, tokenizer)
-    checkpoint.remove(grown_folder)
-    task.counters.add("merged_matrices", len(factors))
+    extra |= {TUNING_KEY: plan.tuning.to_record(), CHANGE_KEY: _change(source, factors, saved)}
+    if chosen.sha256 != tokenizer.sha256:
+        extra |= {"tokenizer_sha256": chosen.sha256, "vocabulary_sha256": chosen.vocabulary_sha256}
+    model = {**source.state.model, "vocab_size": sizes.vocab_size, "tied_embeddings": sizes.tied_embeddings}
+    saved |= _read_per_layer(pieces, source, sizes.vocab_size) if sizes.per_layer_size else {}
+    rounded = (
+        dict.fromkeys((f"{name}.weight" for name in _layer_names(sizes)), plan.nf4_dtype)
+        if plan.nf4_dtype
+        else {}
+    )
+    return MergedModel(
+        weights=_merged(source, factors, rounded, saved),
+        state=replace(source.state, model=model, extra=extra),
+        tokenizer=chosen,
+        num_matrices=len(factors),
+        warnings=[*plan.warnings, *warnings],
+    )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -471,14 +573,16 @@ class _MergePlan:
     warnings: list[str]
 
 
-def _plan_merge(config: AdapterMergeConfig, task: Task, source: Checkpoint, adapter: Tuning) -> _MergePlan:
+def _plan_merge(config: AdapterMergeConfig, job: str, source: Checkpoint, adapter: Tuning) -> _MergePlan:
     """Compare the model and the config with the adapter's record; raises what ``check_base`` raises."""
-    checked = check_base(adapter, source, job=task.job.name, allows_other=config.allow_other_base)
+    checked = check_base(adapter, source, job=job or "merge", allows_other=config.allow_other_base)
     likeness = checked.likeness
     warnings = [checked.warning] if checked.warning else []
-    option = f"--set jobs.{task.job.name}.config.nf4"
+    option = f"--set jobs.{job}.config.nf4"
     is_nf4 = bool(adapter.nf4_dtype) if config.nf4 is None else config.nf4
-    if adapter.nf4_dtype is None and not is_nf4:
+    if not job and adapter.trained_on is None:
+        warnings = []  # this is the base that PEFT would load too
+    elif job and adapter.nf4_dtype is None and not is_nf4:
         warnings.append(f"If the adapter is from QLoRA, which it does not record, add {option}=true.")
     elif adapter.nf4_dtype is not None and is_nf4 != bool(adapter.nf4_dtype):
         likeness = "rounded" if likeness == "same" else likeness
@@ -530,14 +634,15 @@ def _change(source: Checkpoint, factors: Factors, saved: Mapping[str, Tensor]) -
     total = sum(float(((b.T @ b) * (a @ a.T)).sum()) for b, a in factors.values())
     for name, value in saved.items():
         if f"model.{name}" in source.names:
-            total += float(torch.dist(value.float(), source.read(f"model.{name}").float())) ** 2
+            before = resize_table(source.read(f"model.{name}").float(), len(value))
+            total += float(torch.dist(value.float(), before)) ** 2
     return math.sqrt(total)
 
 
 def _merged(
     source: Checkpoint, factors: Factors, rounded: Mapping[str, torch.dtype], saved: Mapping[str, Tensor]
-) -> Iterator[tuple[str, Box]]:
-    yield from ((name, Box.whole(value)) for name, value in saved.items())
+) -> Iterator[tuple[str, Tensor]]:
+    yield from ((f"model.{name}", value) for name, value in saved.items())
     names = [key.removeprefix("model.") for key in source.names if key.startswith("model.")]
     for name in [name for name in names if name not in saved]:
         # QLoRA quantized the weights that the model was loaded with, which are not the master weights.
@@ -547,4 +652,5 @@ def _merged(
             weight = weight.double().addmm(*factors[name])
         # bfloat16 would round a small change away
         dtype = torch.promote_types(stored.dtype, torch.float32) if name in factors else stored.dtype
-        yield name, Box.whole(weight.to(dtype))
+        source.limit_mapped_memory()
+        yield f"model.{name}", weight.to(dtype)

@@ -119,6 +119,11 @@ def run(config: ComparisonConfig, task: Task) -> None:
             "Comparison, with 95 % intervals", columns=columns, rows=[_cells(row) for row in rows]
         )
         _report_terms(task, rows)
+        task.report.note(
+            "About the comparison",
+            f"It samples new answers, {config.num_samples} for each prompt at temperature "
+            f"{config.temperature:g}, so its rewards differ from those in a training's verdict.",
+        )
     else:
         [row] = rows
         cells = [_format_interval(row["reward"]), f"{row['length']:.0f}", str(row["num_prompts"])]
@@ -160,6 +165,10 @@ class _Scorer:
         _check_count(len(self._prompts))
         self._config, self._session, self._role = config, session, Role(temperature=config.temperature)
         self._rewards, self._start = Rewards(config.rewards, session), session.model(self._role)
+        if config.models:  # a reward with a schedule scores all models as after the last step
+            records = itertools.chain.from_iterable(_read_metrics(session.task, config.inputs))
+            num_steps = max([1, *(record["step"] for record in records)])
+            self._rewards.set_progress(num_steps, num_steps, steps_per_epoch=num_steps)
 
     def answers(self, name: str) -> bytes:
         """Records of a model's answers, as JSON."""
@@ -250,14 +259,19 @@ def _check_count(num_prompts: int) -> None:
         )
 
 
+def _read_metrics(task: Task, names: Sequence[str]) -> list[Records]:
+    urls = [piece.url for name in names for piece in task.inputs(name) if piece.name.startswith("metrics/")]
+    return [[orjson.loads(line) for line in storage.read_bytes(url).splitlines()] for url in urls]
+
+
 def _costs(task: Task, names: Sequence[str]) -> dict[str, float]:
     """Seconds of a training's steps and its peak memory, if the inputs hold metrics."""
-    urls = [piece.url for name in names for piece in task.inputs(name) if piece.name.startswith("metrics/")]
-    records = [orjson.loads(line) for url in urls for line in storage.read_bytes(url).splitlines()]
+    files = _read_metrics(task, names)
+    records = list(itertools.chain.from_iterable(files))
     if not records:
         return {}
     return {
-        "seconds": sum(each["seconds"] for each in records) / len(urls),
+        "seconds": sum(each["seconds"] for each in records) / len(files),
         "peak_memory_bytes": max(each["peak_memory_bytes"] for each in records),
     }
 

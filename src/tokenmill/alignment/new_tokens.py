@@ -13,7 +13,7 @@ from tokenmill.alignment.configs import LoraConfig
 from tokenmill.checkpoint import Checkpoint
 from tokenmill.errors import ConfigError, FormatError, IdentityError
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.tokens.new_tokens import NewTokens, add_tokens
+from tokenmill.tokens.new_tokens import NewTokens, add_tokens, show_tokens
 from tokenmill.tokens.special import GENERATION_NAME, TEMPLATE_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.checkpointing.importing import write_checkpoint
@@ -70,6 +70,31 @@ def with_tokens_of_adapter(
         )
     stops = [each["content"] for each in listed if each["stop"] and each["id"] not in grown.special.stop_ids]
     return source, add_tokens(grown, NewTokens(stop_tokens=tuple(stops))).tokenizer if stops else grown
+
+
+def choose_tokenizer(base: Tokenizer, own: Tokenizer | None, num_rows: int) -> tuple[Tokenizer, list[str]]:
+    """Return the tokenizer of a merged model with so many embeddings, given the adapter's own, and warnings.
+
+    The base's file stays unless the tokens differ, since token shards name it by its digest.
+    """
+    if own is None:
+        return base, []
+    if own.vocab_size <= num_rows and own.vocabulary_sha256 != base.vocabulary_sha256:
+        # An adapter's folder lacks the sampling defaults and further stop tokens, and may lack a template.
+        inherited = base.companions()
+        generation = json.loads(inherited[GENERATION_NAME]) | {"eos_token_id": list(own.special.stop_ids)}
+        files = own.companions() | {GENERATION_NAME: storage.dump_json(generation)}
+        base = with_chat_format_of_adapter(Tokenizer(own.data, files=files), base)
+    warnings = []
+    if lost := find_lost_stops(base, own):
+        warnings.append(
+            f"the model's tokenizer lacks the adapter's stop tokens {show_tokens(lost)} under their ids, "
+            "so the merged model may not stop; give the model that the adapter was trained on"
+        )
+    elif own.vocab_size > base.vocab_size:
+        added = show_tokens(map(own.token, range(base.vocab_size, own.vocab_size)))
+        warnings.append(f"the adapter has no embeddings for its tokens {added}, so they are left out")
+    return with_chat_format_of_adapter(base, own), warnings
 
 
 def find_lost_stops(tokenizer: Tokenizer, own: Tokenizer) -> list[str]:

@@ -405,6 +405,8 @@ def _served_recipe(
 
 def _name_inputs(model: ResolvedModel, tokenizer: str) -> tuple[str, str]:
     """Recipe inputs of a model and of its tokenizer; the latter is empty if the model brings its own."""
+    if model.is_adapter:
+        return model.url + model.typed_options, tokenizer
     if model.run:
         if not tokenizer and ends_in_imported_tokenizer(model.run):
             tokenizer = find_tokenizer(f"{model.run}:{model.job}")

@@ -264,7 +264,12 @@ class ModelLoadOptions:
         allow_imports(self.allow_modules or ())
         torch.set_num_threads(self.threads or max(system.count_cores() // self.tp, 1))
         start = StartOptions(is_quick=True, keeps_bfloat16=keeps_bfloat16)
-        loaded = load_resolved(source, config, world=world, start=start)
+        if source.is_adapter:
+            from tokenmill.alignment.adapter_models import load_adapter
+
+            loaded = load_adapter(source, config, world)
+        else:
+            loaded = load_resolved(source, config, world=world, start=start)
         if not self.threads and loaded.engine.model.config.num_parameters < SMALL_MODEL:
             torch.set_num_threads(1)
         return loaded

@@ -376,6 +376,12 @@ def _convert(
     from tokenmill.training.checkpointing.importing import import_model
 
     source = request.model
+    if source.is_adapter:
+        from tokenmill.alignment.adapter_models import write_merged
+
+        with temporary_folder("tokenmill-export-") as temporary:
+            merged = replace(request, model=write_merged(source, str(temporary)))
+            return _convert(options, merged, folder, gguf_name, meter)
     if source.state is not None:
         own = source.load_tokenizer()
         opened = checkpoint.open_folder(source.url)

@@ -24,8 +24,10 @@ from tokenmill.cli.serve_job import JobOptions, arguments_of, submit
 from tokenmill.errors import ConfigError, EndpointError, GangError, InputError
 from tokenmill.inference.api.sampling_defaults import read_sampling_defaults
 from tokenmill.inference.trained_prompt import PromptChoice, read_defaults
+from tokenmill.inputs.adapter_names import find_base, is_adapter
 from tokenmill.inputs.model_names import path_or_hub
 from tokenmill.inputs.weights_origin import find_origin
+from tokenmill.listing.options import split_options
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.secrets import exposure_warning
 
@@ -308,6 +310,9 @@ def _download_for_nodes(model: str, options: ModelLoadOptions, output: Output) -
         if place and storage.is_hub_model(path_or_hub(place)):
             url = folder_of(place, port)
             print_origin(find_origin(place, url), output, label="weights" if place == model else place)
+    location = storage.absolute(path_or_hub(split_options(model)[0]))
+    if is_adapter(location):
+        folder_of(find_base(location, model).model, "checkpoint")
 
 
 def _items(text: str) -> list[str]:

@@ -7,7 +7,7 @@ GGUF file                              ─┘
 
 import functools
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -15,7 +15,7 @@ import torch
 
 from tokenmill import storage
 from tokenmill.allowed_code import allow_imports
-from tokenmill.checkpoint import Checkpoint, open_folder
+from tokenmill.checkpoint import Checkpoint, State, open_folder
 from tokenmill.checkpoint_index import TUNING_KEY
 from tokenmill.errors import InputError
 from tokenmill.inference.configs import EngineConfig
@@ -145,6 +145,32 @@ def load_resolved(
         generation_config=_read_generation_config(url, names, tokenizer),
         tuning=source.state.extra.get(TUNING_KEY, {}) if source.state else {},
         start=start,
+    )
+
+
+def load_tensors(
+    source: ResolvedModel,
+    weights: Iterable[tuple[str, torch.Tensor]],
+    state: State,
+    tokenizer: Tokenizer,
+    config: EngineConfig,
+    world: World | None,
+) -> LoadedModel:
+    """Load a model from the whole tensors and the state that its checkpoint would have."""
+    config = resolve_engine(config if world is None else replace(config, device=str(world.device)))
+    world = world or lone_world(config)
+    sizes = TransformerConfig(**state.model)
+    check_memory(sizes, config, where=source.place, num_ranks=world.mesh.world_size)
+    tensors = whole_tensors((name.removeprefix("model."), value) for name, value in weights)
+    engine = Engine(load_part(sizes, tensors, world, DTYPES[config.dtype], config.weights), config, state)
+    engine.check_tokenizer(tokenizer)
+    return LoadedModel(
+        engine=engine,
+        tokenizer=tokenizer,
+        name=source.name,
+        url=source.url,
+        generation_config=_read_generation_config(source.url, set(source.files), tokenizer),
+        tuning=state.extra.get(TUNING_KEY, {}),
     )
 
 

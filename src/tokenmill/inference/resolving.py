@@ -17,6 +17,7 @@ from dataclasses import dataclass, replace
 from tokenmill import storage
 from tokenmill.checkpoint_index import INDEX_NAME, State, read_index, state_of
 from tokenmill.errors import ConfigError, FormatError, InputError
+from tokenmill.inputs.adapter_names import TUNING_NAME, is_adapter, read_base
 from tokenmill.inputs.checkpoint_names import (
     StepName,
     find_kept,
@@ -47,7 +48,7 @@ from tokenmill.run_folder.originals import (
 )
 from tokenmill.run_folder.reading import folders_of, refuse_swept
 from tokenmill.tokens.files import load_tokenizer
-from tokenmill.tokens.special import TOKENIZER_NAME
+from tokenmill.tokens.special import TOKENIZER_NAME, parse_companion
 from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__: list[str] = []
@@ -93,8 +94,14 @@ class ResolvedModel:
         return {name: storage.join(self.url, name) for name in storage.list_names(self.url)}
 
     @functools.cached_property
+    def is_adapter(self) -> bool:
+        """Whether it is a PEFT adapter that stands for a model; ``alignment.adapter_models`` loads it."""
+        return self.port == "checkpoint" and is_adapter(self.url)
+
+    @functools.cached_property
     def stored(self) -> StoredModel:
         """Its format; raises InputError unless there is exactly one model."""
+        refuse_adapter(self.url, self.place)
         files = self.files
         if INDEX_NAME in files:
             return StoredModel(kind="checkpoint", url=files[INDEX_NAME], files=files, is_external=False)
@@ -119,12 +126,17 @@ class ResolvedModel:
     @functools.cached_property
     def tuning(self) -> Tuning:
         """Its base, all its fine-tunings, and the prompt of the last one."""
+        if self.is_adapter and (url := self.files.get(TUNING_NAME)):
+            return Tuning.from_record(parse_companion(TUNING_NAME, storage.read_bytes(url), url), url)
         return Tuning.from_extra(self.state.extra) if self.state else Tuning()
 
     @functools.cached_property
     def origin(self) -> WeightsOrigin:
         """The source of its weights in words, with a warning if the user may mean others."""
-        return find_origin(self.place, self.url, self.port)
+        origin = find_origin(self.place, self.url, self.port)
+        if self.is_adapter and (base := read_base(self.url).model):
+            return replace(origin, description=f"{origin.description}, an adapter of {base}")
+        return origin
 
     def load_tokenizer(self, *, is_lazy: bool = False) -> Tokenizer:
         """Load the given tokenizer or else the model's own; raises InputError if there is none."""
@@ -147,18 +159,18 @@ def resolve_model(
 
     Args:
         place: a checkpoint, a run folder, ``RUN@STEP``, ``RUN:job.port``, a Hugging Face folder, a GGUF file,
-            or ``OWNER/NAME`` on the Hub. An unfinished run means its newest checkpoint, which is held.
+            an adapter, or ``OWNER/NAME`` on the Hub. An unfinished run means its newest checkpoint, which is
+            held.
         tokenizer: its file, its folder or ``RUN:job.port``; empty: the model's own.
         port: ``adapter`` asks for a LoRA adapter instead.
         is_dry_run: as in ``fetch_model``.
 
     Raises:
-        InputError: a run has no model, a name is neither a path nor on the Hub, or it is only an adapter.
+        InputError: a run has no model, or a name is neither a path nor on the Hub.
         ConfigError: an option after ``#`` does not apply.
     """
     model = _resolve(place, port, is_dry_run=is_dry_run)
     if port == "checkpoint":
-        refuse_adapter(model.url, model.place)
         model = model if model.run else _with_base_weights(model)
     return replace(model, tokenizer_url=folder_of(tokenizer, "tokenizer")) if tokenizer else model
 
@@ -187,7 +199,9 @@ def _resolve(place: str, port: str, *, is_dry_run: bool = False) -> ResolvedMode
         model = ResolvedModel(place=location, url=url)
         if RUN_JSON in model.files:
             model = _find_in_run(location, port, location)
-    has_choice = port != "checkpoint" or not options.implementation or _CONFIG_NAME in model.files
+    has_choice = (
+        port != "checkpoint" or not options.implementation or _CONFIG_NAME in model.files or model.is_adapter
+    )
     if not has_choice or options != InputOptions(implementation=options.implementation):
         raise ConfigError(
             "an option that does not apply to this model",

@@ -6,25 +6,17 @@ from dataclasses import dataclass
 
 from tokenmill import storage
 from tokenmill.errors import InputError
+from tokenmill.inputs.adapter_names import is_adapter, read_base
 from tokenmill.inputs.checkpoint_names import parse_step_name
 from tokenmill.inputs.model_names import describe_commit
-from tokenmill.inputs.other_runs import merge_command, merge_command_of_run, name_input, results_of
+from tokenmill.inputs.other_runs import merge_command, merge_command_of_run, results_of
 from tokenmill.inputs.run_results import find_model_jobs, list_last_jobs
-from tokenmill.run_folder.files.paths import is_job, is_run, parse_job_path
-from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.lineage import find_writer
+from tokenmill.run_folder.files.paths import is_run, parse_job_path
 from tokenmill.run_folder.reading import folders_of
 
 __all__ = ["WeightsOrigin", "find_origin", "refuse_adapter"]
 
 _SAVED_STEP = re.compile(r"/progress/(?:step|merged|kept/step)-(\d+)$")
-_ADAPTER_CONFIG = "adapter_config.json"
-_WHOLE_WEIGHTS = (
-    "model.safetensors",
-    "model.safetensors.index.json",
-    "pytorch_model.bin",
-    "pytorch_model.bin.index.json",
-)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -115,28 +107,17 @@ def _find_origin_in_run(run: str, job: str, port: str, description: str) -> Weig
 
 def refuse_adapter(url: str, place: str) -> None:
     """Raise ``InputError`` if the folder ``url``, which a user named ``place``, holds only a LoRA adapter."""
-    names = [] if url.endswith(".gguf") else storage.list_names(url)
-    if _ADAPTER_CONFIG not in names or any(
-        name in _WHOLE_WEIGHTS or name.endswith(".gguf") for name in names
-    ):
+    if not is_adapter(url):
         return
-    config = storage.read_json(storage.join(url, _ADAPTER_CONFIG))
-    base = config.get("base_model_name_or_path") if isinstance(config, dict) else None
-    if base and config.get("revision") and not storage.exists(storage.absolute(str(base))):
-        base = f"{base}@{config['revision']}"
-    tokenizer = ""
-    writer = None if base else find_writer(url)
-    if writer and is_job(writer.job_url):
-        training = JobFolder(writer.job_url)
-        base = name_input(training, "checkpoint", writer.run_url)
-        tokenizer = name_input(training, "tokenizer", writer.run_url)
+    base = read_base(url)
+    tokenizer = "" if base.is_from_config else base.tokenizer
     is_typed = storage.is_hub(url) or storage.absolute(place).rstrip("/") == url.rstrip("/")
-    command = merge_command(str(base or "BASE_MODEL"), place if is_typed else url, tokenizer)
+    command = merge_command(base.model or "BASE_MODEL", place if is_typed else url, tokenizer)
     raise InputError(
         "an adapter is no whole model",
         where=place,
         expected="a model with all its weights",
-        got=f"a LoRA adapter of {base}" if base else "a LoRA adapter",
+        got=f"a LoRA adapter of {base.model}" if base.model else "a LoRA adapter",
         fix=f"{command}; then name runs/merged as the model",
     )
 

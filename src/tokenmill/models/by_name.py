@@ -1,8 +1,8 @@
 """A model of the Hub on this machine: checked by its description first, so that no weights come in vain."""
 
 from tokenmill import storage
+from tokenmill.inputs.adapter_names import find_base, is_adapter
 from tokenmill.inputs.model_names import open_hub_model
-from tokenmill.inputs.weights_origin import refuse_adapter
 from tokenmill.models.stored import check_supported, find_model
 
 __all__ = ["fetch_model"]
@@ -26,7 +26,8 @@ def fetch_model(url: str, place: str, *, is_dry_run: bool = False, implementatio
         return url
     model = open_hub_model(url)
     model.download_descriptions()
-    refuse_adapter(model.url, place)
+    if is_adapter(model.url):
+        find_base(model.url, place)
     model.check_weights()
     if stored := find_model({each: each for each in model.urls}):
         check_supported(stored, implementation)

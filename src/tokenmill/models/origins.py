@@ -73,11 +73,16 @@ def _find_model(origin: InputOrigin, implementation: str = "auto") -> KnownModel
     files = tuple(origin.files().items())
     if files and (stored := _read_files(files, origin.files, implementation)):
         return stored
-    if origin.role.name == "import" and (source := origin.inputs.get(origin.model_from)):
-        return _find_model(source, origin.option("implementation", "auto"))
+    has_adapter = "adapter" in origin.inputs
+    source = origin.inputs.get(origin.model_from)
+    if source and (has_adapter or origin.role.name == "import"):
+        model = _find_model(source, origin.option("implementation", "auto"))
+        if model and has_adapter:  # it may bring a tokenizer, and the merged matrices are in float32
+            model = KnownModel(where=model.where, sizes=model.sizes, seq_len=model.seq_len)
+        return model
     if origin.role.name == "pretraining":
         return _predict_trained(origin)
-    model = model_at(origin.inputs.get(origin.model_from))
+    model = model_at(source)
     if model is not None and origin.role.name in _TUNING_ROLES:
         # A tuned checkpoint names the tokenizer of its job, even if the model before it named none.
         tokenizer = tokenizer_at(origin.inputs.get("tokenizer")) or model.tokenizer

@@ -45,13 +45,14 @@ from tokenmill.recipes.benchmarks_config import (
     job_name,
 )
 from tokenmill.recipes.draft import Inputs, Jobs, RecipeDraft
-from tokenmill.recipes.external_models import resolve_hub_names
+from tokenmill.recipes.external_models import find_adapter_base, resolve_hub_names
 from tokenmill.recipes.preflight import ModelFacts, facts_of, request_tokens, tokens_needed
 from tokenmill.run_folder.graph import source_of
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.ledger import input_files
 from tokenmill.run_folder.record.fields import EDITION
 from tokenmill.tokens.chat.defaults import TOOLS_WARNING
+from tokenmill.tokens.special import TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__ = ["add_benchmark_jobs"]
@@ -428,11 +429,24 @@ class Benchmarking:
         named = resolve_hub_names(alone).inputs
         finder = InputFinder(True, self._place)
         urls = {reference: finder.urls(reference, value) for reference, value in named.items()}
+        weights = model.checkpoint
+        is_inside = urls.get(model.tokenizer) in (None, urls.get(weights))
+        words = "" if is_inside else model.tokenizer
+        if base := find_adapter_base(urls.get(weights, ())):
+            weights = f"{model.checkpoint}-base"
+            urls[weights] = finder.urls(weights, base.model)
+            if is_inside and base.tokenizer:
+                words = f"{model.checkpoint}-tokenizer"
+                urls[words] = finder.urls(words, base.tokenizer)
         known = Recipe(name=name, inputs=urls, jobs=(), results=finder.results)
-        is_inside = urls.get(model.tokenizer) == urls.get(model.checkpoint)
-        tokenizer = [] if is_inside else _files(known, model.tokenizer)
-        facts = facts_of(_files(known, model.checkpoint), tokenizer, name)
-        num_parameters = count_quantized_parameters([file.url for file in _files(known, model.checkpoint)])
+        if (
+            base
+            and not words
+            and any(file.url.endswith(TOKENIZER_NAME) for file in _files(known, model.checkpoint))
+        ):
+            words = model.checkpoint
+        facts = facts_of(_files(known, weights), _files(known, words), name)
+        num_parameters = count_quantized_parameters([file.url for file in _files(known, weights)])
         num_bytes = max(facts.num_bytes, 2 * num_parameters)  # as if it were stored in bfloat16
         context = self._engine()["seq_len"] or facts.context_tokens
         return replace(facts, context_tokens=context, num_bytes=num_bytes)

@@ -4,19 +4,19 @@ inputs.checkpoints=MODEL.gguf ──► job import-checkpoints ──► checkpo
 
 The inputs ``reference``, ``teacher`` and ``reward_model`` of alignment are imported alike. A reward model
 brings its own tokenizer, as the input ``reward_tokenizer``. So are the models of a merge, and the model of a
-block ``encoder``.
+block ``encoder``. The import of a PEFT adapter also reads its base, which becomes the input ``NAME-base``.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError
+from tokenmill.inputs.adapter_names import AdapterBase, find_base, is_adapter
 from tokenmill.inputs.downloads import NAMED_INPUTS
 from tokenmill.inputs.finder import HOME
 from tokenmill.inputs.model_names import open_hub_model, path_or_hub
-from tokenmill.inputs.weights_origin import refuse_adapter
 from tokenmill.listing.locations import list_input
 from tokenmill.listing.options import split_options
 from tokenmill.recipes.draft import JobValues, RecipeDraft, paths_of
@@ -34,11 +34,13 @@ __all__ = [
 ]
 
 _ENTRY = "tokenmill.training.checkpointing.pretrained.run_import"
+_ADAPTER_ENTRY = "tokenmill.alignment.adapter_models.run_import"
 _ENCODER_ENTRY = "tokenmill.data.trained.encoder_files.run_import"
 _MODELS = tuple(key for key in MODEL_INPUTS if key != "model")
 """Inputs of a job that hold a checkpoint. The input ``model`` is that of an import itself."""
 _IN_PLACE_ROLES = ("evaluation", "export")
 _IN_PLACE_EDITION = 6
+_MIN_MERGE_BYTES = 4_000_000_000
 _TOKENIZERS = ("/tokenizer.json", "/tokenizer.model")
 
 
@@ -62,29 +64,21 @@ def resolve_hub_names(draft: RecipeDraft) -> RecipeDraft:
     Configs and tokenizers are downloaded, since the plan reads them; weights follow when the run starts.
 
     Raises:
-        InputError: a name is neither a path nor on the Hub, or an adapter is given as a model.
+        InputError: a name is neither a path nor on the Hub.
     """
     if not draft.need_inputs:
         return draft
     named = {source for key in NAMED_INPUTS for source in draft.sources_of(key)}
     named.update(replacing_inputs(draft.jobs, draft.inputs))
-    models = list_model_sources(draft)
-    named.update(models)
-    imports = [job for job in draft.jobs if draft.is_built_in_for(job, "import")]
-    models.update(draft.inputs_of(job).get("model", "") for job in imports)
+    named.update(list_model_sources(draft))
 
     def find(name: str, text: str) -> str:
         if storage.is_local(text) and (HOME / text).exists():  # a file of the installation
             return text
         where = str(draft.place.at("inputs", name))
         url = path_or_hub(text, where=where, missing=f"the input {name!r} is not there")
-        location = split_options(url)[0]
         if storage.is_hub_model(url):
-            model = open_hub_model(location)
-            model.download_descriptions()
-            location = model.url
-        if name in models and (storage.is_local(url) or storage.is_hub_model(url)):
-            refuse_adapter(storage.absolute(location), text)
+            open_hub_model(split_options(url)[0]).download_descriptions()
         return url
 
     for name, value in draft.inputs.items():
@@ -104,9 +98,8 @@ def import_external_models(draft: RecipeDraft) -> RecipeDraft:
     given = draft.inputs
     for name in sorted(sources & given.keys()):
         urls = paths_of(given[name])
-        if not any(
-            is_external(storage.absolute(split_options(url)[0])) for url in urls if draft.may_read(url)
-        ):
+        locations = [storage.absolute(split_options(url)[0]) for url in urls if draft.may_read(url)]
+        if not any(is_external(url) or is_adapter(url) for url in locations):
             chosen = next((url for url in urls if split_options(url)[1].implementation), "")
             if chosen and draft.need_inputs:  # otherwise it may be a name on the Hub that was not looked up
                 what = "#implementation is for a Hugging Face folder; a checkpoint keeps that of its import"
@@ -121,7 +114,38 @@ def import_external_models(draft: RecipeDraft) -> RecipeDraft:
                 fix="evaluate each external model in a run of its own; to merge them, give each an input",
             )
         draft = _import_model(draft, name)
-    return _choose_implementations(draft)
+    return _add_bases(_choose_implementations(draft))
+
+
+def find_adapter_base(paths: Sequence[str]) -> AdapterBase | None:
+    """Return the base of an input that is an adapter, ready for the plan; raises as ``find_base``."""
+    location = split_options(paths[0])[0] if len(paths) == 1 else ""
+    if not location or not is_adapter(storage.absolute(location)):
+        return None
+    base = find_base(storage.absolute(location), location)
+    if storage.is_hub_model(base.model):
+        open_hub_model(base.model).download_descriptions()
+    return base
+
+
+def _add_bases(draft: RecipeDraft) -> RecipeDraft:
+    """Let each import of an adapter read the adapter's base too, and merge the two."""
+    if not (draft.need_inputs or draft.is_for_estimate):  # the base may be on the Hub
+        return draft
+    for name, job in draft.jobs.items():
+        adapter = draft.inputs_of(name).get("model", "")
+        if not draft.is_built_in_for(name, "import"):
+            continue
+        if (base := find_adapter_base(paths_of(draft.inputs.get(adapter)))) is None:
+            continue
+        inputs = {"model": f"{adapter}-base", "adapter": adapter}
+        draft = draft.with_input(inputs["model"], base.model)
+        if base.tokenizer:
+            inputs["tokenizer"] = f"{adapter}-tokenizer"
+            draft = draft.with_input(inputs["tokenizer"], base.tokenizer)
+        config = {**(job.get("config") or {}), "in_place": False}
+        draft = draft.with_job(name, {**job, "entry": _ADAPTER_ENTRY, "inputs": inputs, "config": config})
+    return draft
 
 
 def _choose_implementations(draft: RecipeDraft) -> RecipeDraft:
@@ -207,6 +231,8 @@ def _with_memory(job: Job, recipe: Recipe) -> Job:
     ]
     files = [file for path in paths for file in list_input(path)]
     needed = estimate_import_bytes(files, job.config["shard_bytes"]) if files else 0
+    if "adapter" in job.inputs:
+        needed = max(2 * needed, _MIN_MERGE_BYTES)  # it also holds the adapter, with its embedding and head
     memory = max(job.resources.memory_bytes, min(needed, job.resources.max_memory_bytes or needed))
     return replace(job, resources=replace(job.resources, memory_bytes=memory))
 

@@ -143,6 +143,8 @@ def _predict_grown(origin: InputOrigin, end_token: str) -> Vocabulary | None:
 
 def _find_passed_on(origin: InputOrigin, end_token: str) -> Vocabulary | None:
     """Return the tokenizer that a job copies from one of its inputs."""
+    if "adapter" in origin.inputs:  # its tensors decide whether it adds tokens
+        return None
     source = origin.inputs.get(origin.role.tokenizer_from)
     if source is None or origin.role.name != "import" or not source.files():
         return tokenizer_at(source, end_token)

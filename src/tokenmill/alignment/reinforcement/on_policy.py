@@ -113,7 +113,8 @@ class OnPolicy:
             self.num_steps = self.origin.count_steps(config, len(self._train), size=size)
         self._has_asked = False
         self._rewards, self._reference = Rewards(config.rewards, session), None
-        self._set_progress(0)
+        # Held-out answers are scored as after the last step, or a reward's schedule would count as a gain.
+        self._set_progress(self.num_steps)
         self._offloads = config.offload is True or (session.fit is not None and session.fit.setup.offload)
         role = Role(temperature=config.temperature)
         inputs = [name for name, pieces in session.task.shard.inputs.items() if pieces]
@@ -152,7 +153,7 @@ class OnPolicy:
         self._set_progress(step - 1)
         examples, rewards_pk, metrics = self._collect(step)
         if not examples and metrics.get(JUDGE_REFUSED):
-            self._set_progress(step)
+            self._set_progress(self.num_steps)
             return metrics
         with task.doing("scoring", f"the scoring of step {step}", measure_work(examples)):
             samples = samples_of(examples, self._session.tokenizer)
@@ -176,7 +177,7 @@ class OnPolicy:
             task.pace.resize(measure_work(examples) * statistics.fmean(is_kept))
             mean = statistics.fmean(float(each.rewards(config.beta).sum()) for each in batch)
             self.state["mean_return"] = mean if earlier is None else (earlier * (step - 1) + mean) / step
-        self._set_progress(step)
+        self._set_progress(self.num_steps)
         return metrics
 
     def _set_progress(self, step: int) -> None:

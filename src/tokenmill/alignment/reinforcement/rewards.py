@@ -43,7 +43,7 @@ from tokenmill.alignment.reinforcement.reward_trial import Row, read_example_row
 from tokenmill.alignment.reinforcement.right_answers import has_column, read_right_answers
 from tokenmill.alignment.session import Session
 from tokenmill.alignment.weights import Role
-from tokenmill.custom import import_custom
+from tokenmill.custom import add_module_folder, import_custom
 from tokenmill.errors import ConfigError, InputError, TrainingError
 from tokenmill.evaluation.grading.answers import PYTHON, TIMEOUT, GradedAnswer, check_judge, judge
 from tokenmill.evaluation.grading.program_tests import LAYOUTS
@@ -149,8 +149,12 @@ class FunctionReward:
     function: str
     """Its dotted name. It returns a number for each answer, or None where it does not apply. The verdict
     also calls it with shuffled held-out answers, to measure chance; see ``num_scored_answers``."""
+    folder: str = added("")
+    """The folder of its module, if that is neither installed nor on ``PYTHONPATH``."""
 
     def __post_init__(self) -> None:
+        if self.folder:
+            add_module_folder(self.folder)
         import_custom(self.function, "function", "function")
 
     def needed_columns(self) -> set[str]:

@@ -111,6 +111,8 @@ def _find_tokenizer(node: Node, importer: Node | None, run_dir: str) -> "Tokeniz
 
     run_url = storage.absolute(run_dir)
     if importer and not has_manifest(importer.folder.url):
+        if "adapter" in importer.sources:
+            return None
         source = importer.sources["model"]
         model = find_model({file.name: file.url for file in input_files(source, "model", run_url)})
         return load_own_tokenizer(model) if model else None

@@ -70,6 +70,8 @@ def _find_free_imports(run_url: str, needed: NeededResults) -> list[str]:
 
 def _has_source(folder: JobFolder) -> bool:
     """Return whether the model of an import is on the Hub, or on disk as it was."""
+    if "adapter" in folder.sources:  # the merged weights may be all that is left of it
+        return False
     paths = folder.sources["model"].paths
     if any(map(needs_pin, paths)):
         return all(map(storage.is_hub_model, paths))

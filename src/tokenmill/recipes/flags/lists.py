@@ -1,11 +1,13 @@
 """Lists with commas and weights, as other tools take them for inputs and rewards."""
 
+import importlib.util
 import os
 import re
 import shlex
 from dataclasses import replace
 
-from tokenmill import config, storage
+from tokenmill import config
+from tokenmill.custom import add_module_folder, is_on_path
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.flags.typed import TypedFlag
 
@@ -32,10 +34,7 @@ def split_paths(flag: TypedFlag) -> tuple[list[str], list[float]]:
 
 def format_rewards(flag: TypedFlag, weights: TypedFlag | None) -> TypedFlag:
     """Return ``--reward`` with the value of the key ``rewards``."""
-    for item in flag.read_items():
-        _refuse_path(item, flag)
-    functions = [re.sub(r"(\.py)?:", ".", item) for item in flag.read_items()]
-    items: list[dict[str, object]] = [{"kind": "function", "function": function} for function in functions]
+    items = [_describe_reward(item, flag) for item in flag.read_items()]
     if weights:
         numbers = [item.strip("[]") for item in weights.read_items()]  # a list from Python has brackets
         if len(numbers) != len(items) or not all(re.fullmatch(f"-?{_WEIGHT}", each) for each in numbers):
@@ -45,14 +44,28 @@ def format_rewards(flag: TypedFlag, weights: TypedFlag | None) -> TypedFlag:
     return replace(flag, words=(config.format_value(items, str(flag)),))
 
 
-def _refuse_path(item: str, flag: TypedFlag) -> None:
-    """Answer a file's path with the module's name, by which the jobs import it."""
+def _describe_reward(item: str, flag: TypedFlag) -> dict[str, object]:
+    """Return the config of ``MODULE.FUNCTION``, ``MODULE:FUNCTION`` or ``FILE.py:FUNCTION``."""
     path, _, function = item.partition(":")
-    if "/" in path or (not function and path.endswith(".py") and os.path.isfile(path)):
-        folder, file = os.path.split(storage.absolute(path))
+    folder, file = os.path.split(os.path.abspath(os.path.expanduser(path)))
+    module = file.removesuffix(".py")
+    is_file = file.endswith(".py") and os.path.isfile(os.path.join(folder, file))
+    if is_file and not function:
+        fix = f"{flag.option} {shlex.quote(path)}:FUNCTION"
+        raise ConfigError("the reward's function is not named", where=str(flag), fix=fix)
+    # A file on PYTHONPATH gets no folder, which would change the identity of a job that has begun.
+    if "/" not in path and (not is_file or is_on_path(module)):
+        return {"kind": "function", "function": re.sub(r"(\.py)?:", ".", item)}
+    if not is_file:
+        expected = os.path.join(folder, f"{module}.py")
+        raise ConfigError("no such Python file", where=str(flag), expected=expected, fix="check the path")
+    add_module_folder(folder)
+    spec = importlib.util.find_spec(module) if module.isidentifier() else None
+    if spec is None or os.path.realpath(spec.origin or "") != os.path.realpath(os.path.join(folder, file)):
         raise ConfigError(
-            "a reward is named by its module and its function, and not by a path",
+            f"the reward's file cannot be imported as {module!r}",
             where=str(flag),
-            fix=f"export PYTHONPATH={shlex.quote(folder)}${{PYTHONPATH:+:$PYTHONPATH}} and then give "
-            f"{flag.option} {file.removesuffix('.py')}:{function or 'FUNCTION'}",
+            got=f"the name belongs to {spec.origin}" if spec else "no name of a Python module",
+            fix="rename the file, for example to my_reward.py",
         )
+    return {"kind": "function", "function": f"{module}.{function}", "folder": folder}

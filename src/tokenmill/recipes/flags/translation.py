@@ -444,8 +444,6 @@ class _Translator:
             self.corrections[flag] = []
         if name == "epochs" and self.outline.select_jobs("size"):
             fix = "--max-epochs N limits the passes over the data; --minutes N or --steps N sets the length"
-        if name in ("system", "system-prompt", "system-message") and self.outline.select_jobs("examples"):
-            fix = "--set 'system_prompt=TEXT', or give your rows a column named system"
         if not fix and near:
             self.corrections[flag] = [near[0], *flag.words]
             fix = f"did you mean {replace(flag, name=near[0].lstrip('-'))}?"

@@ -280,7 +280,7 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
     ),
     "reward": StandardOption(
         "MODULE.FUNCTION",
-        "Your reward functions, in place of the recipe's.",
+        "Your reward functions, in place of the recipe's; also FILE.py:FUNCTION.",
         "training:rewards",
         "reward-funcs reward-function reward-fn",
     ),
@@ -295,6 +295,13 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
     ),
     "chat-template": StandardOption(
         "NAME", "For a model without one: plain, chatml, or Jinja.", "examples:chat_template", is_for_all=True
+    ),
+    "system": StandardOption(
+        "TEXT",
+        "System prompt for the rows that have none.",
+        "examples:system_prompt",
+        "system-prompt system-message",
+        is_for_all=True,
     ),
     "prompt-column": StandardOption(
         "NAME", "Column that has the prompts.", "examples:columns.prompt batch_generation:reader.text_key"

@@ -1,0 +1,85 @@
+"""The embedding and the output layer of a model with an adapter, which PEFT can change in three ways.
+
+    MODULE.weight                                  all rows: modules_to_save, or a resized vocabulary
+    MODULE.token_adapter.trainable_tokens_delta    some rows, which replace the model's despite their name
+    MODULE.lora_embedding_A, _B; lora_A, lora_B    a low-rank change
+
+Tied layers come apart unless the adapter changes both alike, as in PEFT's forward pass.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from tokenmill.errors import FormatError
+
+__all__: list[str] = []
+
+EMBED = "embed.weight"
+HEAD = "head.weight"
+_ROWS = "token_adapter.trainable_tokens_delta"
+_FACTORS = {EMBED: ("lora_embedding_B", "lora_embedding_A"), HEAD: ("lora_B.weight", "lora_A.weight")}
+
+
+@dataclass(frozen=True, kw_only=True)
+class EmbeddingChanges:
+    """An adapter's trainable tokens and low-rank changes in the two layers."""
+
+    options: Mapping[str, Any]
+    tensors: Mapping[str, Tensor]
+    modules: Mapping[str, str]
+    """Our name of each layer -> the start of its keys."""
+    where: str
+
+    def list_keys(self) -> list[str]:
+        """Return the keys of the tensors that ``apply`` reads."""
+        keys = [
+            f"{module}.{end}" for name, module in self.modules.items() for end in (_ROWS, *_FACTORS[name])
+        ]
+        return [key for key in keys if key in self.tensors]
+
+    def is_copied(self, name: str) -> bool:
+        """Return whether PEFT has trained a copy of a layer, which the other layer does not share."""
+        return self.modules[name].endswith(tuple(self.options.get("modules_to_save") or ()))
+
+    def apply(self, name: str, table: Tensor, scale: Callable[[str, int], float], *, is_tied: bool) -> Tensor:
+        """Return a layer's changed weight, given the scale by module and rank; raises FormatError."""
+        module = self.modules[name]
+        owner = module
+        if is_tied and f"{module}.{_ROWS}" not in self.tensors and not self.is_copied(name):
+            owner = self.modules[EMBED]
+        keys = [f"{module}.{end}" for end in _FACTORS[name]]
+        try:
+            if (rows := self.tensors.get(f"{owner}.{_ROWS}")) is not None:
+                table = table.float().index_copy(0, torch.tensor(self._find_ids(owner)), rows.float())
+            if any(key in self.tensors for key in keys):
+                factor_b, factor_a = (self.tensors[key].float() for key in keys)
+                factors = (factor_a.T, factor_b.T) if name == EMBED else (factor_b, factor_a)
+                table = table.float().addmm(*factors, alpha=scale(module, len(factor_a)))
+        except (LookupError, TypeError, RuntimeError) as error:
+            raise FormatError(
+                f"the adapter's changes of {name} do not fit the model",
+                where=self.where,
+                expected=f"changes of a matrix {list(table.shape)}",
+                got=repr(error),
+                fix="if it has added tokens, save the tokenizer too: tokenizer.save_pretrained(ADAPTER)",
+            ) from error
+        return table
+
+    def _find_ids(self, module: str) -> list[int]:
+        indices = self.options["trainable_token_indices"]
+        if not isinstance(indices, Mapping):
+            return list(indices)
+        by_module = {name.rpartition(".")[2]: ids for name, ids in indices.items()}
+        own = by_module.get(module.rpartition(".")[2])
+        return list(own or by_module[self.modules[EMBED].rpartition(".")[2]])
+
+
+def resize_table(table: Tensor, num_rows: int) -> Tensor:
+    """Cut or extend a tensor with a row for each token. A new row is the mean, as in transformers."""
+    if num_rows <= len(table):
+        return table[:num_rows]
+    return torch.cat([table, table.mean(0).expand(num_rows - len(table), *table.shape[1:])])

@@ -1,0 +1,114 @@
+"""An adapter that is named as a model: it is merged into the base model that it names.
+
+A recipe imports the merged model as a checkpoint. A command merges each matrix while it loads it, and keeps
+no copy that an edit of the adapter or of its base could outdate.
+"""
+
+import contextlib
+import logging
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from tokenmill import checkpoint, storage
+from tokenmill.alignment.adapters import AdapterMergeConfig, MergedModel, find_files, merge_adapter
+from tokenmill.alignment.prepare import write_tokenizer
+from tokenmill.errors import IdentityError
+from tokenmill.inference.configs import EngineConfig
+from tokenmill.inference.loading import LoadedModel, load_tensors
+from tokenmill.inference.resolving import ResolvedModel, resolve_model, tokenizer_of
+from tokenmill.inputs.adapter_names import ADAPTER_CONFIG, find_base
+from tokenmill.inputs.other_runs import merge_command
+from tokenmill.models.gguf.file import parts_of
+from tokenmill.models.stored import find_model
+from tokenmill.object_store.temporary import temporary_folder
+from tokenmill.parallel.collectives import World
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.tokens.files import load_tokenizer
+from tokenmill.tokens.tokenizer import Tokenizer
+from tokenmill.training.checkpointing.importing import import_model, publish_weights, write_checkpoint
+from tokenmill.training.checkpointing.pretrained_config import ModelImportConfig, files_of
+
+__all__ = ["run_import"]
+
+_log = logging.getLogger("tokenmill.alignment")
+
+
+@role("import", model_from="model", tokenizer_from="model")
+@ports(lambda _: Ports(needs=("model", "adapter"), takes=("tokenizer",), gives=("checkpoint", "tokenizer")))
+def run_import(config: ModelImportConfig, task: Task) -> None:
+    """Import a model with an adapter merged into it. The weights are always in float32."""
+    own = load_tokenizer(task.inputs("tokenizer")) if task.inputs("tokenizer") else None
+    folder = storage.join(task.progress_url, "base")
+    with _merge(task.inputs("model"), task.inputs("adapter"), own, folder, config.implementation) as merged:
+        publish_weights(task, merged.weights, merged.state, shard_bytes=config.shard_bytes, is_compact=True)
+    write_tokenizer(task, merged.tokenizer)
+    if merged.warnings:
+        task.report.note(f"Warnings of {task.job.name}", *merged.warnings, kind="warning")
+    checkpoint.remove(folder)
+
+
+def load_adapter(adapter: ResolvedModel, config: EngineConfig, world: World | None) -> LoadedModel:
+    """Load an adapter with its base, or a rank's part of them; raises as ``load_model``."""
+    with _open_merged(adapter) as merged:
+        return load_tensors(adapter, merged.weights, merged.state, merged.tokenizer, config, world)
+
+
+def write_merged(adapter: ResolvedModel, folder: str) -> ResolvedModel:
+    """Write an adapter with its base as a checkpoint and a tokenizer below a folder, and return it."""
+    model = replace(adapter, url=f"{folder}/checkpoint", tokenizer_url=f"{folder}/tokenizer")
+    with _open_merged(adapter) as merged:
+        write_checkpoint(
+            model.url, merged.weights, merged.state, ModelImportConfig.shard_bytes, is_compact=True
+        )
+    for name, data in files_of(merged.tokenizer).items():
+        storage.write_atomic(storage.join(model.tokenizer_url, name), data)
+    return model
+
+
+@contextlib.contextmanager
+def _open_merged(adapter: ResolvedModel) -> Iterator[MergedModel]:
+    """Yield the model of an adapter; its base is downloaded if need be."""
+    named = find_base(adapter.url, adapter.place)
+    base = resolve_model(named.model + adapter.typed_options)
+    given = adapter.tokenizer_url or named.tokenizer
+    own = tokenizer_of(adapter.url, adapter.place, given) if given else None
+    with (
+        temporary_folder("tokenmill-adapter-") as folder,
+        _merge(_list_pieces(base), _list_pieces(adapter), own, str(folder), base.implementation) as merged,
+    ):
+        yield merged
+
+
+def _list_pieces(model: ResolvedModel) -> list[Piece]:
+    urls = list(model.files.values()) or parts_of(model.url)
+    return [
+        Piece(url=url, name=url.rpartition("/")[2], file_index=0, start=0, end=0, num_bytes=0) for url in urls
+    ]
+
+
+@contextlib.contextmanager
+def _merge(
+    base: Sequence[Piece], adapter: Sequence[Piece], own: Tokenizer | None, folder: str, implementation: str
+) -> Iterator[MergedModel]:
+    """Yield the merged model. An external base is read in place, through an index in ``folder``."""
+    place = find_files(adapter)[ADAPTER_CONFIG].rpartition("/")[0]
+    stored = find_model({piece.name: piece.url for piece in base})
+    tokenizer = None
+    if stored is not None and stored.kind == "checkpoint":
+        source = checkpoint.open_pieces(base)
+    else:
+        source, tokenizer = import_model(base, folder, None, implementation, is_temporary=True)
+    with contextlib.closing(source):  # NFS cannot remove a file that is still mapped
+        try:
+            tokenizer = tokenizer or own or load_tokenizer([*base, *adapter], where=place)
+            config = AdapterMergeConfig(nf4=None)
+            merged = merge_adapter(source, tokenizer, adapter, config, storage.join(folder, "grown"), own=own)
+        except IdentityError as error:
+            fix = f"{merge_command('BASE_MODEL', place)}; there, {error.fix}"
+            raise IdentityError(
+                error.what, where=place, expected=error.expected, got=error.got, fix=fix
+            ) from error
+        for warning in merged.warnings:
+            _log.warning("%s", warning)
+        yield merged

@@ -1,0 +1,87 @@
+"""Recognize the folder of a PEFT adapter, and find the base model that it names."""
+
+import json
+from dataclasses import dataclass, replace
+
+from tokenmill import storage
+from tokenmill.errors import FormatError, InputError
+from tokenmill.inputs.model_names import open_hub_model, path_or_hub
+from tokenmill.inputs.other_runs import merge_command, name_input
+from tokenmill.object_store.model_files import LAYOUTS
+from tokenmill.run_folder.files.paths import is_job
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.lineage import find_writer
+
+__all__: list[str] = []
+
+ADAPTER_CONFIG = "adapter_config.json"
+TUNING_NAME = "tuning.json"
+"""The record of an adapter's training and of its base; see ``models.tuning``."""
+_BASE_KEY = "base_model_name_or_path"
+_WHOLE_WEIGHTS = {name for layout in LAYOUTS for name in layout}
+
+
+@dataclass(frozen=True, kw_only=True)
+class AdapterBase:
+    """The inputs of an adapter's training, as a user would name them; empty where they are unknown."""
+
+    model: str = ""
+    tokenizer: str = ""
+    """Only for an adapter in its run, whose folder has no tokenizer."""
+    is_from_config: bool = False
+
+
+def is_adapter(url: str) -> bool:
+    """Return whether a folder holds an adapter, and no whole model."""
+    if url.endswith(".gguf") or url.startswith(("http://", "https://")):
+        return False
+    names = storage.list_names(_at_commit(url))
+    has_model = any(name in _WHOLE_WEIGHTS or name.endswith(".gguf") for name in names)
+    return ADAPTER_CONFIG in names and not has_model
+
+
+def _at_commit(url: str) -> str:
+    return open_hub_model(url).url if storage.is_hub_model(url) else url
+
+
+def read_base(url: str) -> AdapterBase:
+    """Return the base that an adapter's config or its job names; raises FormatError for a damaged config."""
+    path = storage.join(_at_commit(url), ADAPTER_CONFIG)
+    try:
+        config = json.loads(storage.read_bytes(path))
+        name = str(config.get(_BASE_KEY) or "")
+    except (ValueError, AttributeError) as error:
+        raise FormatError("not a JSON object", where=path, got=str(error)) from error
+    if "://" in name:  # PEFT takes no URL, and a downloaded file must not choose the servers that we ask
+        raise FormatError(f"{_BASE_KEY} is a URL", where=path, expected="a folder, or OWNER/NAME", got=name)
+    if name and config.get("revision") and not storage.exists(storage.absolute(name)):
+        name = f"{name}@{config['revision']}"
+    base = AdapterBase(model=name, is_from_config=bool(name))
+    writer = find_writer(url)
+    if writer is None or not is_job(writer.job_url):
+        return base
+    training = JobFolder(writer.job_url)
+    model = name or name_input(training, "checkpoint", writer.run_url)
+    return replace(base, model=model, tokenizer=name_input(training, "tokenizer", writer.run_url))
+
+
+def find_base(url: str, place: str) -> AdapterBase:
+    """Return ``read_base`` with the model's path or URL; raises InputError unless that is a whole model."""
+    base = read_base(url)
+    if base.model and not base.is_from_config:
+        return base
+    what = "the adapter's base model is not there"
+    where = f"{place}, {_BASE_KEY} in {ADAPTER_CONFIG}"
+    fix = f"write the base into that file, or merge them: {merge_command('BASE_MODEL', place)}"
+    if not base.model:
+        raise InputError("the adapter names no base model", where=where, fix=fix)
+    try:
+        found = storage.absolute(path_or_hub(base.model))
+    except InputError as error:
+        fix = f"{error.fix}; or {fix}"
+        raise InputError(what, where=where, expected=error.expected, got=error.got, fix=fix) from error
+    if storage.is_local(found) and not storage.exists(found):
+        raise InputError(what, where=where, expected=found, got="no such path", fix=fix)
+    if is_adapter(found):
+        raise InputError("the adapter's base is an adapter too", where=where, got=base.model, fix=fix)
+    return replace(base, model=found)
