@@ -15,7 +15,6 @@ from lib.hub_benchmarks import publish_benchmark
 from typer.testing import CliRunner
 
 from tokenmill import recipes
-from tokenmill.api.used_weights import choose_run_dir
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError, MissingExtraError
 from tokenmill.evaluation.grading import sandbox
@@ -103,11 +102,12 @@ def test_replaced_weights_do_not_get_the_old_scores() -> None:
     words = ["evaluate", "plain", "--tasks", "piqa", "--shots", 0, "--limit", 2, "--executor", "local"]
     assert f"weights of plain: {Path.cwd()}/plain" in invoke(*words).stderr
     Path("plain/notes.json").write_text("{}")
-    assert choose_run_dir("runs/plain-piqa", ["plain"], is_fixed=True) == "runs/plain-piqa"
     shutil.copy("chat/model.safetensors", "plain")
-    assert "--run-dir runs/plain-piqa-2" in invoke(*words, "--run-dir", "runs/plain-piqa", code=1).stderr
-    assert "page: runs/plain-piqa-2/" in invoke(*words).stdout
-    assert choose_run_dir("runs/plain-piqa", ["plain"], is_fixed=False) == "runs/plain-piqa-2"
+    assert "changed" not in invoke(*words).stderr
+    weights = Path("plain/model.safetensors")
+    weights.write_bytes(weights.read_bytes()[:-8] + bytes(8))
+    assert "inputs.model-plain has changed" in invoke(*words).stderr
+    assert len(list(Path("runs/plain-piqa/jobs").glob("import-*"))) == 2
 
 
 @pytest.mark.parametrize("name", ["model.safetensors", "pytorch_model.bin", "tokenizer.json", "model.gguf"])

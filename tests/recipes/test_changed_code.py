@@ -73,12 +73,14 @@ def test_an_edited_module_that_is_still_loaded_is_named(capsys: pytest.CaptureFi
         return "my_cell was edited after" in capsys.readouterr().err
 
     assert (is_warned(1, "a"), is_warned(-1, "b")) == (False, True)
+    with pytest.raises(TokenmillError, match="would run the old code"):
+        is_warned(-1, "a")
     importlib.reload(sys.modules["my_cell"])
     assert not is_warned(-1, "c")
 
 
 @pytest.mark.not_quick
-def test_a_redefined_function_is_noticed_and_a_new_run_takes_it(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_redefined_function_is_noticed_and_runs_again(caplog: pytest.LogCaptureFixture) -> None:
     job = {"entry": "__main__.cell_job"}
     for source in (ENTRY, "\n\n" + ENTRY):  # the same code on other lines
         run_cell(source + "DIVISOR = 1")
@@ -86,10 +88,7 @@ def test_a_redefined_function_is_noticed_and_a_new_run_takes_it(caplog: pytest.L
     assert "has changed" not in caplog.text
     run_cell(ENTRY.replace("1 //", "7 //"))
     run_job(job)
-    assert "job one: its code has changed since it began" in caplog.text
-    assert "then this call" in caplog.text
-    run_job(job, "other")
-    assert {path.read_text() for path in Path("other/jobs").rglob("value*")} == {"7"}
+    assert sorted(path.read_text() for path in Path("run/jobs").rglob("value*")) == ["1", "7"]
 
 
 def test_an_old_failure_is_called_old() -> None:
@@ -122,13 +121,13 @@ def train(kind: str) -> None:
 
 
 @pytest.mark.not_quick
-def test_a_redefined_module_behind_a_layer_is_noticed(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_redefined_module_behind_a_layer_is_noticed(capsys: pytest.CaptureFixture[str]) -> None:
     write_tokens(Path("a.tokens").absolute(), seed=0)
     for source in (LAYER, LAYER, LAYER.replace("tanh", "relu")):
-        assert "has changed" not in caplog.text
+        assert "has changed" not in capsys.readouterr().err
         run_cell(source)
         train("__main__.Cell")
-    assert "kept as it is: __main__.Cell" in caplog.text
+    assert "has changed (__main__.Cell)" in capsys.readouterr().err
 
 
 def test_the_digest_of_a_layer_follows_a_module_that_alone_is_redefined() -> None:

@@ -36,7 +36,13 @@ from tokenmill.api.options import (
     Output,
     stdout_to_stderr,
 )
-from tokenmill.api.placement import PlacementOptions, make_executor, save_placement, site_of
+from tokenmill.api.placement import (
+    PlacementOptions,
+    find_user_modules,
+    make_executor,
+    save_placement,
+    site_of,
+)
 from tokenmill.api.plan_view import PlanView, show_plan
 from tokenmill.api.preparing import prepare_run
 from tokenmill.api.removal.starting import refuse_changed_runs
@@ -69,14 +75,14 @@ from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.capabilities import Promise
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.polling import DriverScope, RunObserver
-from tokenmill.executors.control.trust import confirm_run
+from tokenmill.executors.control.trust import confirm_run, is_at_terminal
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.estimate import JobEstimate
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.executors.sites import fabric_settings
 from tokenmill.executors.sites.expansion import predict_variables
 from tokenmill.executors.sites.user_settings import with_user_secrets
-from tokenmill.inputs.edits import follow_edits
+from tokenmill.inputs.edits import EditOptions, follow_edits, refuse_costly_restart
 from tokenmill.operations import report as reports
 from tokenmill.operations.billing.text import print_bill
 from tokenmill.operations.planning.needs import estimate_seconds
@@ -88,6 +94,7 @@ from tokenmill.operations.watch import JobView, Watcher, plain
 from tokenmill.recipes.loading import describe_conflicts
 from tokenmill.recipes.upgrades import load_for_run
 from tokenmill.run_folder import secrets
+from tokenmill.run_folder.changes import collect_kept_work
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.quota.full import full_disk_error
 from tokenmill.run_folder.quota.intermediates import releases, with_release
@@ -106,7 +113,14 @@ ReleaseOption = Annotated[
 KeepOption = Annotated[
     bool,
     typer.Option(
-        "--keep-old-inputs", help="Keep the finished work, although a small local input was edited."
+        "--keep-old-inputs", help="Keep the finished work, although rows, a model or your code changed."
+    ),
+]
+NewInputsOption = Annotated[
+    bool,
+    typer.Option(
+        "--use-new-inputs",
+        help="After such a change, start even an unfinished training or a large job again.",
     ),
 ]
 
@@ -121,6 +135,7 @@ class RunMode:
     hardware: HardwareOption = ""
     release: ReleaseOption = False
     keep_old_inputs: KeepOption = False
+    use_new_inputs: NewInputsOption = False
     details: DetailsOption = False
 
 
@@ -144,7 +159,10 @@ class RecipeRun:
     shows_results: bool = True
     """Print jobs and results at the end; they are printed after an error in any case."""
     shows_changes: bool = True
-    """Print how the configs differ from those of the last start."""
+    """Print how the configs differ from those of the last start, and follow edits of the code.
+
+    Maps and scripts have their own rules for both.
+    """
     resumption: Resumption | None = None
     scope: DriverScope = field(default_factory=DriverScope)
 
@@ -170,7 +188,7 @@ def start_run(
     run: RecipeRun, manner: RunMode, placement: PlacementOptions, telling: NotifyOptions, output: Output
 ) -> None:
     """Check a loaded recipe against its inputs and its executor, then drive it or show its plan."""
-    run = _continue_trainings(_follow_edits(run, manner), manner)
+    run = _follow_changes(run, manner, placement)
     run_dir = run.run_dir
     changes = _print_changes(run)
     executor = _make_checked_executor(run, manner, placement)
@@ -210,7 +228,7 @@ def start_run(
     if not run.is_recorded:
         later = estimate_later_pretrainings(loaded, manner.hardware, run_dir)
         work = replace(work, planned_seconds=estimate_seconds(loaded, estimates | later, executor))
-    with _repeating_last_change(changes):
+    with _repeating_last_change(changes), _repeating_kept_work(run):
         drive_run(work, run_dir, placement, telling, output)
     print_stops(loaded, run_dir)
     if detach:
@@ -227,21 +245,38 @@ def _repeating_last_change(changes: Sequence[str]) -> Iterator[None]:
         raise
 
 
-def _follow_edits(run: RecipeRun, manner: RunMode) -> RecipeRun:
-    recipe = follow_edits(
-        run.recipe,
-        run.run_dir,
-        lambda line: print(line, file=sys.stderr),
+@contextlib.contextmanager
+def _repeating_kept_work(run: RecipeRun) -> Iterator[None]:
+    """Say again below the results that they are not those of the present files."""
+    with collect_kept_work() as logged:
+        yield
+    if run.shows_changes:
+        edited = run.recipe.contents.warnings if run.recipe.contents else ()
+        sys.stderr.writelines(f"warning: {text}\n" for text in (*logged, *edited))
+
+
+def _follow_changes(run: RecipeRun, manner: RunMode, placement: PlacementOptions) -> RecipeRun:
+    """Return the run with the jobs of the present files, and the checkpoints that its trainings continue."""
+    if manner.keep_old_inputs and manner.use_new_inputs:
+        where = "--keep-old-inputs, --use-new-inputs"
+        raise ConfigError("two flags contradict each other", where=where, fix="leave one of them out")
+    options = EditOptions(
         keeps_old=manner.keep_old_inputs,
-        is_resume=run.is_recorded,
+        is_resume=run.resumption is not None,
+        is_recorded=run.is_recorded,
+        is_plan=manner.dry_run,
+        modules=find_user_modules(placement) if run.shows_changes else None,
+        is_in_process=placement.executor_name == "local",
     )
-    return replace(run, recipe=recipe)
-
-
-def _continue_trainings(run: RecipeRun, manner: RunMode) -> RecipeRun:
+    lines: list[str] = []  # they say what the command does, so a refusal comes first
+    recipe = follow_edits(run.recipe, run.run_dir, lines.append, options)
     recipe = continue_trainings(
-        run.recipe, run.run_dir, run.resumption, is_recorded=run.is_recorded, is_dry_run=manner.dry_run
+        recipe, run.run_dir, run.resumption, is_recorded=run.is_recorded, is_dry_run=manner.dry_run
     )
+    was_asked = options.is_resume and is_at_terminal()  # by ``continue_trainings``
+    if not (manner.keep_old_inputs or manner.use_new_inputs or was_asked):
+        refuse_costly_restart(recipe, run.run_dir)
+    sys.stderr.writelines(f"{line}\n" for line in lines)
     return replace(run, recipe=recipe)
 
 

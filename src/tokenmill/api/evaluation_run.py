@@ -21,7 +21,7 @@ from tokenmill.api.options import (
 )
 from tokenmill.api.placement import PlacementOptions, load_placed_site
 from tokenmill.api.trained_rows import describe_trained_tasks
-from tokenmill.api.used_weights import choose_run_dir, print_origin
+from tokenmill.api.used_weights import print_origin
 from tokenmill.config import Override, Place, Values, parse_overrides, parse_yaml, unknown
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.analysis import scorecard
@@ -287,11 +287,6 @@ def score_models(
     if options.allow_modules:  # what one job is allowed, all are
         overrides.append(Override.from_value(f"jobs.{RANKING_JOB}.allow_modules", options.allow_modules))
     values = _served_recipe(places, section, options) if options.endpoint else _recipe(located, section)
-    # The other ranks of torchrun already wait in the folder.
-    is_fixed = bool(options.run_dir) or placement.executor == "torchrun"
-    run_dir = choose_run_dir(
-        run_dir, [path for paths in located.values() for path in paths if path], is_fixed=is_fixed
-    )
     loaded = load_evaluation(values, overrides, run_dir)
     manner = RunMode(
         dry_run=options.dry_run, detach=options.detach, controller=options.controller, details=options.details

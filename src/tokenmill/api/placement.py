@@ -24,7 +24,8 @@ from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.control.code_updates import restart_frozen
 from tokenmill.executors.control.trust import confirm_run
-from tokenmill.executors.frozen.snapshot import lacks_module
+from tokenmill.executors.frozen.modules import UserModules
+from tokenmill.executors.frozen.snapshot import lacks_module, site_folders
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.sites import command_line
 from tokenmill.executors.sites.conflicts import describe_older_reading
@@ -340,6 +341,12 @@ def _construct(cls: Any, name: str, arguments: Mapping[str, Any]) -> Executor:
 def site_of(executor: Executor) -> Site:
     """Site of an executor; an empty site for one that has none."""
     return ExecutorAdapter(executor).site or Site(name="")
+
+
+def find_user_modules(placement: PlacementOptions) -> UserModules:
+    """Return the user's modules as the jobs of a placement would import them."""
+    site = load_placed_site(placement) if placement.executor_name == SlurmExecutor.name else None
+    return UserModules(site_folders(site) if site else [])
 
 
 def redactor_of(run_dir: str) -> Redactor:

@@ -21,13 +21,13 @@ from tokenmill.api.estimates import (
     print_estimates,
 )
 from tokenmill.api.options import Output, print_warning
-from tokenmill.api.placement import PlacementOptions, site_of
+from tokenmill.api.placement import PlacementOptions, find_user_modules, site_of
 from tokenmill.api.planned_files import plan_files, print_planned_files
 from tokenmill.api.resuming.starts import describe_training_starts
 from tokenmill.api.tracking import with_tracking
 from tokenmill.api.tuning.row_checks import find_row_stops
 from tokenmill.api.used_weights import print_commits
-from tokenmill.errors import MissingExtraError
+from tokenmill.errors import InputChangedError, MissingExtraError
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.control.partners import find_partner_refusal
 from tokenmill.executors.control.preview import JobPreview, preview_recipe
@@ -36,7 +36,7 @@ from tokenmill.executors.planning.estimate import JobEstimate, problem_text
 from tokenmill.executors.planning.shortages import describe_shortages, describe_unchecked_scratch
 from tokenmill.executors.sites.fabric_settings import warn_of_sockets
 from tokenmill.html import units
-from tokenmill.inputs.edits import follow_edits
+from tokenmill.inputs.edits import EditOptions, follow_edits, refuse_costly_restart
 from tokenmill.inputs.task_limit import describe_reading_times, describe_task_limits
 from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.planning.summary import PlanSummary, summarize_plan
@@ -133,7 +133,12 @@ def load_for_plan(
     view = view or PlanView()
     full = recipes.full_overrides(recipe, overrides)
     loaded, recipe = load_for_run(recipe, full, run_dir)
-    loaded = follow_edits(loaded, run_dir, view.warn)
+    modules = find_user_modules(placement or PlacementOptions())
+    loaded = follow_edits(loaded, run_dir, view.warn, EditOptions(is_plan=True, modules=modules))
+    try:
+        refuse_costly_restart(loaded, run_dir)
+    except InputChangedError as error:
+        view.warn(f"`run` will stop: {error.what}; {error.fix}")
     notes = []
     if not (output.quiet or output.json):
         notes = recipes.replaced_mappings(recipe, full)

@@ -50,6 +50,7 @@ class RunKeywords(DriverKeywords, PlanKeywords, total=False):
 
     release: bool
     keep_old_inputs: bool
+    use_new_inputs: bool
     details: bool
 
 

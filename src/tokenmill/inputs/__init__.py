@@ -8,7 +8,9 @@
     model_names     decides whether ``OWNER/NAME`` is a path or a model of the Hub
     downloads       fetches such models for nodes without internet
     weights_origin  names the job or revision of a model
-    edits           notices that a small local input was edited
+    edits           the rule for edited rows, models and code
+    model_digests   the content of a model
+    code_edits      the jobs whose code was edited
     task_limit      spares Common Crawl's server
     robots_records  finds the robots.txt files of a dump
     named_files     finds recipes, sites and hardware by name

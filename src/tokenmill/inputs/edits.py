@@ -1,31 +1,40 @@
-"""Edits of small local inputs: the jobs that read them begin anew, and the earlier results stay.
+"""The rule for edited rows, models and code: their jobs start again, and the earlier results stay.
 
 A job's identity has the path of an input. ``run.json`` records the digest of the content that the path had
 first; once the content is another one, its digest enters the identities too. So a run without edits has the
 identities of earlier releases, and undoing an edit brings the earlier results back.
 
-Large and remote inputs are not hashed, and keep their finished work; see ``run_folder.changes``.
+``model_digests`` says what a model's content is, and ``code_edits`` compares the code. Large data and remote
+inputs are not hashed, and keep their finished work; see ``run_folder.changes``.
 """
 
 import hashlib
 import os
 import shlex
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from typing import Literal
 
 from tokenmill import storage
+from tokenmill.environment import variable
 from tokenmill.errors import InputChangedError
+from tokenmill.executors.frozen.modules import UserModules
+from tokenmill.inputs.code_edits import follow_code, with_label
+from tokenmill.inputs.downloads import NAMED_INPUTS, TOKENIZER_INPUTS
 from tokenmill.inputs.finder import input_home
+from tokenmill.inputs.model_digests import ModelDigests
 from tokenmill.listing.locations import list_input, needs_pin
 from tokenmill.listing.repositories import commit_of
-from tokenmill.run_folder.changes import REWRITTEN, find_input_changes, is_fresh
-from tokenmill.run_folder.files.paths import has_manifest, is_job, is_run
+from tokenmill.run_folder.changes import REWRITTEN, describe_changes, find_input_changes, is_fresh
+from tokenmill.run_folder.files.paths import has_manifest, is_job, is_run, parse_job_path
 from tokenmill.run_folder.files.places import replace_paths, split_move
-from tokenmill.run_folder.graph import content_key, lay_out, source_of
+from tokenmill.run_folder.graph import MODEL_PREFIX, code_key, content_key, lay_out, source_of
 from tokenmill.run_folder.jobs.job import InputContents, Recipe
+from tokenmill.run_folder.jobs.plan import load_header
 from tokenmill.run_folder.jobs.ports import MODEL_INPUTS, RESUME_INPUT
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.lineage import is_import_in_place, is_training
 from tokenmill.run_folder.reading import (
     folders_of,
     list_job_folders,
@@ -62,6 +71,36 @@ SHIPPED_FILES = frozenset(
 """The inputs below ``configs`` that an upgrade may change; in a checkout, users add their own files there."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class EditOptions:
+    """The facts about a command that decide what an edit leads to."""
+
+    keeps_old: bool = False
+    """Keep the work on the earlier content, or return to it."""
+    is_resume: bool = False
+    """The command is ``resume``, which keeps the work of earlier code and of an earlier model."""
+    is_recorded: bool = False
+    """It also changes no value, so it replaces no job whose work may be expensive."""
+    is_plan: bool = False
+    """Nothing will be recorded, so the models of a new run are not hashed."""
+    modules: UserModules | None = None
+    """The user's present code; None: the command has its own rule for code."""
+    is_in_process: bool = False
+    """The jobs use the modules that this process has imported."""
+
+
+_InputKind = Literal["data", "model", "adapter", "tokenizer"]
+
+
+@dataclass(frozen=True)
+class _LocalInput:
+    """A recipe input on a disk."""
+
+    name: str
+    paths: tuple[str, ...]
+    kind: _InputKind
+
+
 def with_recorded_edits(recipe: Recipe, run_url: str) -> Recipe:
     """Return the recipe with the edits that its run has last worked on."""
     if not is_run(run_url):
@@ -69,90 +108,257 @@ def with_recorded_edits(recipe: Recipe, run_url: str) -> Recipe:
     return replace(recipe, edits=read_run(run_url)["recipe"].get("edits", {}))
 
 
-def follow_edits(
-    recipe: Recipe,
-    run_dir: str,
-    report: Callable[[str], None],
-    *,
-    keeps_old: bool = False,
-    is_resume: bool = False,
-) -> Recipe:
-    """Return the recipe for the present content of its small local inputs; nothing is written.
+def follow_edits(recipe: Recipe, run_dir: str, report: Callable[[str], None], options: EditOptions) -> Recipe:
+    """Return the recipe for the present content of its local inputs and its code; nothing is written.
 
     Args:
         recipe: a loaded recipe.
         run_dir: its run, which need not exist.
-        report: gets a sentence for each input that was edited.
-        keeps_old: keep the work on the earlier content, or return to it.
-        is_resume: the command only continues a run, so it replaces no job whose work may be expensive.
+        report: gets a sentence for each edit.
+        options: those of the command.
 
     Raises:
-        InputChangedError: it would have to, or the work on the earlier content is missing or unfinished.
+        InputChangedError: ``resume`` would replace work, or the work to keep is missing or unfinished.
+    """
+    if options.is_plan and not is_run(run_dir):
+        return recipe
+    return _Comparison(recipe, run_dir, report, options).follow()
+
+
+class _Comparison:
+    """One command's comparison of the present files with the record of its run."""
+
+    def __init__(
+        self, recipe: Recipe, run_dir: str, report: Callable[[str], None], options: EditOptions
+    ) -> None:
+        self._run_dir = run_dir
+        self._url = storage.absolute(run_dir)
+        self._report = report
+        self._options = options
+        self._recipe = with_recorded_edits(recipe, self._url)
+        self._inputs = _find_local_inputs(recipe, self._url)
+        record = read_run(self._url) if is_run(self._url) else {}
+        self._modules = options.modules if record else None
+        self._models = ModelDigests(self._url, record.get("file_stamps", {}))
+        self._is_requeued = bool(record) and _is_requeued(self._url, record.get("slurm_job", ""))
+        self._first: dict[str, str] = dict(record.get("first_contents", {}))
+        self._earlier: dict[str, str] = dict(record.get("earlier_contents", {}))
+        self._replaced: dict[str, str] = {}
+        self._verified: list[str] = []
+        self._warnings: list[str] = []
+
+    def follow(self) -> Recipe:
+        """Return the recipe with its edits, and with the contents that the driver will record."""
+        digests = {key: self._digest(key) for key in self._inputs}
+        if self._options.keeps_old and not self._is_requeued:
+            self._undo_last_edits(digests)
+        for key, digest in digests.items():
+            self._follow_input(key, digest)
+        if self._modules and not (self._options.keeps_old or self._options.is_resume or self._is_requeued):
+            self._follow_code(self._modules)
+        contents = InputContents(
+            first=self._first,
+            earlier=self._replaced or self._earlier,
+            verified=tuple(self._verified),
+            stamps=self._models.stamps,
+            slurm_job=variable("SLURM_JOB_ID"),
+            warnings=tuple(self._warnings),
+        )
+        return replace(self._recipe, contents=contents)
+
+    def _find_recorded(self, key: str) -> str | None:
+        return self._recipe.edits.get(key, self._first.get(key))
+
+    def _list_model_files(self, given: _LocalInput) -> list[str]:
+        return self._models.list_files(given.paths, has_weights=given.kind != "tokenizer")
+
+    def _digest(self, key: str) -> str:
+        given = self._inputs[key]
+        before = self._find_recorded(key) or _UNKNOWN
+        # Earlier releases hashed a tokenizer or an adapter as data, and their runs keep to that.
+        if given.kind == "data" or not before.startswith((MODEL_PREFIX, _UNKNOWN)):
+            return _digest_content(given.paths, self._url)
+        return self._models.digest(self._list_model_files(given))
+
+    def _follow_input(self, key: str, digest: str) -> None:
+        given = self._inputs[key]
+        before = self._find_recorded(key)
+        if not digest or before == digest == _LARGE:
+            return
+        readers = _find_readers(self._url, given.paths) if digest != before else []
+        if before is None and not self._is_edited_without_record(key, digest, readers):
+            return
+        if readers and self._keep_work(key, digest):
+            return
+        if digest != _LARGE:  # all large contents have this placeholder
+            self._verified.append(content_key(given.paths))
+        if digest == before:
+            return
+        if self._options.is_recorded and not self._is_requeued:
+            _refuse_lost_work(self._recipe, given.name, given.paths, self._run_dir, before)
+        if readers:
+            self._first.setdefault(key, _UNKNOWN)
+            self._replaced[key] = before or _UNKNOWN
+            self._report_input(given, is_large_again=digest == self._first[key] == _LARGE)
+        else:
+            self._first[key] = digest
+        self._recipe = _with_content(self._recipe, key, digest, self._first)
+
+    def _is_edited_without_record(self, key: str, digest: str, readers: Sequence[JobFolder]) -> bool:
+        """Return whether the jobs' own records prove an edit; if they show no change, note the digest."""
+        given = self._inputs[key]
+        if given.kind == "data":
+            urls = [file.url for path in given.paths for file in list_input(path)]
+        else:
+            urls = self._list_model_files(given)
+        predicates = set() if digest == _LARGE else _find_changes(readers, set(urls))
+        if given.kind == "model" and any(self._models.differs_from_import(each, urls) for each in readers):
+            return True
+        if not predicates:
+            self._first[key] = digest
+        # A later time may be a copy's, so the job only warns of it.
+        return given.kind != "model" and not predicates <= {REWRITTEN}
+
+    def _keep_work(self, key: str, digest: str) -> bool:
+        """Keep the work on an edited input if the command is one that does, and return whether it is."""
+        given = self._inputs[key]
+        before = self._find_recorded(key)
+        if self._is_requeued or (self._options.is_resume and given.kind == "model"):
+            keeper = "a requeued job" if self._is_requeued else "`resume`"
+            is_mixed = bool(_find_mixing_jobs(self._recipe, given.paths, self._url, before))
+            edited = _with_content(self._recipe, key, digest, self._first)
+            if not is_mixed or any(map(is_training, _list_replaced_work(self._recipe, edited, self._url))):
+                if is_mixed and key not in self._recipe.edits:  # the work belongs to neither content
+                    self._first[key] = _UNKNOWN
+                self._warn(f"inputs.{given.name} has changed, and {keeper} keeps the work on the old files")
+                return True
+        if self._options.keeps_old:
+            _refuse_mixed_work(self._recipe, given.name, given.paths, self._url, before)
+            self._warn(f"inputs.{given.name} has changed, and {_KEEP_OPTION} keeps the work on the old files")
+        return self._options.keeps_old
+
+    def _follow_code(self, modules: UserModules) -> None:
+        edited, changes = follow_code(self._recipe, self._url, modules)
+        stale = modules.find_stale(edited.jobs) if changes and self._options.is_in_process else []
+        if stale:
+            raise InputChangedError(
+                "a module was edited after this process imported it, so the jobs would run the old code",
+                where=", ".join(stale),
+                fix="restart the kernel, or use importlib.reload",
+            )
+        for key in {*edited.edits, *self._recipe.edits}:
+            if edited.edits.get(key) != self._recipe.edits.get(key):
+                self._replaced[key] = self._recipe.edits.get(key, "")
+        for job, files in changes.items():
+            self._report_edit(f"the code of the job {job}", describe_changes(files))
+        self._recipe = edited
+
+    def _undo_last_edits(self, digests: Mapping[str, str]) -> None:
+        """Return to the jobs from before the edits that a command last followed.
+
+        If something has been edited since, the user means that edit, and nothing is undone.
+        """
+        if any(digest and self._find_recorded(key) not in (None, digest) for key, digest in digests.items()):
+            return
+        earlier = self._earlier
+        self._earlier = {}
+        if self._modules and follow_code(self._recipe, self._url, self._modules)[1]:
+            return
+        inputs = {key: given for key, given in self._inputs.items() if key in earlier}
+        jobs = [job.name for job in self._recipe.jobs if code_key(job.name) in earlier]
+        for key in inputs:
+            self._recipe = _with_content(self._recipe, key, earlier[key], self._first)
+        for job in jobs:
+            self._recipe = with_label(self._recipe, job, earlier[code_key(job)])
+        for given in inputs.values():
+            _refuse_missing_work(self._recipe, given.name, given.paths, self._url)
+        if jobs and all(is_fresh(lay_out(self._recipe, self._url)[job].folder) for job in jobs):
+            raise InputChangedError(
+                "the run has no work of the earlier code with these options",
+                where=f"job {', '.join(jobs)}",
+                fix=f"leave out {_KEEP_OPTION}, or put the earlier files back",
+            )
+
+    def _report_input(self, given: _LocalInput, *, is_large_again: bool) -> None:
+        if is_large_again:  # large contents all count as the same
+            self._warn(
+                f"inputs.{given.name} is large again, so the run returns to its first results, which may "
+                "come from other files; for the present ones, give a new --run-dir"
+            )
+        else:
+            self._report_edit(f"inputs.{given.name}", ", ".join(given.paths))
+
+    def _report_edit(self, subject: str, files: str) -> None:
+        self._report(
+            f"{subject} has changed ({files:.200}): the jobs that depend on it work on the "
+            "present files, and the earlier results stay. To return to those: "
+            f"tokenmill resume {shlex.quote(self._run_dir)} {_KEEP_OPTION}"
+        )
+
+    def _warn(self, text: str) -> None:
+        self._warnings.append(text)
+        self._report(f"warning: {text}")
+
+
+def _is_requeued(run_url: str, last_job: str) -> bool:
+    """Return whether SLURM repeats this command; a run that another job has finished is not continued."""
+    if variable("SLURM_RESTART_COUNT") in ("", "0"):
+        return False
+    is_complete = all(has_manifest(folder.url) for folder in folders_of(run_url).values())
+    return not is_complete or last_job == variable("SLURM_JOB_ID")
+
+
+def _list_replaced_work(before: Recipe, edited: Recipe, run_url: str) -> list[JobFolder]:
+    """Return the run's jobs with work that would start again from nothing because of some edits."""
+    old = lay_out(before, run_url)
+    current = folders_of(run_url)
+    replaced = []
+    for name, node in lay_out(edited, run_url).items():
+        if node.identity == old[name].identity or node.job.branched_from or not is_fresh(node.folder):
+            continue
+        # A new branch has no checkpoint of its own yet, but continues one.
+        if name in current and (not is_fresh(current[name]) or current[name].job.branched_from):
+            replaced.append(current[name])
+    return replaced
+
+
+def refuse_costly_restart(recipe: Recipe, run_dir: str) -> None:
+    """Refuse the result of ``follow_edits`` if it replaces work that its user may rather keep.
+
+    That is an unfinished training, and after an edit of code or of a model also a job on large data.
     """
     run_url = storage.absolute(run_dir)
-    recipe = with_recorded_edits(recipe, run_url)
-    record = read_run(run_url) if is_run(run_url) else {}
-    first = dict(record.get("first_contents", {}))
-    earlier = dict(record.get("earlier_contents", {}))
-    verified: list[str] = []
-    inputs = _find_local_inputs(recipe, run_url)
-    digests = {key: _digest_content(paths, run_url) for key, (_, paths) in inputs.items()}
-    if keeps_old:
-        recipe, earlier = _undo_last_edits(recipe, run_url, digests, first, earlier)
-    replaced: dict[str, str] = {}
-    for key, (name, paths) in inputs.items():
-        digest = digests[key]
-        before = recipe.edits.get(key, first.get(key))
-        if not digest or before == digest == _LARGE:
-            continue
-        readers = _find_readers(run_url, paths) if digest != before else []
-        if before is None:
-            predicates = set() if digest == _LARGE else _find_changes(readers, paths)
-            if not predicates:
-                first[key] = digest
-            if predicates <= {REWRITTEN}:  # a later time may be a copy's, so the job only warns of it
-                continue
-        if readers and keeps_old:
-            _refuse_mixed_work(recipe, name, paths, run_url, before)
-            report(f"warning: inputs.{name} has changed, and {_KEEP_OPTION} keeps the work on the old files")
-            continue
-        if digest != _LARGE:  # all large contents have this placeholder
-            verified.append(content_key(paths))
-        if digest == before:
-            continue
-        if is_resume:
-            _refuse_lost_work(recipe, name, paths, run_dir, before)
-        if readers:
-            first.setdefault(key, _UNKNOWN)
-            replaced[key] = before or _UNKNOWN
-            report(_describe_edit(name, paths, run_dir, is_large_again=digest == first[key] == _LARGE))
+    before = with_recorded_edits(recipe, run_url)
+    keys = {key for key, _ in before.edits.items() ^ recipe.edits.items()}
+    if not keys or _is_requeued(run_url, read_run(run_url).get("slurm_job", "")):
+        return
+    inputs = [given for key, given in _find_local_inputs(recipe, run_url).items() if key in keys]
+    code = [f"the code of the job {job.name}" for job in recipe.jobs if code_key(job.name) in keys]
+    spares_large_jobs = bool(code) or any(given.kind == "model" for given in inputs)
+    for folder in _list_replaced_work(before, recipe, run_url):
+        if is_training(folder) and not has_manifest(folder.url):
+            work = f"the unfinished training {folder.job.name}"
+        elif spares_large_jobs and _reads_large_data(folder):
+            work = f"the large job {folder.job.name}"
         else:
-            first[key] = digest
-        recipe = _with_content(recipe, key, digest, first)
-    contents = InputContents(first=first, earlier=replaced or earlier, verified=tuple(verified))
-    return replace(recipe, contents=contents)
+            continue
+        keep = f"add {_KEEP_OPTION}"
+        if any(_find_pending_readers(before, given.paths, run_url) for given in inputs):
+            keep = "put the earlier files back"
+        raise InputChangedError(
+            f"files have changed, so {work} would start again",
+            where=", ".join([*(f"inputs.{given.name}" for given in inputs), *code]),
+            expected="the files that the run has worked on",
+            fix=f"to keep its work and continue, {keep}; to start again beside that work, "
+            "give `tokenmill run` the flag --use-new-inputs",
+        )
 
 
-def _undo_last_edits(
-    recipe: Recipe,
-    run_url: str,
-    digests: Mapping[str, str],
-    first: Mapping[str, str],
-    earlier: dict[str, str],
-) -> tuple[Recipe, dict[str, str]]:
-    """Return the recipe from before the edits that a command last followed, and the edits left to undo.
-
-    If an input has been edited since, the user means that edit, and nothing is undone.
-    """
-    for key, digest in digests.items():
-        if digest and recipe.edits.get(key, first.get(key)) not in (None, digest):
-            return recipe, earlier
-    inputs = {key: each for key, each in _find_local_inputs(recipe, run_url).items() if key in earlier}
-    for key in inputs:
-        recipe = _with_content(recipe, key, earlier[key], first)
-    for name, paths in inputs.values():
-        _refuse_missing_work(recipe, name, paths, run_url)
-    return recipe, {}
+def _reads_large_data(folder: JobFolder) -> bool:
+    if folder.job.kind.stage == "evaluation" or folder.num_shards() is None:  # new weights want new scores
+        return False
+    files = load_header(folder.at("plan.jsonl"))["files"]
+    return sum(int(row[2]) for name in files.keys() - NAMED_INPUTS for row in files[name]) > MAX_SMALL_BYTES
 
 
 def _with_content(recipe: Recipe, key: str, digest: str, first: Mapping[str, str]) -> Recipe:
@@ -163,35 +369,31 @@ def _with_content(recipe: Recipe, key: str, digest: str, first: Mapping[str, str
     return replace(recipe, edits=edits)
 
 
-def _describe_edit(name: str, paths: Sequence[str], run_dir: str, *, is_large_again: bool) -> str:
-    if is_large_again:  # large contents all count as the same
-        return (
-            f"warning: inputs.{name} is large again, so the run returns to its first results, which may "
-            "come from other files; for the present ones, give a new --run-dir"
-        )
-    return (
-        f"inputs.{name} has changed ({', '.join(paths):.200}): the jobs that depend on it work on the "
-        "present files, and the earlier results stay. To return to those: "
-        f"tokenmill resume {shlex.quote(run_dir)} {_KEEP_OPTION}"
-    )
-
-
-def _find_local_inputs(recipe: Recipe, run_url: str) -> dict[str, tuple[str, tuple[str, ...]]]:
-    """Return the name and the paths of each local input by its key, without models and shipped files."""
+def _find_local_inputs(recipe: Recipe, run_url: str) -> dict[str, _LocalInput]:
+    """Return each local input by its key, without shipped files and the checkpoints of a training."""
     readers = [(key, source) for job in recipe.jobs for key, source in job.inputs.items()]
-    # A model's folder often has notes and results too, and a folder of checkpoints grows.
-    model_keys = (*MODEL_INPUTS, "checkpoints", RESUME_INPUT)
-    models = {recipe.inputs.get(source) for key, source in readers if key in model_keys}
     first_paths = read_first_paths(run_url)
-    found = {}
-    for name in dict.fromkeys(source for _, source in readers):
-        if name not in recipe.inputs or recipe.inputs[name] in models:
-            continue
+    found: dict[str, _LocalInput] = {}
+    for name in dict.fromkeys(source for _, source in readers if source in recipe.inputs):
+        keys = {key for key, source in readers if recipe.inputs.get(source) == recipe.inputs[name]}
+        kind = _find_kind(keys)
         source = source_of(recipe, name)
         paths = tuple(path for part in (source, *source.parts) for path in part.paths) if source else ()
+        # A training adds checkpoints to its folder, and `gc` takes the optimizer's state out of them.
+        if keys & {"checkpoints", RESUME_INPUT} or (kind == "model" and any(map(parse_job_path, paths))):
+            continue
         if paths and not any(needs_pin(path) or _is_shipped(path) for path in paths):
-            found[content_key(replace_paths(paths, first_paths))] = (name, paths)
+            found.setdefault(content_key(replace_paths(paths, first_paths)), _LocalInput(name, paths, kind))
     return found
+
+
+def _find_kind(keys: set[str]) -> _InputKind:
+    """Return what an input is, given the names under which jobs read it."""
+    if keys.intersection(MODEL_INPUTS):
+        return "model"
+    if "adapter" in keys:
+        return "adapter"
+    return "tokenizer" if keys.issubset(TOKENIZER_INPUTS) else "data"
 
 
 def _is_shipped(path: str) -> bool:
@@ -257,9 +459,8 @@ def _find_readers(run_url: str, paths: tuple[str, ...]) -> list[JobFolder]:
     return readers
 
 
-def _find_changes(readers: Sequence[JobFolder], paths: tuple[str, ...]) -> set[str]:
+def _find_changes(readers: Sequence[JobFolder], urls: set[str]) -> set[str]:
     """Return the changes that names, sizes and times show in a run without digests."""
-    urls = {file.url for path in paths for file in list_input(path)}
     changes = (change for folder in readers for change in find_input_changes(folder))
     return {change.predicate for change in changes if change.url in urls}
 
@@ -283,9 +484,17 @@ def _find_mixing_jobs(recipe: Recipe, paths: tuple[str, ...], run_url: str, befo
     """
     if before in (None, _LARGE, _UNKNOWN):
         return []
+    return _find_pending_readers(recipe, paths, run_url)
+
+
+def _find_pending_readers(recipe: Recipe, paths: tuple[str, ...], run_url: str) -> list[str]:
+    """Return the jobs that still have to read an input, also through an import that left it in place."""
     reads = _match_readers(run_url, paths)
     nodes = lay_out(recipe, run_url)
-    return sorted(job for job in jobs_to_do(nodes) if reads(nodes[job].sources))
+    readers = {name for name, node in nodes.items() if reads(node.sources)}
+    imports = {name for name in readers if is_import_in_place(nodes[name].job)}
+    readers.update(name for name, node in nodes.items() if imports.intersection(node.parents))
+    return sorted(readers & jobs_to_do(nodes))
 
 
 def _refuse_mixed_work(
@@ -319,6 +528,6 @@ def _refuse_lost_work(
                 f"inputs.{name} has changed since the job {job} read it",
                 where=", ".join(paths),
                 expected="the files that the run has worked on",
-                fix="for the present files, repeat the command `tokenmill run`; to continue with the work on "
+                fix="for the present files, repeat the run's first command; to continue with the work on "
                 f"the earlier ones: {keep}",
             )

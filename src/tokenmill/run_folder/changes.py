@@ -1,20 +1,19 @@
 """Detection of recipe inputs, and of the user's modules, that changed after a job was planned.
 
-Edits of small local inputs make new jobs; see ``inputs.edits``. Work on any other input may have been
-expensive, so it is kept, and a warning lists the changes. A job that has no finished shard and no checkpoint
-is planned again.
+Edits of small local inputs, models and code make new jobs; see ``inputs.edits``. Work on any other input may
+have been expensive, so it is kept, and a warning lists the changes. A job that has no finished shard and no
+checkpoint is planned again.
 """
 
+import contextlib
 import itertools
 import logging
 import math
 import re
-import shlex
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from tokenmill import storage
-from tokenmill.code_digests import MAIN
 from tokenmill.errors import InputError, StorageError
 from tokenmill.listing.locations import list_input, needs_pin, read_pin
 from tokenmill.listing.repositories import commit_of
@@ -36,6 +35,8 @@ __all__ = [
 ]
 
 REWRITTEN = "was written again"
+KEPT_WORK = {"is_of_kept_work": True}
+"""The ``extra`` of a logged warning that results are not those of the present files."""
 _PLAN = "plan.jsonl"
 _MODULES = "modules.json"
 _LAST_MODULES = "last_modules.json"
@@ -129,7 +130,25 @@ def warn_of_changes(folder: JobFolder, verified: Collection[str] = ()) -> None:
         "For the new inputs choose another --run-dir",
         folder.job.name,
         describe_changes(list(map(str, changes))),
+        extra=KEPT_WORK,
     )
+
+
+@contextlib.contextmanager
+def collect_kept_work() -> Iterator[list[str]]:
+    """Collect the warnings with ``KEPT_WORK``, which have scrolled away when a command prints its results."""
+    texts: list[str] = []
+
+    def collect(record: logging.LogRecord) -> bool:
+        if KEPT_WORK.keys() <= vars(record).keys():
+            texts.append(record.getMessage())
+        return True
+
+    _log.addFilter(collect)
+    try:
+        yield texts
+    finally:
+        _log.removeFilter(collect)
 
 
 def record_modules(folder: JobFolder, digests: Mapping[str, str]) -> None:
@@ -171,26 +190,19 @@ def warn_of_changed_modules(name: str, nodes: Mapping[str, Node], digests: Mappi
     recorded = read_modules(folder)
     if folder.job.kind.role == "script":  # it resumes by itself, so only the code that finished it counts
         recorded = read_last_modules(folder) if folder.done() else {}
-    changes = [file for file in sorted(digests) if recorded.get(file, digests[file]) != digests[file]]
-    if not changes:
-        return
-    affected = [name]
-    for other, node in nodes.items():
-        if set(node.parents) & set(affected):
-            affected.append(other)
-    urls = [nodes[other].folder.url for other in affected]
-    remove = f"rm -r {shlex.join(urls)}"
-    again = f"{remove} && tokenmill resume {shlex.quote(folder.run_url)} --update-code"
-    if any(name.startswith(f"{MAIN}.") for name in digests):  # no command can import it
-        again = f"{remove}; then this call"
-    _log.warning(
-        "job %s: its code has changed since it began, and finished work is kept as it is: %s. For the new "
-        "code choose another --run-dir; or, once no task runs, delete the results of %s and run again: %s",
-        name,
-        describe_changes(changes),
-        ", ".join(affected),
-        again if storage.is_local(folder.url) else f"remove {', '.join(urls)}; then this command",
-    )
+    if changes := list_changed_modules(recorded, digests):
+        _log.warning(
+            "job %s: its code has changed since it began, and finished work is kept as it is: %s. "
+            "For results of only the new code choose another --run-dir",
+            name,
+            describe_changes(changes),
+            extra=KEPT_WORK,
+        )
+
+
+def list_changed_modules(recorded: Mapping[str, str], digests: Mapping[str, str]) -> list[str]:
+    """Return the files whose digests differ from the recorded ones; one without a record is unchanged."""
+    return [file for file in sorted(digests) if recorded.get(file, digests[file]) != digests[file]]
 
 
 def describe_changes(changes: Sequence[str]) -> str:

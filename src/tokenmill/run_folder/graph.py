@@ -5,7 +5,7 @@ import functools
 import hashlib
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 import tokenmill
@@ -40,6 +40,8 @@ __all__ = ["Node", "lay_out", "refuse_foreign", "source_of", "write_run"]
 
 DIAGNOSTIC_OPTIONS = ("plain", "check_first_step")
 """Options that are no part of an alignment job's identity."""
+MODEL_PREFIX = "model:"
+"""Begins the digest of a model, an adapter or a tokenizer."""
 _FORMAT = 1
 _RUN_STORES = ("s3", "s3a", "gs", "gcs", "memory")
 _OWN = (PICKLES, "driver.json", "drivers", "jobs", "torchrun")
@@ -57,6 +59,8 @@ class Node:
     sources: Mapping[str, Source]
     parents: tuple[str, ...]
     """Jobs it waits for."""
+    edits: Mapping[str, str] = field(default_factory=dict)
+    """The edits of code and models in its identity, which neither its options nor its sources show."""
 
     @property
     def folder_name(self) -> str:
@@ -71,7 +75,8 @@ def lay_out(recipe: Recipe, run_url: str) -> dict[str, Node]:
     first_paths = read_first_paths(run_url)
     for job in recipe.in_order():
         sources: dict[str, Source] = {}
-        identities: dict[str, str] = {}
+        edits = _select_edits(recipe, job, first_paths)
+        identities = dict(edits)
         for name, reference in job.inputs.items():
             parent, _, port = reference.partition(".")
             if parent in nodes:
@@ -90,9 +95,33 @@ def lay_out(recipe: Recipe, run_url: str) -> dict[str, Node]:
         folder = JobFolder(locate_job_folder(run_url, _name_folder(job, identity)))
         begun = _with_recorded_division(begun, folder)
         nodes[job.name] = Node(
-            job=begun, identity=identity, folder=folder, sources=sources, parents=recipe.parents(job)
+            job=begun,
+            identity=identity,
+            folder=folder,
+            sources=sources,
+            parents=recipe.parents(job),
+            edits=edits,
         )
     return nodes
+
+
+def _select_edits(recipe: Recipe, job: Job, first_paths: Mapping[str, str]) -> dict[str, str]:
+    """Return the edits of a job's models, and of the code of itself and of all jobs that it depends on.
+
+    Jobs that it only waits for count too, since a script passes on its results outside the run.
+    """
+    if not recipe.edits:
+        return {}
+    names = {job.name, job.partner}
+    for other in reversed(recipe.in_order()):
+        if other.name in names:
+            names.update(recipe.parents(other))
+    edits = {key: recipe.edits[key] for key in sorted(map(code_key, names)) if key in recipe.edits}
+    for name, reference in job.inputs.items():
+        parts = _identities(recipe, reference, first_paths) if reference in recipe.inputs else []
+        if parts and parts[-1].startswith(MODEL_PREFIX):
+            edits[MODEL_PREFIX + name] = parts[-1]
+    return edits
 
 
 def _with_earlier_branch(job: Job, identify: Callable[[Job], str], run_url: str) -> Job:
@@ -190,6 +219,11 @@ def source_of(recipe: Recipe, name: str) -> Source | None:
 def content_key(paths: Sequence[str]) -> str:
     """Return the key under which a run records the content of an input with these absolute paths."""
     return "\n".join(paths)
+
+
+def code_key(job: str) -> str:
+    """Return the key under which a run records an edit of a job's code."""
+    return f"code:{job}"
 
 
 def _identities(recipe: Recipe, name: str, first_paths: Mapping[str, str]) -> list[str]:
@@ -314,6 +348,20 @@ def _describe_places(recipe: Recipe, run_url: str, before: Mapping[str, Any]) ->
     }
 
 
+def _describe_contents(recipe: Recipe, before: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the keys of run.json by which the next command notices edits."""
+    if recipe.contents is None:
+        return {
+            key: before.get(key) for key in ("first_contents", "earlier_contents", "file_stamps", "slurm_job")
+        }
+    return {
+        "first_contents": recipe.contents.first,
+        "earlier_contents": recipe.contents.earlier,
+        "file_stamps": recipe.contents.stamps,
+        "slurm_job": recipe.contents.slurm_job,
+    }
+
+
 def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
     """Record the run and its jobs.
 
@@ -325,7 +373,7 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
     before: dict[str, Any] = read_run(run_url) if storage.exists(url) else {"created": time.time()}
     nodes = {name: _with_kind(_as_spelled(node)) for name, node in nodes.items()}
     for node in nodes.values():
-        node.folder.write_job(node.job, node.identity, node.sources)
+        node.folder.write_job(node.job, node.identity, node.sources, node.edits)
     rows = [
         {
             "name": node.job.name,
@@ -346,9 +394,6 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
     sweep: Any = recorded.pop("sweep") or before.get("sweep")
     if (tracking := recorded.pop("tracking")) is None:
         tracking = before.get("tracking")
-    contents = {key: before.get(key) for key in ("first_contents", "earlier_contents")}
-    if recipe.contents:
-        contents = {"first_contents": recipe.contents.first, "earlier_contents": recipe.contents.earlier}
     del recorded["contents"]
     del recorded["choices"]
     del recorded["webhooks"]
@@ -361,7 +406,7 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
         "recipe": recorded,
         "jobs": rows,
         **_describe_places(recipe, run_url, before),
-        **{key: digests for key, digests in contents.items() if digests},
+        **{key: digests for key, digests in _describe_contents(recipe, before).items() if digests},
         **({"hardware": hardware} if hardware else {}),
         **({"tracking": tracking} if tracking else {}),
         **({"webhooks": webhooks} if webhooks else {}),

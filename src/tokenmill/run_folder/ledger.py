@@ -153,10 +153,12 @@ class JobFolder:
 
     # the job
 
-    def write_job(self, job: Job, identity: str, sources: Mapping[str, Source]) -> None:
+    def write_job(
+        self, job: Job, identity: str, sources: Mapping[str, Source], edits: Mapping[str, str] | None = None
+    ) -> None:
         """Record the job, or check that the folder holds the same job.
 
-        Placement may change from launch to launch, so the record is rewritten.
+        Placement may change from launch to launch, so the record is rewritten. ``edits`` are its node's.
 
         Raises:
             IdentityError: the folder holds another job.
@@ -173,6 +175,8 @@ class JobFolder:
             "kind": asdict(job.kind),
             "place": self._describe_place(sources),
         }
+        if edits:
+            record["edits"] = dict(edits)
         if is_job(self.url):
             old = self.record["identity"]
             if old != identity:

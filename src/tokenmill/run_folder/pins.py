@@ -19,7 +19,7 @@ from tokenmill.listing import crawl
 from tokenmill.listing import locations as listing
 from tokenmill.listing.cache import forget_listings
 from tokenmill.object_store.versions import size_of, version_until
-from tokenmill.run_folder.changes import describe_changes, is_fresh
+from tokenmill.run_folder.changes import KEPT_WORK, describe_changes, is_fresh
 from tokenmill.run_folder.jobs.plan import load_header
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.storage import FileInfo
@@ -72,6 +72,7 @@ def _pin(run_url: str, text: str, pinned: Sequence[FileInfo], readers: Sequence[
             "For the new inputs choose another --run-dir",
             text,
             describe_changes(changes),
+            extra=KEPT_WORK,
         )
 
 

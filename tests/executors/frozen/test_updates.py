@@ -140,19 +140,13 @@ def test_a_changed_value_keeps_the_code_and_the_paths_of_shipped_inputs(fake_slu
     assert seen() == {"old"}
 
 
-def test_a_changed_module_of_a_finished_job_is_named_with_a_command_that_works() -> None:
+def test_a_changed_module_of_a_finished_job_is_named_and_runs_again() -> None:
     Path("recipe.yaml").write_text(RECIPE.replace("tasks: 2", "tasks: 1"))
     tokenmill(*RUN, "--executor", "local")
     Path("checkout/edited/unused.py").touch()
     write_word("'new'")
     message = tokenmill(*RUN, "--executor", "local")
-    line = re.search(r"job first: its code has changed.*: edited/word.py\. .*: (rm -r .*)", message)
-    assert line, message
-    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    done = subprocess.run(
-        line[1], shell=True, env=os.environ | {"PATH": path}, capture_output=True, check=True
-    )
-    assert b"has changed" not in done.stderr
+    assert "the code of the job first has changed (edited/word.py)" in message
     assert [file.read_text() for file in Path("run/latest").glob("*/seen/*")] == ["new new"] * 2
 
 

@@ -51,7 +51,7 @@ class LaunchSizer:
                 warn_once(line)
         job = replace(node.job, resources=resources)
         if job.resources != node.folder.job.resources:
-            node.folder.write_job(job, node.identity, node.sources)
+            node.folder.write_job(job, node.identity, node.sources, node.edits)
         return job
 
     def num_tasks(self, name: str) -> int:

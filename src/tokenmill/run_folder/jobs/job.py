@@ -353,7 +353,7 @@ class Result:
 
 @dataclass(frozen=True, kw_only=True)
 class InputContents:
-    """The content of a run's small local inputs, each by its ``graph.content_key``."""
+    """The content of a run's local models and small inputs, each by its ``graph.content_key``."""
 
     first: Mapping[str, str]
     """The digest of the content that an input had when the run first read it."""
@@ -361,6 +361,12 @@ class InputContents:
     """The digest that an input had before its last edit, to which ``--keep-old-inputs`` returns."""
     verified: tuple[str, ...]
     """The inputs whose present content is known to be the one of the recipe's jobs."""
+    stamps: Mapping[str, str] = field(default_factory=dict)
+    """The digests of the models' large files, which spare the next command their hashing."""
+    slurm_job: str = ""
+    """The id of the SLURM job in which the command runs, if any."""
+    warnings: tuple[str, ...] = ()
+    """A sentence for each edited input whose earlier work is kept."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -390,7 +396,7 @@ class Recipe:
     choices: RunChoices | None = field(default=None, compare=False)
     """Set when it is loaded for a run folder, whose driver records them; None: a run keeps those it has."""
     edits: Mapping[str, str] = added_mapping()
-    """The digest of each small local input that was edited during the run; it is part of identities."""
+    """The digest of each input or job's code that was edited during the run; it is part of identities."""
     contents: InputContents | None = field(default=None, compare=False)
     """Set when its inputs are compared with those of a run; None: a run keeps its record."""
 

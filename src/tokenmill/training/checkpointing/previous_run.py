@@ -211,9 +211,15 @@ def _successor(
 
 
 def _sibling_folders(current: _Current) -> Iterator[JobFolder]:
-    """Folders of the run that belong to the same job with another config or other inputs."""
+    """Folders of the run that belong to the same job with another config or other inputs.
+
+    A training that starts again for edited code or an edited model continues none from before that edit.
+    """
+    own = JobFolder(current.url)
     for folder in list_sibling_folders(current.url):
         if folder.num_shards() is None:
+            continue
+        if is_job(own.url) and folder.record.get("edits") != own.record.get("edits"):
             continue
         if moved.first_name(folder.job.entry) == moved.first_name(current.job.entry):
             yield folder

@@ -1,0 +1,70 @@
+"""Edits of the user's code: a job whose work was made by other code gets a new folder.
+
+Each job's folder records the digests of its modules. If they differ from the present ones, the job gets a
+label among the recipe's ``edits``, which enters its identity and those of the jobs that wait for it.
+"""
+
+import hashlib
+import itertools
+from collections.abc import Mapping
+from dataclasses import replace
+
+from tokenmill import storage
+from tokenmill.executors.frozen.modules import UserModules
+from tokenmill.run_folder.changes import is_fresh, list_changed_modules, read_last_modules
+from tokenmill.run_folder.graph import code_key, lay_out
+from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.ledger import JobFolder
+
+__all__: list[str] = []
+
+
+def follow_code(recipe: Recipe, run_url: str, modules: UserModules) -> tuple[Recipe, dict[str, list[str]]]:
+    """Return the recipe for the present code, and the changed files of each job whose work it replaces."""
+    changes = {}
+    nodes = lay_out(recipe, run_url)
+    # A job's identity has the label of its partner, so the partner is settled first.
+    for job in sorted(recipe.in_order(), key=lambda job: bool(job.partner)):
+        digests = modules.digests(job, recipe.jobs)
+        folder = nodes[job.name].folder
+        if not digests:
+            continue
+        if files := _find_changes(job, folder, digests):
+            changes[job.name] = files
+        elif not is_fresh(folder) or code_key(job.name) not in recipe.edits:
+            continue
+        recipe = _choose_label(recipe, job, run_url, digests)
+        nodes = lay_out(recipe, run_url)
+    return recipe, changes
+
+
+def with_label(recipe: Recipe, job: str, label: str) -> Recipe:
+    """Return the recipe with a label for a job's code; the first code has the empty label."""
+    edits = {**recipe.edits, code_key(job): label}
+    return replace(recipe, edits={key: value for key, value in edits.items() if value})
+
+
+def _find_changes(job: Job, folder: JobFolder, digests: Mapping[str, str]) -> list[str]:
+    """Compare with the code that a job last ran, since its user has chosen to continue with that."""
+    is_unfinished_script = job.kind.role == "script" and not folder.done()  # it resumes by itself
+    if is_fresh(folder) or is_unfinished_script:
+        return []
+    return list_changed_modules(read_last_modules(folder), digests)
+
+
+def _choose_label(recipe: Recipe, job: Job, run_url: str, digests: Mapping[str, str]) -> Recipe:
+    """Return the recipe in which a job has earlier work of this code, or else a folder without work."""
+
+    def locate(label: str) -> JobFolder:
+        return lay_out(with_label(recipe, job.name, label), run_url)[job.name].folder
+
+    digest = hashlib.sha256(storage.dump_json(sorted(digests.items()))).hexdigest()
+    # Later code may have overwritten what earlier code wrote outside the run.
+    if not (job.kind.writes_outside or job.kind.role == "script"):
+        for label in ("", digest):
+            folder = locate(label)
+            if not is_fresh(folder) and not _find_changes(job, folder, digests):
+                return with_label(recipe, job.name, label)
+    numbered = (f"{digest}-{number}" for number in itertools.count(2))
+    labels = itertools.chain([recipe.edits.get(code_key(job.name), ""), digest], numbered)
+    return with_label(recipe, job.name, next(label for label in labels if is_fresh(locate(label))))

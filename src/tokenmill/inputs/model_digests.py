@@ -1,0 +1,94 @@
+"""The content of a local model, adapter or tokenizer, without the notes and results in its folder."""
+
+import glob
+import hashlib
+import os
+import sys
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+
+from tokenmill import storage
+from tokenmill.checkpoint_index import INDEX_NAME, read_index
+from tokenmill.listing.locations import list_input
+from tokenmill.object_store.model_files import whole_name
+from tokenmill.run_folder.graph import MODEL_PREFIX
+from tokenmill.run_folder.ledger import JobFolder
+
+__all__: list[str] = []
+
+MIN_STAMPED_BYTES = 10_000_000
+"""A file of this size is hashed again only after its size or one of its times has changed."""
+_MIN_ANNOUNCED_BYTES = 1_000_000_000
+_NUM_THREADS = 8
+_WEIGHTS = (".safetensors", ".bin", ".gguf", f"/{INDEX_NAME}")
+_CONFIGS = ("config.json", "tuning.json", ".index.json", ".jinja")
+_TOKENIZERS = ("tokenizer.json", "tokens.json", "tokens_map.json", "vocab.json", "merges.txt", ".model")
+
+
+class ModelDigests:
+    """Hashes models, given the ``stamps`` of the run's last command.
+
+    Attributes:
+        stamps: the path, size and times of each large file -> its SHA-256.
+    """
+
+    def __init__(self, run_url: str, stamps: Mapping[str, str]) -> None:
+        self._own = f"{run_url.rstrip('/')}/"
+        self._known = dict(stamps)
+        self.stamps: dict[str, str] = {}
+
+    def list_files(self, paths: Sequence[str], *, has_weights: bool) -> list[str]:
+        """Return the files that make up a model, or only its tokenizer."""
+        found = []
+        for path in paths:
+            urls = [file.url for file in list_input(path) if not file.url.startswith(self._own)]
+            found += _select_files(urls, has_weights=has_weights)
+        return found
+
+    def digest(self, urls: Sequence[str]) -> str:
+        """Return the digest of some files' base names and bytes; empty if they are gone or unreadable."""
+        if not urls or not all(os.path.isfile(url) and os.access(url, os.R_OK) for url in urls):
+            return ""
+        with ThreadPoolExecutor(_NUM_THREADS) as pool:
+            rows = list(zip(map(os.path.basename, urls), pool.map(self._hash, urls), strict=True))
+        return MODEL_PREFIX + hashlib.sha256(ascii(rows).encode()).hexdigest()
+
+    def differs_from_import(self, folder: JobFolder, urls: Sequence[str]) -> bool:
+        """Return whether an import that reads these files in place has recorded other digests."""
+        for output in (folder.manifest() or {}).get("outputs", ()):
+            if output["name"] == f"checkpoint/{INDEX_NAME}" and storage.exists(folder.at(output["path"])):
+                sources = read_index(folder.at(output["path"])).get("sources", {})
+                return any(sources[url] != self._hash(url) for url in urls if sources.get(url))
+        return False
+
+    def _hash(self, path: str) -> str:
+        status = os.stat(path)
+        if status.st_size < MIN_STAMPED_BYTES:
+            return storage.sha256_of(path)
+        # `cp -p` restores the time of modification, but not that of change.
+        stamp = f"{path} {status.st_size} {status.st_mtime_ns} {status.st_ctime_ns}"
+        if stamp not in self._known:
+            if status.st_size >= _MIN_ANNOUNCED_BYTES:
+                sys.stderr.write(f"computing the checksum of {path}\n")
+            self._known[stamp] = storage.sha256_of(path)
+        self.stamps[stamp] = self._known[stamp]
+        return self.stamps[stamp]
+
+
+def _select_files(urls: list[str], *, has_weights: bool) -> list[str]:
+    """Return those files of one path that count; none if a model's weights were deleted to free space."""
+    if len(urls) == 1 and whole_name(urls[0]) != urls[0]:  # the first part of a GGUF file names all
+        return sorted(glob.glob(f"{glob.escape(whole_name(urls[0]).removesuffix('.gguf'))}-*-of-*.gguf"))
+    known = [url for url in urls if url.endswith((*_WEIGHTS, *_CONFIGS, *_TOKENIZERS))]
+    if len(urls) == 1 or not known:  # a custom job may read any format
+        return urls
+    main = [url for url in known if url.endswith(_WEIGHTS if has_weights else _TOKENIZERS)]
+    # Deeper folders hold other formats, or the checkpoints of the training that made the model.
+    depth = min((url.count("/") for url in main), default=0)
+    known = [url for url in known if url.count("/") <= depth]
+    unread: tuple[str, ...] = ()
+    if not has_weights:
+        unread = _WEIGHTS
+    elif any(url.endswith(".safetensors") for url in known):
+        unread = (".bin", ".gguf")
+    return [url for url in known if not url.endswith(unread)]

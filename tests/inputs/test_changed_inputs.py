@@ -1,0 +1,307 @@
+"""One rule for every input that has changed. The oracle is the same command in a new run folder."""
+
+import json
+import os
+import re
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+from chat_models import TEMPLATES
+from safetensors.torch import load_file, save_file
+from training_programs import write_tokens
+from typer.testing import CliRunner
+
+from tokenmill import storage
+from tokenmill.cli import app
+from tokenmill.inputs.model_digests import ModelDigests
+from tokenmill.run_folder.reading import folders_of
+
+pytestmark = pytest.mark.not_quick
+
+CODE = """
+from dataclasses import dataclass
+import torch
+from tokenmill.models.layers.protocol import FeedForward
+
+SIGN = +1
+
+def judge(document):
+    return ("cat" in document.text) == (SIGN > 0)
+
+def score(completions, **columns):
+    return [SIGN * (sum(text.encode()) % 7) for text in completions]
+
+class Module(torch.nn.Linear):
+    def forward(self, x):
+        return SIGN * super().forward(x)
+
+@dataclass(frozen=True, kw_only=True)
+class Layer(FeedForward):
+    def build(self, config, layer, layout):
+        return Module(config.hidden_size, config.hidden_size)
+"""
+FILTER = """
+name: filter
+inputs: {rows: rows}
+jobs:
+  filter:
+    entry: tokenmill.data.pipeline.run
+    inputs: {documents: rows}
+    config: {blocks: [{kind: lambda, function: edited_code.judge}]}
+"""
+TRAIN = """
+name: train
+inputs: {tokens: a.tokens}
+jobs:
+  train:
+    entry: tokenmill.training.trainer.run
+    inputs: {tokens: tokens}
+    layout: gang
+    config:
+      {preset: test, seq_len: 16, num_steps: 2, schedule: {warmup_steps: 1},
+       model_changes: {feed_forward: {kind: edited_code.Layer}}}
+"""
+BATCH = "run batch --data rows --max-new-tokens 6 --temperature 0 --model"
+GRPO = (
+    "run grpo --model model --data prompts.jsonl --reward edited_code.score --num-generations 2 --steps 1 "
+    "--batch-size 4 --max-new-tokens 3 --lr 0.01 --validation-share 0.5"
+)
+INPUTS = {
+    "rows": ("rows/a.csv", "run filter.yaml", "filter.documents"),
+    "model": ("model/model.safetensors", f"{BATCH} model", "answer.documents"),
+    "scored": ("model/model.safetensors", "evaluate model --tasks items.jsonl", ""),
+    "adapter": ("adapter/adapter_model.safetensors", f"{BATCH} adapter", "answer.documents"),
+    "base": ("model/model.safetensors", f"{BATCH} adapter", "answer.documents"),
+    "tokenizer": ("words/chat_template.jinja", f"{BATCH} step --tokenizer words", "answer.documents"),
+    "reward": ("code/edited_code.py", GRPO, "policy.checkpoint"),
+    "block": ("code/edited_code.py", "run filter.yaml", "filter.documents"),
+}
+"""The file that changes, the command that reads it, and its result."""
+
+
+def invoke(command, code=0):
+    sys.modules.pop("edited_code", None)  # as in a new process
+    done = CliRunner().invoke(app, command.split())
+    assert done.exit_code == code, done.output
+    return " ".join(done.output.split())
+
+
+def start(command, run="run", code=0):
+    return invoke(f"{command} --run-dir {run} --executor local", code)
+
+
+def read_result(result, run="run"):
+    if not result:
+        [folder] = [each for each in folders_of(run).values() if each.job.kind.role == "evaluation"]
+        return [each["sha256"] for each in folder.manifest()["outputs"] if each["name"].startswith("details")]
+    job, port = result.split(".")
+    outputs = folders_of(run)[job].manifest()["outputs"]
+    return [each["sha256"] for each in outputs if re.fullmatch(rf"{port}/.*(?<!\.json)", each["name"])]
+
+
+def list_attempts():
+    return sorted(Path("run/jobs").rglob("*.log"))
+
+
+def edit(name):
+    """Give a file other content, with the same size and the same time of modification."""
+    path = Path(name)
+    status = path.stat()
+    if path.suffix == ".safetensors":
+        save_file({key: value.flip(0) for key, value in load_file(path).items()}, path)
+    else:
+        old, new = {".py": ("+1", "-1"), ".csv": ("sat", "ran"), ".jinja": ("why", "dog")}[path.suffix]
+        path.write_text(path.read_text().replace(old, new))
+    os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+
+def copy_again(folder):
+    folder.rename("gone")
+    shutil.copytree("gone", folder, copy_function=shutil.copyfile)
+    shutil.rmtree("gone")
+
+
+@pytest.fixture(scope="module")
+def models(trained_model, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("models")
+    shutil.copytree(Path(trained_model.checkpoint[0].url).parent, folder / "step")
+    (folder / "words").mkdir()
+    shutil.copy(trained_model.tokenizer[0].url, folder / "words")
+    (folder / "words/chat_template.jinja").write_text("{{ messages[0].content }} why")
+    invoke(f"export {folder}/step {folder}/model --tokenizer {folder}/words")
+    (folder / "model/chat_template.jinja").write_text(TEMPLATES["plain"])
+    weights = {key: value.clone() for key, value in load_file(folder / "model/model.safetensors").items()}
+    save_file(weights, folder / "model/model.safetensors")  # the header that ``edit`` writes
+    name = "model.layers.0.mlp.down_proj"
+    weight = weights[f"{name}.weight"]
+    factors = {"A": weight[:2] * 9, "B": weight[:, :2] * 9}
+    (folder / "adapter").mkdir()
+    tensors = {
+        f"base_model.model.model.layers.{layer}.mlp.down_proj.lora_{key}.weight": value.clone()
+        for layer in range(2)
+        for key, value in factors.items()
+    }
+    save_file(tensors, folder / "adapter/adapter_model.safetensors")
+    config = {"peft_type": "LORA", "r": 2, "lora_alpha": 8, "target_modules": ["down_proj"]}
+    config["base_model_name_or_path"] = "model"
+    (folder / "adapter/adapter_config.json").write_text(json.dumps(config))
+    return folder
+
+
+@pytest.fixture(autouse=True)
+def _project(models, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    shutil.copytree(models, tmp_path, dirs_exist_ok=True)
+    item = {"id": "0", "task": "mine", "query": "the", "choices": [" cat", " dog"], "gold": 0}
+    files = {
+        "code/edited_code.py": CODE,
+        "rows/a.csv": "text\nthe cat sat\nthe dog sat\n",
+        "prompts.jsonl": "".join(json.dumps({"prompt": letter * 3}) + "\n" for letter in "abcdefgh"),
+        "items.jsonl": json.dumps(item),
+        "filter.yaml": FILTER,
+        "train.yaml": TRAIN,
+    }
+    for name, text in files.items():
+        Path(name).parent.mkdir(exist_ok=True)
+        Path(name).write_text(text)
+    monkeypatch.syspath_prepend(tmp_path / "code")
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    monkeypatch.setattr("tokenmill.inputs.model_digests.MIN_STAMPED_BYTES", 10_000)
+    yield
+    sys.modules.pop("edited_code", None)
+
+
+@pytest.mark.parametrize("event", ["edited", "replaced", "touched", "downloaded"])
+@pytest.mark.parametrize("name", INPUTS)
+@pytest.mark.slow_except("model-replaced", "block-edited", "scored-downloaded")
+def test_a_repeated_command_gives_the_results_of_the_present_files(name, event, caplog):
+    file, command, result = INPUTS[name]
+    start(command)
+    old = read_result(result)
+    attempts = list_attempts()
+    content = Path(file).read_bytes()
+    if event in ("replaced", "downloaded"):
+        copy_again(Path(file).parent)
+    if event in ("touched", "downloaded"):
+        Path(file).touch()
+        Path("model/results.json").write_text("{}")
+        assert not re.search("ha(s|ve) changed", start(command) + caplog.text)
+        assert list_attempts() == attempts != []
+        return
+    edit(file)
+    printed = start(command)
+    start(command, "new")
+    assert read_result(result) == read_result(result, "new") != old
+
+    attempts = list_attempts()
+    assert "has changed" in invoke(re.search(r"To return to those: tokenmill (\S+ \S+ \S+)", printed)[1])
+    assert read_result(result) == old
+    start(command)
+    assert read_result(result) == read_result(result, "new")
+    Path(file).write_bytes(content)
+    start(command)
+    assert read_result(result) == old
+    assert list_attempts() == attempts
+
+
+@pytest.mark.parametrize("choice", ["--keep-old-inputs", "--use-new-inputs", "requeue", "resume"])
+@pytest.mark.slow_except("--use-new-inputs")
+def test_an_unfinished_training_starts_again_only_when_asked(choice, monkeypatch):
+    write_tokens(Path("a.tokens").absolute(), seed=0)
+    start("run train.yaml --stop-at-step 1")
+    begun = folders_of("run")["train"].url
+    edit("code/edited_code.py")
+    assert re.search("add --keep-old-inputs.* --use-new-inputs", start("run train.yaml", code=1))
+    if choice == "--use-new-inputs":
+        start(f"run train.yaml {choice}")
+        start("run train.yaml", "new")
+        assert read_result("train.checkpoint") == read_result("train.checkpoint", "new") != []
+        assert Path(begun, "progress/step-000001").exists()
+        return
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1" if choice == "requeue" else "0")
+    commands = {"resume": "resume run --update-code", "requeue": "run train.yaml --run-dir run"}
+    printed = invoke(commands.get(choice, f"run train.yaml --run-dir run {choice}") + " --executor local")
+    assert "its code has changed" in printed.rpartition("report:")[2]
+    assert folders_of("run")["train"].url == begun
+    assert folders_of("run")["train"].manifest()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["resume run", "{} --run-dir run --keep-old-inputs --executor local"])
+def test_an_unfinished_fine_tuning_continues_with_its_copy_of_the_model(command):
+    tuning = GRPO.replace("--steps 1", "--steps 2")
+    start(f"{tuning} --stop-at-step 1")
+    begun = folders_of("run")["policy"].url
+    edit("model/model.safetensors")
+    assert "add --keep-old-inputs" in start(tuning, code=1)
+    assert invoke(command.format(tuning)).endswith("keeps the work on the old files")
+    assert folders_of("run")["policy"].url == begun
+
+
+def test_a_fix_of_a_large_job_keeps_its_finished_shards(monkeypatch):
+    monkeypatch.setattr("tokenmill.inputs.edits.MAX_SMALL_BYTES", 5)
+    Path("rows/b.csv").write_text("text\nbug\n")
+    Path("code/edited_code.py").write_text("def judge(document): return 1 / (document.text != 'bug') > 0")
+    command = "run filter.yaml --set filter.sharding.target_bytes=1 --set filter.sharding.split_files=false"
+    command += " --set filter.resources.max_attempts=1"
+    start(command, code=1)
+    [commit] = folders_of("run")["filter"].commits()
+    Path("code/edited_code.py").write_text(CODE)
+    assert "the large job filter would start again" in start(command, code=1)
+    invoke("resume run --update-code")
+    Path("rows/b.csv").write_text("text\nlonger\n")
+    end = start(command).rpartition("report:")[2]
+    assert "its code has changed" in end
+    assert "inputs have changed" in end
+    assert commit in list(folders_of("run")["filter"].commits())
+
+
+def test_only_the_requeued_job_that_began_a_run_keeps_its_rows(monkeypatch):
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    start("run filter.yaml")
+    old = read_result("filter.documents")
+    edit("rows/a.csv")
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    assert start("run filter.yaml").endswith("a requeued job keeps the work on the old files")
+    assert read_result("filter.documents") == old
+    monkeypatch.setenv("SLURM_JOB_ID", "8")
+    start("run filter.yaml")
+    assert read_result("filter.documents") != old
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["model", "scored"])
+def test_a_model_without_any_digest_counts_as_unchanged(name):
+    file, command, result = INPUTS[name]
+    start(command)
+    old = read_result(result)
+    record = json.loads(Path("run/run.json").read_text())
+    del record["first_contents"], record["file_stamps"]
+    Path("run/run.json").write_text(json.dumps(record))
+    edit(file)
+    Path(file).touch()
+    assert "changed" in start(command)
+    assert (read_result(result) == old) == (name == "model")  # an evaluation's import has always had digests
+
+
+@pytest.mark.slow
+def test_an_edited_script_runs_again_with_the_jobs_after_it():
+    def script(*command):
+        return {"entry": "tokenmill.mapping.script.run", "layout": "gang", "config": {"command": command}}
+
+    jobs = {"one": script("bash", "write.sh"), "two": script("cp", "a", "b") | {"after": ["one"]}}
+    jobs = {name: job | {"resources": {"tasks": 1}} for name, job in jobs.items()}
+    Path("scripts.yaml").write_text(json.dumps({"name": "scripts", "jobs": jobs}))
+    for word in ("old", "new", "old"):
+        Path("write.sh").write_text(f"echo {word} > a\n")
+        start("run scripts.yaml")
+        assert Path("b").read_text().strip() == word
+
+
+def test_weights_that_were_not_written_are_not_hashed_again(monkeypatch):
+    first = ModelDigests("run", {})
+    digest = first.digest(["model/model.safetensors"])
+    monkeypatch.delattr(storage, "sha256_of")
+    assert ModelDigests("run", first.stamps).digest(["model/model.safetensors"]) == digest
