@@ -4,6 +4,7 @@
 #
 #     tokenmill run batch --data ROWS --model FOLDER_OR_GGUF --prompt "Explain {text} to a child."
 #
+# - The same table with one more column: --output answers.csv
 # - On GPUs: --gpus N
 # - For a model that needs several GPUs: --tp N
 name: batch
@@ -17,6 +18,8 @@ options:
   - {name: prompt, key: jobs.answer.config.prompt, help: "Template of the prompt, with {text} for the row's text."}
   - {name: system, key: jobs.answer.config.system, help: System prompt.}
   - text-column
+  - {name: answer-column, key: jobs.answer.config.column, help: Name of the new column.}
+  - json-schema
   - max-new-tokens
   - temperature
   - tp

@@ -5,6 +5,7 @@
 #
 #     tokenmill run dedup --data DOCUMENTS
 #
+# - A table by two of its columns: --text-column title body --output unique.csv
 # - Only closer copies: --threshold 0.9
 name: dedup
 

@@ -420,7 +420,7 @@ def test_only_a_certain_type_of_gpu_is_assumed(constraint, name):
 @pytest.mark.not_quick
 def test_an_output_with_an_ending_is_a_file(project):
     command = "run own.yaml --data a.jsonl b.jsonl --executor local --output"
-    assert "--output all.jsonl" in invoke(f"{command} all.csv", 1)
+    assert "--output all.jsonl" in invoke(f"{command} all.ods", 1)
     assert "--output all.jsonl\n" in invoke(f"{command} all.jsonl.bz2", 1)
     assert "several sets" in invoke(f"{command} all.jsonl --sweep share=0.5,1 --dry-run", 1)
     assert "exists already" in invoke(f"{command} a.jsonl", 1)

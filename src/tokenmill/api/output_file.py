@@ -2,18 +2,21 @@
 
 import os
 import shlex
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 from tokenmill import config, storage
 from tokenmill.api.documents import read_documents
+from tokenmill.data.flat_tables.writing import FORMATS, SHEET_FORMATS, find_format, write_table
+from tokenmill.data.formats.kept_rows import restore_row
+from tokenmill.data.row_layout import RowLayout
 from tokenmill.data.writers import WriterConfig, open_writer
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.output_files import record_output_file
 
 __all__: list[str] = []
-
-_FORMATS = ("jsonl", "jsonl.gz", "parquet")
 
 
 def check_output_file(recipe: Recipe, run_dir: str, path: str, *, is_detached: bool = False) -> None:
@@ -36,9 +39,9 @@ def check_output_file(recipe: Recipe, run_dir: str, path: str, *, is_detached: b
         raise ConfigError(
             "the run ends in several sets of documents", where=where, got=", ".join(ends), fix=fix
         )
-    if not _find_format(path):
+    if not find_format(path):
         fix = f"--output {shlex.quote(os.path.splitext(path)[0].removesuffix('.jsonl') + '.jsonl')}"
-        raise ConfigError("this format cannot be written", where=where, expected=", ".join(_FORMATS), fix=fix)
+        raise ConfigError("this format cannot be written", where=where, expected=", ".join(FORMATS), fix=fix)
     if storage.exists(path):
         raise ConfigError("the file exists already", where=where, fix="delete it, or choose another name")
     if storage.is_local(path):
@@ -51,19 +54,25 @@ def check_output_file(recipe: Recipe, run_dir: str, path: str, *, is_detached: b
         raise ConfigError("only a command that waits for the run can write the file", where=where, fix=fix)
 
 
-def _find_format(path: str) -> str:
-    return next((name for name in _FORMATS if path.endswith(f".{name}")), "")
-
-
-def write_output_file(run_dir: str, path: str) -> int:
-    """Write the last documents of a complete run into a file, and return their number."""
-    options = config.build(WriterConfig, {"format": _find_format(path)}, path)
+def write_output_file(run_dir: str, path: str, *, keeps_columns: bool = False) -> tuple[int, list[str]]:
+    """Write the last documents of a complete run into a file; return their number, and notes for the user."""
     record_output_file(run_dir, path)
+    if keeps_columns or find_format(path) in SHEET_FORMATS:
+        return write_table(path, lambda: _read_rows(run_dir))
+    options = config.build(WriterConfig, {"format": find_format(path)}, path)
     count = 0
+    has_rows = False
     with storage.OutputFile(storage.absolute(path)) as file:
         writer = open_writer(file, options)
         for document in read_documents(run_dir):
             writer.write(document)
             count += 1
+            has_rows = has_rows or document.row_layout is not None
         writer.close()
-    return count
+    note = "the file has the columns id, text, url and metadata; for your own columns, add --keep-columns"
+    return count, [note] if has_rows else []
+
+
+def _read_rows(run_dir: str) -> Iterator[tuple[dict[str, Any], RowLayout]]:
+    for document in read_documents(run_dir, duplicate_ids="ignore"):
+        yield restore_row(document), document.row_layout or RowLayout()

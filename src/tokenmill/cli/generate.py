@@ -66,7 +66,8 @@ class GenerateOptions(TextOptions):
             "--output",
             "-o",
             metavar="FILE",
-            help="Also write prompts and answers to a new file, as JSON lines.",
+            help="Also write prompts and answers to a new file: a .csv, .tsv, .xlsx or .parquet "
+            "table, or else JSON lines.",
         ),
     ] = ""
     prompt_column: Annotated[
@@ -125,13 +126,36 @@ def generate(
     with model_options.open(model, output, max_rows=len(inputs), prompt=choice) as (loaded, batcher):
         sequences, results = _print_answers(inputs, Model(loaded, batcher), text_options, output)
         if target:
-            lines = [json.dumps(result, ensure_ascii=False) + "\n" for result in results]
-            storage.write_atomic(storage.absolute(target), "".join(lines).encode())
+            _write_answers(target, rows, results, file)
         sys.stdout.flush()  # the notes come after the answers, also in one file
         _print_truncated(sequences, batcher.max_tokens)
         if not (output.quiet or output.json):
             print_note(_describe_sampling(text_options), is_dim=True)
         _print_accepted(batcher, model_options)
+
+
+def _write_answers(
+    target: str, rows: Sequence[dict[str, Any]], results: Sequence[dict[str, Any]], file: str
+) -> None:
+    """Write the results as JSON lines, or the user's rows as a table with one more column."""
+    from tokenmill.data.flat_tables.writing import SHEET_FORMATS, find_format, write_table
+    from tokenmill.data.row_layout import RowLayout, find_free_name
+
+    if find_format(target) not in (*SHEET_FORMATS, "parquet"):
+        lines = [json.dumps(result, ensure_ascii=False) + "\n" for result in results]
+        storage.write_atomic(storage.absolute(target), "".join(lines).encode())
+        return
+    source = find_type(file).format if rows else ""
+    rows = rows or [{"prompt": result["prompt"]} for result in results]
+    column = find_free_name("answer", "model_", {name for row in rows for name in row})
+    table = []
+    for row, result in zip(rows, results, strict=True):
+        texts = tuple(name for name, cell in row.items() if isinstance(cell, str))
+        layout = RowLayout(columns=texts, source=source if source in SHEET_FORMATS else "")
+        table.append(({**row, column: result["text"]}, layout))
+    _, notes = write_table(target, lambda: table)
+    for note in notes:
+        print_note(note)
 
 
 @contextlib.contextmanager

@@ -53,6 +53,8 @@ class SplitLine:
     """A value of ``--output`` that is meant as for sbatch, and not as the run folder."""
     output_file: str = ""
     """A value of ``--output`` that names a file."""
+    keeps_columns: bool = False
+    """Whether that file gets the columns of the input, also as JSON lines or Parquet."""
     shorthand: str = ""
     """The name, such as kto, that was typed for a recipe with flags."""
     job_name: TypedFlag | None = None
@@ -84,6 +86,13 @@ class SplitLine:
             print_warning("warning: --output is given more than once, and only its last value is used")
         self.output_file = path
 
+    def take_keep_columns(self) -> None:
+        """Remove ``--keep-columns`` from the flags, since it changes no job."""
+        for flag in [each for each in self.flags if each.option.replace("_", "-") == "--keep-columns"]:
+            with show_errors(debug=False):
+                self.keeps_columns = flag.read_switch()
+            self.flags.remove(flag)
+
     def take(self, words: list[str]) -> bool:
         """Remove a flag of the recipe from the start of the words, as ``CommandLine`` asks.
 
@@ -110,9 +119,11 @@ class SplitLine:
                 self.set_output_file((attached or words).pop(0))
                 return True
             option = "--run-dir"
+        if option == "--keep-columns" and not (attached or self.arguments):  # the recipe follows
+            flag = replace(flag, words=("true",))
         if option not in self.own_options:
             self._add_flag(
-                flag if attached else _take_values(flag, words, has_recipe=bool(self.arguments)), words
+                flag if flag.words else _take_values(flag, words, has_recipe=bool(self.arguments)), words
             )
             return True
         own = ["=".join([option, *attached])] if attached else self._apply_truth(option, words)
@@ -244,6 +255,8 @@ class RecipeCommand(TokenmillCommand):
             refuse_usage(ctx, f"Inputs have flags, such as --data and --model. Try `{example}`.")
         if line.output_file and any(find_standard_name(flag.name) == "output-format" for flag in line.flags):
             refuse_usage(ctx, "The ending of --output FILE chooses its format. Leave --output-format out.")
+        if line.output_file:  # without it, the flag may be a recipe's own
+            line.take_keep_columns()
         if line.log_file:
             refuse_usage(
                 ctx,

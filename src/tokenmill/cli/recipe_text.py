@@ -44,7 +44,10 @@ _PROSE_PART = re.compile(rf"--[\w-]+ (?!-){_SHELL_WORD}|\S+")
 _COMMAND_PART = re.compile(rf"(?:--[\w-]+ (?!-))?{_SHELL_WORD}")
 """An option with its value: lines break between such parts only."""
 _SHOWN_RESOURCES = ("gpus", "nodes", "gpus-per-node", "ntasks", "cpus-per-task", "mem", "time")
-_OUTPUT_OPTIONS = (("--output FILE", "Also write the documents into one .jsonl or .parquet file."),)
+_OUTPUT_OPTIONS = (
+    ("--output FILE", "Also write one .csv, .tsv, .xlsx, .jsonl or .parquet file."),
+    ("--keep-columns", "Give a .jsonl or .parquet file the columns of the input."),
+)
 _COMMON_OPTIONS = (
     ("--partition NAME", "Submit to SLURM; also --account, --qos and --constraint."),
     ("--site NAME", "Submit to SLURM with the settings of a site file."),

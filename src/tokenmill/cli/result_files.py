@@ -8,13 +8,13 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.data.flat_tables.formulas import escape_formula
 from tokenmill.errors import ConfigError, InputError
 
 __all__: list[str] = []
 
 _Rows = Sequence[Mapping[str, Any]]
 _ENDINGS = ("json", "jsonl", "csv")
-_FORMULA_STARTS = ("=", "+", "-", "@", "\t", "\r")
 _MAX_START_BYTES = 4096
 
 
@@ -33,8 +33,8 @@ def format_rows(rows: _Rows, ending: str) -> str:
 
 
 def _format_csv_cell(value: Any) -> Any:
-    if isinstance(value, str) and value.startswith(_FORMULA_STARTS):
-        return f"'{value}"  # names come from files and rows, and a spreadsheet would run them as formulas
+    if isinstance(value, str):
+        return escape_formula(value)  # names come from files and rows
     return json.dumps(value, ensure_ascii=False) if isinstance(value, list | dict) else value
 
 

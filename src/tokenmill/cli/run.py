@@ -9,7 +9,7 @@ import typer
 from tokenmill import recipes, storage
 from tokenmill.api.changes import refuse_other_inputs
 from tokenmill.api.driving import RunMode, load_run, start_run
-from tokenmill.api.flags import print_flag_values
+from tokenmill.api.flags import print_flag_values, print_note
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.backends.processes import ProcessesExecutor, importing_torch_ahead
@@ -74,7 +74,9 @@ def run(
     if line.output_file and not manner.dry_run:
         from tokenmill.api.output_file import write_output_file  # deferred: it imports all readers
 
-        count = write_output_file(folder, line.output_file)
+        count, notes = write_output_file(folder, line.output_file, keeps_columns=line.keeps_columns)
+        for note in notes:
+            print_note(note)
         if not output.quiet:
             print(f"documents in {line.output_file}: {count:,}", file=sys.stderr)
 

@@ -8,6 +8,8 @@ Jobs exchange files in the documents format (``document``).
 
     pipeline                 passes documents through blocks, from ``readers`` to ``writers``
     rows                     the same files as rows, with their cells unchanged
+    row_layout               where a document keeps the cells of its row
+    flat_tables/             rows as one CSV, Excel, JSON lines or Parquet file, with the user's columns
     formats/                 parsers: web archives, JSON lines, Parquet, CSV, text
     extract, extraction/     main text of HTML pages
     consent/                 opt-outs and licences of pages; robots.txt

@@ -205,11 +205,13 @@ class Decontaminate(Filter):
         item = self.index.items[int(self.index.owners[rows[0]])]
         spans = self._spans(document, starts)
         text = document.text[spans[0][0] : spans[0][1]]
-        document.metadata |= {
-            "contaminated_by": f"{item.task}/{item.id}",
-            "contaminated_ngram": text[:_SHOWN_CHARACTERS],
-            "contaminated_ngrams": len(starts),
-        }
+        document.annotate(
+            {
+                "contaminated_by": f"{item.task}/{item.id}",
+                "contaminated_ngram": text[:_SHOWN_CHARACTERS],
+                "contaminated_ngrams": len(starts),
+            }
+        )
         for task in sorted({self.index.items[owner].task for owner in owners.tolist()}):
             self.tally.event(f"documents_with/{task}")
         self.tally.event("ngrams", int(counts.sum()))

@@ -15,7 +15,7 @@ Seek table: github.com/facebook/zstd, contrib/seekable_format/zstd_seekable_comp
 
 import io
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, BinaryIO, Protocol
@@ -23,6 +23,7 @@ from typing import Any, BinaryIO, Protocol
 import orjson
 import zstandard
 
+from tokenmill.data.row_layout import LAYOUT_KEY, RowLayout, dump_layout, find_free_name, find_owners
 from tokenmill.data.text.utf8 import encode_utf8
 from tokenmill.errors import FormatError, VersionError
 
@@ -85,6 +86,18 @@ class Document:
     """A text and its size, cached by ``num_bytes``. Not stored."""
     prose: object = None
     """The text divided into prose and structure, cached by ``prose.prose_of``. Not stored."""
+    row_layout: RowLayout | None = field(default=None, compare=False, repr=False, kw_only=True)
+    """The columns of the row that it was made from, if it was one."""
+
+    def annotate(self, values: Mapping[str, Any]) -> None:
+        """Add to the metadata. A user's column of the same name moves to ``input_NAME``, and is restored."""
+        for key, value in values.items():
+            layout = self.row_layout
+            if layout is not None and key in self.metadata and key in find_owners(layout):
+                new_key = find_free_name(key, "input_", self.metadata)
+                self.metadata[new_key] = self.metadata[key]
+                self.row_layout = layout._replace(moved=(*layout.moved, (find_owners(layout)[key], new_key)))
+            self.metadata[key] = value
 
     @property
     def num_bytes(self) -> int:
@@ -114,6 +127,17 @@ def batched(documents: Iterable[Document], size: int) -> Iterator[list[Document]
     return iter(lambda: list(islice(iterator, size)), [])
 
 
+def dump_metadata(document: Document) -> bytes:
+    """Return a document's metadata as it is stored; the objects in a row's cells keep their order."""
+    if document.row_layout is None:
+        return orjson.dumps(document.metadata, option=orjson.OPT_SORT_KEYS)
+    return orjson.dumps(_add_layout(document.metadata, document.row_layout))
+
+
+def _add_layout(metadata: dict[str, Any], layout: RowLayout) -> dict[str, Any]:
+    return dict(sorted({**metadata, LAYOUT_KEY: dump_layout(layout)}.items()))
+
+
 def to_line(document: Document) -> bytes:
     """A document as one line of JSON.
 
@@ -122,11 +146,14 @@ def to_line(document: Document) -> bytes:
     """
     value = {
         "id": document.id,
+        "metadata": document.metadata,
         "text": document.text,
         "url": document.url,
-        "metadata": document.metadata,
     }
     try:
+        if document.row_layout is not None:
+            value["metadata"] = _add_layout(document.metadata, document.row_layout)
+            return orjson.dumps(value, option=orjson.OPT_APPEND_NEWLINE)
         return orjson.dumps(value, option=orjson.OPT_APPEND_NEWLINE | orjson.OPT_SORT_KEYS)
     except TypeError as error:
         raise FormatError(

@@ -97,7 +97,7 @@ class Extract(Filter):
             self._extract_here(html) if self._config.extractor == "fast" else self._extract_in_child(html)
         )
         if result.reason:
-            document.metadata["error"] = result.detail
+            document.annotate({"error": result.detail})
             return result.reason
         text = dclm_rules.clean(result.text) if self._config.variant == "dclm" else result.text
         document.text = text.strip()

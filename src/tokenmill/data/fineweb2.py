@@ -119,7 +119,7 @@ class _Likeliest(Language):
         reason = super().judge(document)
         if document.metadata["language"] not in self._config.languages:
             return "other_language"
-        document.metadata["language"] = self._code
+        document.annotate({"language": self._code})
         return reason
 
 

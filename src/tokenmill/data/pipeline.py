@@ -52,7 +52,14 @@ from tokenmill.data.filters.url import Url, UrlConfig
 from tokenmill.data.filters.web_lines import WebLines, WebLinesConfig
 from tokenmill.data.guard import DocumentGuard
 from tokenmill.data.multilingual.by_language import ByLanguage, ByLanguageConfig
-from tokenmill.data.readers import Account, ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.readers import (
+    Account,
+    ReaderConfig,
+    account_of,
+    choose_row_mode,
+    read_documents,
+    report_reading,
+)
 from tokenmill.data.removal.later_jobs import read_run_rules
 from tokenmill.data.removal.rules import Rules
 from tokenmill.data.selection.upsample import Upsample, UpsampleConfig
@@ -229,16 +236,24 @@ def _block(config: BlockConfig | CustomBlock, index: int, task: Task, pipeline: 
 
 
 def run_blocks(
-    task: Task, blocks: Sequence[Block | CustomBlock], *, reader: ReaderConfig, writer: WriterConfig
+    task: Task,
+    blocks: Sequence[Block | CustomBlock],
+    *,
+    reader: ReaderConfig,
+    writer: WriterConfig,
+    selects_rows: bool = False,
 ) -> None:
     """Pass the shard's documents through blocks, write them, and report.
 
     A block may be any object with a ``judge`` or ``process`` method. If nothing can change the documents of
     another job, the outputs refer to that job's files; they are still read, for the counters.
+    With ``selects_rows``, the blocks change no text, and so get the rows of a table whole.
     """
     steps = [block if isinstance(block, Block) else block_of(block) for block in blocks]
     _make_names_unique(steps)
     account = account_of(task)
+    if selects_rows:
+        account.row_mode = choose_row_mode(task, reader)
     samples = Samples(removals=read_run_rules(task))
     # The writers apply the lists. They see a page as `remove` did, without the boilerplate that may match.
     account.is_removed = None
@@ -315,7 +330,7 @@ def _drain(
 
 def _write_rejected(rejected: PortWriter, document: Document, verdict: Mapping[str, str]) -> None:
     """Write a dropped document; only its name and the error, if JSON cannot hold it."""
-    document.metadata |= verdict
+    document.annotate(verdict)
     try:
         rejected.write(document)
     except FormatError as error:

@@ -34,7 +34,7 @@ from tokenmill import storage
 from tokenmill.data import folder
 from tokenmill.data.code.reader import is_folder, read_code, suggest_recipe
 from tokenmill.data.document import Document
-from tokenmill.data.formats.account import WholeInput
+from tokenmill.data.formats.account import RowMode, WholeInput
 from tokenmill.data.formats.arc import read_arc
 from tokenmill.data.formats.columns import read_arrow, read_parquet
 from tokenmill.data.formats.csv import read_csv
@@ -63,6 +63,7 @@ from tokenmill.listing.file_types import (
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.ledger import open_job_folder
 from tokenmill.run_folder.reading import find_output_revision
+from tokenmill.run_folder.record.fields import STORED_PREFIX
 
 __all__ = [
     "Account",
@@ -76,6 +77,7 @@ __all__ = [
 ]
 
 _MAX_LOGGED = 100
+_KEPT_ROWS_REVISION = 10
 _WHOLE_FILES_REVISION = 10
 Read = Callable[[BinaryIO, ReadContext], Iterator[Document]]
 _READERS: Mapping[Format, Read] = {
@@ -389,12 +391,32 @@ def account_of(task: Task, *, progress: Literal["eta", "count", "none"] = "eta")
     account.find_input = functools.partial(folder.find_whole_input, task)
     account.allows_damage = task.job.tolerance.broken_share > 0
     account.keeps_wiki_holes = functools.cache(lambda: find_output_revision(task) < 8)
+    if "writer" in task.job.config:
+        account.row_mode = choose_row_mode(task)
     if rules := read_run_rules(task):
         account.is_removed = rules.is_removed
         task.document_watch.match_removed = rules.match
     if progress != "none" and task.job.layout != "gang":
         account.progress = ReadProgress(task, with_eta=progress == "eta")
     return account
+
+
+def choose_row_mode(task: Task, selecting: ReaderConfig | None = None) -> Callable[[], RowMode]:
+    """Return an account's ``row_mode``; ``selecting`` is the reader of a job that changes no cell.
+
+    Such a job hands on whole rows if it reads the user's input, and not the documents of an earlier job.
+    """
+
+    def choose() -> RowMode:
+        if find_output_revision(task) < _KEPT_ROWS_REVISION:
+            return "none"
+        if selecting is None:
+            return "columns"
+        source = task.job.inputs.get(selecting.input or next(iter(task.job.inputs), ""))
+        is_given = source and "." not in source and not source.startswith(STORED_PREFIX)
+        return "whole" if is_given else "columns"
+
+    return functools.cache(choose)
 
 
 def _logger(task: Task, label: str) -> Callable[[str, str], None]:

@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterator
 
 from tokenmill.data.document import Document
+from tokenmill.data.row_layout import RowLayout, find_owners
 from tokenmill.data.selection.copies import original_id
 
 __all__: list[str] = []
@@ -41,11 +42,16 @@ def list_user_values(document: Document) -> Iterator[tuple[str, str]]:
     """
     own = _find_annotations(document)
     names = {"id": original_id(document.id), "url": document.url}
+    layout = document.row_layout or RowLayout()
+    owners = find_owners(layout)
     if _MADE_ID.fullmatch(names["id"]):
         del names["id"]
     for column, value in (*names.items(), *document.metadata.items()):
-        if column not in own and not _OWN_NAME.fullmatch(str(column)):
+        if column in owners:  # a row's layout knows, whatever the name
+            yield from _flatten(owners[column], value)
+        elif column not in own and not _OWN_NAME.fullmatch(str(column)):
             yield from _flatten(str(column), value)
+    yield from ((column, text) for column, text in layout.spellings if column != "metadata")
 
 
 def _find_annotations(document: Document) -> set[str]:

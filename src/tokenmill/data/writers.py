@@ -7,6 +7,7 @@ from types import TracebackType
 from typing import Literal
 
 from tokenmill.data.document import EXTENSION, ByteSink, Document, DocumentWriter, to_line
+from tokenmill.data.formats.kept_rows import drop_outdated_cells
 from tokenmill.data.formats.tables import TableSink
 from tokenmill.data.removal.frames import LayoutWriter, read_layout
 from tokenmill.data.removal.later_jobs import read_run_rules
@@ -129,7 +130,7 @@ class PortWriter:
             self._close()
             self._number, self._bytes = self._number + 1, 0
             self._open()
-        self._bytes += self._sink.write(document)
+        self._bytes += self._sink.write(drop_outdated_cells(document))
         return True
 
     def _open(self) -> None:

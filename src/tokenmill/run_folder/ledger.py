@@ -111,7 +111,8 @@ tools are rendered without an added description.
 8: a README below the top of a folder of documents is read, and the encodings of its text files are guessed;
 a sentence of wikitext that lacks the words of a template is left out.
 9: examples record the weights of their sources for the card of a model that is tuned on them.
-10: readers keep repeated and unnamed columns, and all else that ``Account.reads_whole_files`` lists."""
+10: readers keep repeated and unnamed columns, and all else that ``Account.reads_whole_files`` lists;
+documents record the columns of their rows, which deduplication and batch inference hand on whole."""
 
 
 class JobFolder:

@@ -46,7 +46,7 @@ def run_filter(config: DuplicateFilterConfig, task: Task) -> None:
     """Entry: keep the documents that are in no cluster or survive theirs, drop the others as duplicates."""
     pieces = pieces_of(task, config.clusters)
     block = DropDuplicates(rows_of_files("clusters", 3, pieces, pieces_of(task, config.reader.input)))
-    run_blocks(task, [block], reader=config.reader, writer=config.writer)
+    run_blocks(task, [block], reader=config.reader, writer=config.writer, selects_rows=True)
     block.show(task.report)
 
 
@@ -68,6 +68,10 @@ class DropDuplicates(Filter):
 
     def judge(self, document: Document) -> str | None:
         """Keep survivors and write their cluster into the metadata."""
+        if document.row_layout is not None and document.row_layout.is_whole:
+            self.tally.event("rows")
+            if not document.text:
+                self.tally.event("rows_without_text")
         counts = self._domains.setdefault(domain_of(document.url), [0, 0])
         counts[0] += 1
         row = int(np.searchsorted(self._keys, np.uint64(document.key)))
@@ -75,7 +79,7 @@ class DropDuplicates(Filter):
             return None
         cluster, outcome = int(self._rows[row, 1]), int(self._rows[row, 2])
         size = outcome & SIZE
-        document.metadata |= {"cluster_id": f"{cluster:016x}", "cluster_size": size}
+        document.annotate({"cluster_id": f"{cluster:016x}", "cluster_size": size})
         if outcome & SURVIVES:
             self._sizes[size] = self._sizes.get(size, 0) + 1
             self._remember(cluster, document, self._kept)

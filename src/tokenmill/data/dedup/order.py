@@ -1,7 +1,8 @@
 """The order that picks a survivor among equal documents, independent of sharding and file names.
 
 The best priority wins; ties go to the smallest hash of the text, then of id and URL. Position decides only
-between documents that are equal in all of these, and hence interchangeable.
+between documents that are equal in all of these, and hence interchangeable. The rows of a table are not:
+without a priority the first one survives, as with pandas' ``drop_duplicates``.
 """
 
 import math
@@ -32,7 +33,7 @@ class PriorityConfig:
 
     by: str = ""
     """``length`` (characters of the text), or a name of the metadata whose value is a number or an ISO 8601
-    date; empty: no preference."""
+    date; empty: the first of a table's rows, and no preference among other documents."""
     smallest: bool = False
     """Prefer the smallest value in place of the largest."""
     values: tuple[str, ...] = ()
@@ -48,7 +49,8 @@ def priority_of(document: Document, config: PriorityConfig) -> int | None:
     True
     """
     if not config.by:
-        return 0
+        is_row = document.row_layout is not None and document.row_layout.is_whole
+        return document.key if is_row else 0
     value = len(document.text) if config.by == "length" else document.metadata.get(config.by)
     if config.values:
         return config.values.index(str(value)) if str(value) in config.values else None

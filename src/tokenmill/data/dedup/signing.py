@@ -9,7 +9,7 @@ from tokenmill.data.dedup.order import PriorityConfig, SortKeys, content_hash, r
 from tokenmill.data.dedup.signatures import Band, Rows, Signatures
 from tokenmill.data.document import Document
 from tokenmill.data.guard import DocumentGuard
-from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.readers import ReaderConfig, account_of, choose_row_mode, read_documents, report_reading
 from tokenmill.data.text.plain import plain_of
 from tokenmill.run_folder.jobs.job import Piece, Task
 
@@ -56,6 +56,7 @@ def sign_pieces(
 ) -> Signatures:
     """Signatures of the documents of some pieces, sorted by band and hash; counts what was read."""
     account = account_of(task)
+    account.row_mode = choose_row_mode(task, reader)
     table = HashTable(hasher.num_bands * (2 if hasher.has_checks else 1))
     ordered = SortKeys(priority)
     ends: list[int] = []

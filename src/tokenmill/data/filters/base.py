@@ -72,7 +72,7 @@ class Block:
 
     def drop_failed(self, document: Document, fault: DocumentFault) -> None:
         """Record a document that the guard has skipped."""
-        document.metadata["error"] = fault.detail
+        document.annotate({"error": fault.detail})
         self.drop(document, fault.kind)
 
     def _guarded(self, documents: Iterator[Document]) -> Iterator[Document]:

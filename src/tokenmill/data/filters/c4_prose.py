@@ -67,7 +67,7 @@ class ProseC4(StructuredC4):
     def judge(self, document: Document) -> str | None:
         """Filter the lines of prose; the text of a dropped document stays as it came."""
         prose = prose_of(document)
-        document.metadata[KINDS_KEY] = prose.kinds
+        document.annotate({KINDS_KEY: prose.kinds})
         texts = prose.masked_lines
         joined = "\n".join(texts)
         faults: list[int] = line_faults(

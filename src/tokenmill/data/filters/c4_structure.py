@@ -55,7 +55,7 @@ class StructuredC4(C4Quality):
     def judge(self, document: Document) -> str | None:
         """Filter the lines of prose; the text of a dropped document stays as it came."""
         prose = prose_of(document)
-        document.metadata[KINDS_KEY] = prose.kinds
+        document.annotate({KINDS_KEY: prose.kinds})
         if not prose.has_structure and not _ORDERED_OR_NESTED.search(document.text):
             return super().judge(document)
         is_technical = has_notation(prose)

@@ -98,7 +98,7 @@ class Classifier(Filter):
             is_wanted.append(self._wanted(scores))
         if self._config.score_key:
             scored = {label: round(total / max(len(units), 1), 4) for label, total in totals.items()}
-            document.metadata[self._config.score_key] = scored
+            document.annotate({self._config.score_key: scored})
         if not all(is_wanted):
             if self._config.unit != "document":
                 self.tally.event(f"{self._config.unit}s_removed", is_wanted.count(False))

@@ -101,7 +101,7 @@ class CodeLanguage(Filter):
         language = document.metadata.get(config.language_key) or language_of(
             path_of(document, config.path_key), document.text
         )
-        document.metadata[config.language_key] = language
+        document.annotate({config.language_key: language})
         if not language:
             return None if config.keep_unknown else "unknown_language"
         return None if not config.languages or language in config.languages else "other_language"

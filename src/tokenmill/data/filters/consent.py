@@ -49,7 +49,7 @@ class RobotsTxt(Block):
         for document in documents:
             crawlers = self._index.find_disallowed(document.url, self._crawlers)
             if crawlers is not None:
-                document.metadata["robots_txt_disallows"] = crawlers
+                document.annotate({"robots_txt_disallows": crawlers})
             self.tally.event("no_record" if crawlers is None else "disallowed" if crawlers else "allowed")
             yield document
 

@@ -135,9 +135,10 @@ class EncoderClassifier(Block):
         config = self._config
         scores = {label: round(value, 6) for label, value in zip(self._model.labels, row, strict=True)}
         if not config.label and len(scores) > 1:
-            document.metadata[config.score_key] = scores
+            document.annotate({config.score_key: scores})
             return ""
-        score = document.metadata[config.score_key] = scores[config.label or self._model.labels[0]]
+        score = scores[config.label or self._model.labels[0]]
+        document.annotate({config.score_key: score})
         if config.min_score is not None and score < config.min_score:
             return "low_score"
         return "high_score" if config.max_score is not None and score > config.max_score else ""

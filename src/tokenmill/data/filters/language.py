@@ -94,10 +94,10 @@ class Language(Filter):
         """Keep wanted languages."""
         config, text = self._config, self._text_of(document)
         language, score = self.predict(text)
-        document.metadata["language"] = language
-        document.metadata["language_score"] = score
+        document.annotate({"language": language})
+        document.annotate({"language_score": score})
         if config.min_annotated_score:
-            document.metadata["languages"] = self.likely(text, config.min_annotated_score)
+            document.annotate({"languages": self.likely(text, config.min_annotated_score)})
         if not config.languages:
             self.tally.event(f"found/{language}")
             return None

@@ -64,7 +64,7 @@ class _OnProse(Filter):
 
     def judge(self, document: Document) -> str | None:
         prose = prose_of(document)
-        document.metadata[KINDS_KEY] = prose.kinds
+        document.annotate({KINDS_KEY: prose.kinds})
         if not prose.has_structure:
             return self._rules.judge(document)
         return self._structured_rules.judge(prose.document) if prose.document.text else "no_prose"

@@ -78,10 +78,10 @@ class Perplexity(Filter):
         config, value = self._config, self.perplexity(plain_of(document).text)
         if value is None:
             return "no_words"
-        document.metadata["perplexity"] = round(value, 2)
+        document.annotate({"perplexity": round(value, 2)})
         if config.tail_above:
             bucket = BUCKETS[(value >= config.head_below) + (value >= config.tail_above)]
-            document.metadata["perplexity_bucket"] = bucket
+            document.annotate({"perplexity_bucket": bucket})
             if config.keep and bucket not in config.keep:
                 return f"bucket_{bucket}"
         if value < config.min_perplexity:

@@ -55,6 +55,7 @@ class Split(Block):
                     dict(document.metadata),
                     document.file_index,
                     document.position,
+                    row_layout=document.row_layout,
                 )
 
 

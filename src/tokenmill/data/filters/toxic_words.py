@@ -62,7 +62,7 @@ class ToxicWords(Filter):
         hashes = words_of(document).normal_hashes
         score = self._score(hashes)
         if self._config.score_key:
-            document.metadata[self._config.score_key] = round(score, 6)
+            document.annotate({self._config.score_key: round(score, 6)})
         return "toxic_words" if score > self._config.max_score else None
 
     def _score(self, words: Hashes) -> float:

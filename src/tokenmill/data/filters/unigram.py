@@ -56,7 +56,7 @@ class Unigram(Filter):
         """Compare the mean with the threshold; a text without words scores 0."""
         score = self._score(document)
         if self._config.score_key:
-            document.metadata[self._config.score_key] = round(score, 4)
+            document.annotate({self._config.score_key: round(score, 4)})
         return None if score > self._config.min_log_probability else "rare_words"
 
     def _score(self, document: Document) -> float:

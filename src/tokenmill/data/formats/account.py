@@ -6,6 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from typing import Literal
 
 from tokenmill.data.document import Document
 from tokenmill.data.formats.encodings import guess_file_encoding
@@ -16,6 +17,9 @@ from tokenmill.run_folder.jobs.job import Job, Piece
 
 __all__ = ["Account"]
 
+RowMode = Literal["none", "columns", "whole"]
+"""The part of a row that its document keeps besides the metadata. With ``columns``, it has a ``RowLayout``.
+With ``whole``, rows without text are documents too, and a nested text also stays in its cell."""
 WITHOUT_TEXT = ("media", "empty_file", "description")
 """Reasons for skipping a file by which no text is lost."""
 _MAX_SHOWN = 5
@@ -124,6 +128,7 @@ class Account:
     reads_whole_files: Callable[[], bool] = lambda: True
     """Whether it reads what ledger revision 9 lost: repeated and unnamed columns, TSV without quoting, raised
     text in cells and styles, and a folder's large text files and tables in other encodings."""
+    row_mode: Callable[[], RowMode] = lambda: "none"
     find_input: Callable[[Piece], WholeInput] | None = None
     """Finds the input of a piece. Without it, every file must be readable."""
     files: _Files = field(default_factory=_Files)

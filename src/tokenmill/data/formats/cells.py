@@ -4,6 +4,8 @@ A column is numeric if all its non-missing cells are. Only the notation that pro
 counts, so 007 and 1.10 remain strings.
 """
 
+import contextlib
+import json
 import re
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -12,6 +14,8 @@ __all__: list[str] = []
 
 CellParser = Callable[[str], Any]
 """Parses a cell."""
+HEXADECIMAL = re.compile(r"(?:[0-9a-f]{2})+")
+"""Of a binary cell of a whole row, such a text spells the bytes, and any other text is their UTF-8."""
 _INTEGER = re.compile(r"-?(0|[1-9]\d{0,17})")
 _EXPONENT = re.compile(r"-?\d(\.\d+)?[eE][-+]\d{2,3}")
 _BOOLEANS = {"true": True, "false": False}
@@ -57,3 +61,32 @@ def _number_with_comma(cell: str) -> Any:
 
 def _boolean(cell: str) -> Any:
     return None if cell.lower() in _MISSING else _BOOLEANS.get(cell.lower(), cell)
+
+
+def format_cell(value: Any) -> str:
+    """Return a value as a cell of CSV; lists and objects are JSON."""
+    if value is None:
+        return ""
+    if isinstance(value, bool | list | dict):
+        return json.dumps(value, ensure_ascii=False)
+    return str(value)
+
+
+def parse_exactly(cell: str) -> Any:
+    """Return a cell as a number, boolean or null if that loses nothing, and else unchanged.
+
+    >>> [parse_exactly(cell) for cell in ("-5", "TRUE", "", "007", "1.50", "n/a")]
+    [-5, True, None, '007', '1.50', 'n/a']
+    """
+    value = _number(cell)
+    if isinstance(value, str):
+        return _BOOLEANS.get(cell.lower(), cell)
+    return value if format_cell(value) == cell else cell
+
+
+def is_spelling_of(cell: str, value: Any) -> bool:
+    """Return whether a reader may have made this value of a cell."""
+    readings = [_number_with_comma(cell), _boolean(cell)]
+    with contextlib.suppress(ValueError):
+        readings.append(json.loads(cell))
+    return value in readings

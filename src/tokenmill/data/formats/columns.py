@@ -7,15 +7,19 @@ which is cheap in a memory-mapped file; a remote file is read whole by its first
 import contextlib
 import errno
 import io
+import math
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, BinaryIO
 
 import orjson
 
 from tokenmill import storage
 from tokenmill.data.document import Document
+from tokenmill.data.formats.cells import HEXADECIMAL
 from tokenmill.data.formats.reading import ReadContext
+from tokenmill.data.row_layout import LAYOUT_KEY, RowLayout, find_layout
 from tokenmill.errors import FOR_ONE_JOB, InputError
 from tokenmill.native import optional
 
@@ -71,14 +75,39 @@ class MissingColumnError(InputError):
     """A file of rows has no column for the text; ``got`` lists its columns."""
 
 
+def find_missing_key(names: Collection[str], source: ReadContext) -> str:
+    """Return the first key of the text that names no column; empty if there is none."""
+    if source.form != "documents":
+        return ""
+    keys = (source.config.text_key, *source.config.more_text_keys)
+    return next((key for key in keys if key not in names and key.partition(".")[0] not in names), "")
+
+
+def list_columns(record: Mapping[str, Any]) -> list[str]:
+    """Return the keys of a record, after the columns of its row if tokenmill has stored one in it."""
+    metadata = record.get("metadata")
+    layout = find_layout(object_of(metadata) if isinstance(metadata, str) else metadata)
+    return list(dict.fromkeys([*(layout.columns if layout else ()), *record]))
+
+
+def _has_text_in(names: Sequence[str], batches: Iterable[Any], source: ReadContext) -> bool:
+    """As ``has_text``; the first batch is read if its metadata may have the missing column."""
+    if "metadata" in names and find_missing_key(names, source):
+        with contextlib.suppress(*_arrow_errors(), StopIteration, IndexError):
+            batch = next(iter(batches))
+            if not _damage_of(batch):
+                names = list_columns(dict.fromkeys(names) | {"metadata": batch["metadata"][0].as_py()})
+    return has_text(names, source)
+
+
 def has_text(names: Sequence[str], source: ReadContext) -> bool:
     """Whether a column can hold the text.
 
     Raises:
         InputError: none can, and ``missing_column`` is ``stop``.
     """
-    key = source.config.text_key
-    if source.form != "documents" or not key or key in names or key.partition(".")[0] in names:
+    key = find_missing_key(names, source)
+    if not key:
         return True
     if source.config.missing_column == "count":
         return False
@@ -131,7 +160,7 @@ def read_parquet(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
         if source.is_first and piece.num_bytes:
             source.fault("damaged", "its end", str(error).splitlines()[0])
         return
-    has_text_column = has_text(names, source)
+    has_text_column = _has_text_in(names, _read_first_metadata(table), source)
     groups = [table.metadata.row_group(index) for index in range(table.metadata.num_row_groups)]
     starts = [_start_of(group, piece.num_bytes) for group in groups]
     storage.expect(file, piece.start, min((at for at in starts if at >= piece.end), default=piece.num_bytes))
@@ -143,6 +172,10 @@ def read_parquet(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
             else:
                 source.fault("no_text", f"row {row}", "a missing column", count=group.num_rows)
         row += group.num_rows
+
+
+def _read_first_metadata(table: Any) -> Iterator[Any]:
+    yield from table.iter_batches(batch_size=1, columns=["metadata"])
 
 
 def _start_of(group: Any, num_bytes: int) -> int:
@@ -173,7 +206,9 @@ def _columns_to_read(names: Sequence[str], source: ReadContext) -> list[str]:
     config = source.config
     if config.metadata_keys is None:
         return list(names)
-    keys = {config.text_key, config.id_key, config.url_key, "metadata"}
+    keys = {config.text_key, config.id_key, config.url_key, "metadata", *config.more_text_keys}
+    if find_missing_key(names, source):  # the columns are those of stored rows
+        return list(names)
     keys |= {key.partition(".")[0] for key in keys}
     return [name for name in names if name in keys or name in config.metadata_keys]
 
@@ -205,7 +240,7 @@ def _read_batches(
     has_text_column: bool | None = None
     for offset, batch in batches:
         if has_text_column is None:
-            has_text_column = has_text(batch.schema.names, source)
+            has_text_column = _has_text_in(batch.schema.names, [batch], source)
         is_mine = not is_split or source.piece.start <= offset < source.piece.end
         names = set(_columns_to_read(batch.schema.names, source))
         wanted = batch.select([index for index, name in enumerate(batch.schema.names) if name in names])
@@ -276,6 +311,12 @@ def _documents(batch: Any, row: int, source: ReadContext) -> Iterator[Document]:
         _values(column, source.repair if name in (head, source.config.text_key) else None, source.repair)
         for name, column in zip(names, batch.columns, strict=True)
     ]
+    if source.row_mode == "whole":
+        types = [orjson.dumps(_describe_type(kind)).decode() for kind in batch.schema.types]
+        source = replace(source, layout=RowLayout(types=tuple(zip(names, types, strict=True))))
+        for index, column in enumerate(batch.columns):
+            if re.search("binary|float|double", types[index]):
+                columns[index] = _keep_column_exact(column, columns[index])
     for number in range(batch.num_rows):
         value = {name: column[number] for name, column in zip(names, columns, strict=True)}
         if _BAD in value.values():
@@ -283,11 +324,41 @@ def _documents(batch: Any, row: int, source: ReadContext) -> Iterator[Document]:
             source.fault("value", f"row {row + number}", f"an unreadable value in {' '.join(bad)}")
             continue
         metadata = value.get("metadata")
-        if isinstance(metadata, str) and source.form != "rows":
+        if isinstance(metadata, str) and (source.form != "rows" or LAYOUT_KEY in metadata):
             value["metadata"] = object_of(metadata)
-        document = source.document(value, row + number, "row")
+        document = source.document(value, row + number, "row", {"metadata": metadata})
         if document is not None:
             yield document
+
+
+def _describe_type(kind: Any) -> Any:
+    """Return a type of Arrow as a ``ColumnType``."""
+    types = optional("pyarrow", "reading tables").types
+    if types.is_dictionary(kind):
+        return _describe_type(kind.value_type)
+    if types.is_list(kind) or types.is_large_list(kind) or types.is_fixed_size_list(kind):
+        return [_describe_type(kind.value_type)]
+    if types.is_struct(kind):
+        return {field.name: _describe_type(field.type) for field in kind}
+    return "binary" if types.is_fixed_size_binary(kind) or types.is_binary_view(kind) else str(kind)
+
+
+def _keep_column_exact(column: Any, values: list[Any]) -> list[Any]:
+    try:
+        return list(map(_keep_exact, column.to_pylist(), values))
+    except (ValueError, OverflowError):  # ``_values`` has repaired or marked such cells
+        return values
+
+
+def _keep_exact(original: Any, value: Any) -> Any:
+    """Return a JSON value in which bytes are not ambiguous, and in which infinity will not become null."""
+    if isinstance(original, list):
+        return list(map(_keep_exact, original, value))
+    if isinstance(original, dict):
+        return {key: _keep_exact(original[key], value[key]) for key in original}
+    if isinstance(original, bytes) and HEXADECIMAL.fullmatch(value):
+        return original.hex()
+    return str(value) if isinstance(value, float) and math.isinf(value) else value
 
 
 def object_of(text: str) -> Any:

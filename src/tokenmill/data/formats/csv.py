@@ -12,6 +12,7 @@ from tokenmill.data.formats.cells import cell_parser
 from tokenmill.data.formats.columns import has_text, number_names, object_of
 from tokenmill.data.formats.lines import Line, read_lines_of
 from tokenmill.data.formats.reading import ReadContext, ReaderConfig
+from tokenmill.data.row_layout import RowLayout
 
 __all__ = ["read_csv"]
 
@@ -234,8 +235,10 @@ def _rows(rows: Any, source: ReadContext) -> Iterator[tuple[int, list[str]]]:
 def _documents(
     rows: Iterator[tuple[int, list[str]]], header: _Header, source: ReadContext, invalid: Sequence[int]
 ) -> Iterator[Document]:
-    config = source.config
     names = _name_columns(header, source)
+    if source.row_mode != "none":
+        names, source = _keep_names(names, header, source)
+    config = source.config
     is_document = source.form == "documents"
     sample = list(itertools.islice(rows, _SAMPLE_ROWS))
     plain = {config.text_key, config.id_key, config.url_key} if config.text_key and is_document else {*names}
@@ -248,11 +251,11 @@ def _documents(
             padding.append(name)
     text = names.index(config.text_key) if is_document and config.text_key in names else 0
     for number, row in itertools.chain(sample, rows):
+        if not is_document or source.row_mode == "whole":
+            row.extend([""] * (len(names) - len(row)))
         if len(row) <= text or any(row[len(names) :]):  # empty cells at the end may be missing, or too many
             source.fault("columns", f"row {number}", f"{len(row)} fields, {len(names)} columns")
             continue
-        if not is_document:
-            row.extend([""] * (len(names) - len(row)))
         value = {name: parse(cell) for name, parse, cell in zip(names, parsers, row, strict=False) if name}
         for name in padding:
             if not value.get(name):
@@ -261,6 +264,23 @@ def _documents(
             value[config.text_key] = None  # as in JSON and Parquet; CSV has no null
         if isinstance(value.get("metadata"), str) and source.form != "rows":
             value["metadata"] = object_of(value["metadata"])
-        document = source.document(source.repair(value) if invalid else value, number, "row")
+        if invalid:
+            value = source.repair(value)
+        document = source.document(value, number, "row", _find_parsed(names, row, value))
         if document is not None:
             yield document
+
+
+def _keep_names(keys: list[str], header: _Header, source: ReadContext) -> tuple[list[str], ReadContext]:
+    """Return the names in the file's own case, and a context that reads these names."""
+    names = _name_columns(header, replace(source, form="rows"))
+    own = dict(zip(keys, names, strict=True))
+    config = source.config
+    text, identity, url = (own.get(key, key) for key in (config.text_key, config.id_key, config.url_key))
+    config = replace(config, text_key=text, id_key=identity, url_key=url)
+    return names, replace(source, config=config, layout=RowLayout(source=source.layout.source or "csv"))
+
+
+def _find_parsed(names: Sequence[str], row: Sequence[str], value: Mapping[str, Any]) -> dict[str, str]:
+    """Return the cells whose values are no longer texts."""
+    return {name: cell for name, cell in zip(names, row, strict=False) if type(value.get(name)) is not str}

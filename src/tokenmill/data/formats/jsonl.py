@@ -1,5 +1,6 @@
 """JSON lines: one object a line; also the objects of an array, or laid out over several lines."""
 
+import itertools
 import json
 from collections.abc import Iterator
 from dataclasses import replace
@@ -8,7 +9,7 @@ from typing import Any, BinaryIO
 import orjson
 
 from tokenmill.data.document import Document, is_documents_file
-from tokenmill.data.formats.columns import has_text
+from tokenmill.data.formats.columns import find_missing_key, has_text, list_columns
 from tokenmill.data.formats.json_text import is_one_value, values_in, values_of
 from tokenmill.data.formats.lines import Line, lines_of, read_lines_of, stored_text
 from tokenmill.data.formats.reading import ReadContext
@@ -17,6 +18,7 @@ from tokenmill.errors import InputError
 __all__ = ["Record", "read_jsonl", "records_of"]
 
 _MAX_COLUMNS = 50
+_MAX_PEEKED_BYTES = 16_000_000
 Record = tuple[int, Any]
 """Offset in the text, and value."""
 
@@ -32,9 +34,12 @@ def read_jsonl(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
     names: list[str] = []
     columns: dict[str, None] = {}
     no_text_yet = True
-    for position, value in records_of(file, source):
+    records = records_of(file, source)
+    if source.row_mode == "whole" or source.config.more_text_keys:
+        records, source = _check_columns(records, source)
+    for position, value in records:
         if no_text_yet:  # its fields are consumed below
-            names = list(value) if type(value) is dict and len(columns) < _MAX_COLUMNS else []
+            names = list_columns(value) if type(value) is dict and len(columns) < _MAX_COLUMNS else []
         document = source.document(value, position, "text byte")
         if document is not None:
             no_text_yet = False
@@ -48,6 +53,22 @@ def read_jsonl(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
             if source.is_first:
                 raise
             source.account.why_no_text = error
+
+
+def _check_columns(records: Iterator[Record], source: ReadContext) -> tuple[Iterator[Record], ReadContext]:
+    """Search the first records for the keys of the text, since rows without them would be kept in silence."""
+    peeked = []
+    names: dict[str, None] = {}
+    for position, value in records:
+        peeked.append((position, value))
+        names |= dict.fromkeys(list_columns(value) if type(value) is dict else ())
+        if not find_missing_key(names, source) or position - peeked[0][0] > _MAX_PEEKED_BYTES:
+            break
+    if names and source.is_first:
+        has_text(list(names), source)
+    if find_missing_key(names, source) == source.config.text_key:
+        source = replace(source, has_text_column=False)
+    return itertools.chain(peeked, records), source
 
 
 def records_of(file: BinaryIO, source: ReadContext) -> Iterator[Record]:

@@ -1,6 +1,7 @@
 """Shared parts of all readers: their config, their context, and the conversion of records to documents."""
 
 import codecs
+import functools
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -10,9 +11,19 @@ import orjson
 
 from tokenmill.data.consent.signals import read_signals
 from tokenmill.data.document import Document
-from tokenmill.data.formats.account import Account
+from tokenmill.data.formats.account import Account, RowMode
 from tokenmill.data.formats.characters import repair_strings
+from tokenmill.data.formats.kept_rows import (
+    find_spellings,
+    join_cells,
+    place_cells,
+    read_stored_row,
+    restore_row,
+    restore_values,
+    spell_cells,
+)
 from tokenmill.data.formats.metadata import make_writable
+from tokenmill.data.row_layout import RowLayout
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.values import added, check_range
@@ -23,6 +34,7 @@ if TYPE_CHECKING:  # extractors need the extra `text`, and readers of JSON lines
 __all__ = ["Account", "Format", "ReadContext", "ReaderConfig", "find_text"]
 
 _ABSENT = object()
+_DOCUMENT_KEYS = frozenset(("id", "text", "url", "metadata"))
 Format = Literal[
     "auto",
     "jsonl",
@@ -62,6 +74,8 @@ class ReaderConfig:
     text_key: str = "text"
     """Key or column of the text. ``a.b`` is the key ``b`` of the object ``a`` unless that key exists; the
     texts of a list are joined by line ends. Empty: records have no text, only metadata."""
+    more_text_keys: tuple[str, ...] = added(())
+    """Further keys or columns, which are joined to the text by line ends. All then stay in the metadata."""
     id_key: str = "id"
     """Key or column of the id, or a dotted path; the default id is made of file name and position."""
     url_key: str = "url"
@@ -167,6 +181,17 @@ class ReadContext:
     is_writable: bool = False
     """Whether tokenmill wrote the file, so that its metadata needs no check."""
     form: RecordForm = "documents"
+    layout: RowLayout = RowLayout()  # noqa: RUF009 - it is immutable
+    """The ``source`` and ``types`` of the file's rows."""
+    has_text_column: bool = True
+    """False if the first records of a JSON file all lack the text, which is then a fault in any mode."""
+
+    @functools.cached_property
+    def row_mode(self) -> RowMode:
+        """The account's mode, where it applies."""
+        if self.form != "documents" or not self.config.text_key or self.config.format == "code":
+            return "none"
+        return self.account.row_mode()
 
     def whole(self) -> "ReadContext":
         """The same file to its end, for formats that cannot be split."""
@@ -210,28 +235,111 @@ class ReadContext:
         """Repair the strings in a value; see ``characters``."""
         return repair_strings(value, self.config.encoding, self.account)
 
-    def document(self, value: Any, position: int, place: str) -> Document | None:
+    def document(
+        self, value: Any, position: int, place: str, cells: Mapping[str, Any] | None = None
+    ) -> Document | None:
         """Consume a record's fields to build a document; None, and a count, if it gives none.
 
         Args:
             value: parsed record.
             position: number unique in the file, in the order of the records.
             place: unit of the position, for messages.
+            cells: the texts from which values were parsed.
         """
+        stored = read_stored_row(value)
+        if stored and (self.form != "documents" or not self.config.text_key):
+            value = restore_row(stored)
+            stored = None
         if self.form != "documents" and (type(value) is dict or self.form != "rows"):
             return self._wrap_row(value, position)
         try:
+            if stored:
+                return self._read_again(stored, value, position, place)
+            if self._is_row(value):
+                return self._build_row(value, cells or {}, self.layout, position, place)
             return self._build_document(value, position, place)
         except (orjson.JSONEncodeError, RecursionError) as error:
             self.fault("value", f"{place} {position}", f"a value that cannot be written as JSON: {error}")
             return None
 
-    def _build_document(self, value: Any, position: int, place: str) -> Document | None:
+    def _is_row(self, value: Any) -> bool:
+        """Return whether a record's document needs a layout, because the record is not a document already."""
+        if type(value) is not dict or not self.config.text_key:
+            return False
+        if self.config.more_text_keys:
+            return True
+        if self.row_mode == "none" or self.is_writable:
+            return False
+        return self.row_mode == "whole" or bool(self.layout.source) or not value.keys() <= _DOCUMENT_KEYS
+
+    def _build_row(
+        self, value: dict[str, Any], cells: Mapping[str, Any], known: RowLayout, position: int, place: str
+    ) -> Document | None:
+        """Build a document with the layout from which its row can be restored."""
+        config = self.config
+        is_whole = self.row_mode == "whole"
+        row = dict(value)
+        taken = {config.url_key: "url", config.id_key: "id"}
+        if isinstance(row.get("metadata"), dict | None):
+            taken["metadata"] = "metadata"
+        cell = row.get(config.text_key, _ABSENT)
+        text_from: tuple[str, ...] = ()
+        if not config.more_text_keys and (type(cell) is str or (cell is None and is_whole)):
+            text = value.pop(config.text_key) or ""
+            taken[config.text_key] = "text"
+        elif self.has_text_column and (is_whole or config.more_text_keys):
+            text_from = (config.text_key, *config.more_text_keys)
+            text = join_cells({**row, **cells}, text_from)
+        else:
+            return self._build_document(value, position, place)
+        document = self._build_document(value, position, place, text)
+        if document is None:
+            return None
+        if config.metadata_keys is not None:
+            row = {name: row[name] for name in row if name in taken or name in config.metadata_keys}
+            cells = {name: cells[name] for name in config.metadata_keys if name in cells}
+        spellings = find_spellings(row, cells, known)
+        layout = known._replace(text_from=text_from, spellings=spellings, is_whole=True)
+        document.row_layout = place_cells(document, row, taken, layout if is_whole else layout.open())
+        return document
+
+    def _read_again(self, stored: Document, value: Any, position: int, place: str) -> Document | None:
+        """Return the document of a stored row. If the reader names a column, it is built from that row."""
+        config = self.config
+        layout = stored.row_layout
+        assert layout is not None
+        keys = (config.text_key, config.id_key, config.url_key, *config.more_text_keys)
+        is_default = keys == ("text", "id", "url")
+        names = {config.text_key, config.text_key.partition(".")[0]} - {"metadata"}
+        if names.isdisjoint(layout.columns) or (is_default and self.row_mode != "whole"):
+            document = self._build_document(value, position, place)
+            if document and is_default:
+                is_open = self.row_mode == "columns" or config.metadata_keys is not None
+                document.row_layout = layout.open() if is_open else layout
+            return document
+        values, annotations = restore_values(stored, layout)
+        cells = spell_cells(values, layout)
+        if config.text_key in cells:
+            values[config.text_key] = cells[config.text_key]
+        document = self._build_row(values, cells, layout, position, place)
+        if document is None:
+            return None
+        if cells.get(config.id_key) in (None, ""):
+            document.id = stored.id
+        document.url = document.url or stored.url
+        wanted = annotations if config.metadata_keys is None else config.metadata_keys
+        document.annotate({key: annotations[key] for key in wanted if key in annotations})
+        if document.row_layout and not layout.is_whole:  # the scores of earlier blocks stay columns
+            document.row_layout = document.row_layout.open()
+        return document
+
+    def _build_document(self, value: Any, position: int, place: str, text: Any = _ABSENT) -> Document | None:
         config = self.config
         if type(value) is not dict:
             self.fault("no_object", f"{place} {position}", f"a {type(value).__name__}")
             return None
-        text = value.pop(config.text_key, _ABSENT) if config.text_key else ""
+        if text is _ABSENT:
+            text = value.pop(config.text_key, _ABSENT) if config.text_key else ""
         if text is not None and type(text) is not str:
             text = self._nested_text(value, text, f"{place} {position}")
             if text is None:

@@ -6,9 +6,7 @@ Rows are buffered into groups of a given size; a reader can start at any group.
 from collections.abc import Mapping
 from typing import Any, Literal, Protocol
 
-import orjson
-
-from tokenmill.data.document import ByteSink, Document, to_line
+from tokenmill.data.document import ByteSink, Document, dump_metadata, to_line
 from tokenmill.data.publishing.columns import FIXED, ColumnType, arrow_type, name_columns, to_cell
 from tokenmill.native import optional
 
@@ -27,7 +25,7 @@ class DocumentSink(Protocol):
         """Flush, and finish the file."""
 
 
-class _ArrowFile:
+class ArrowFile:
     """File object for Arrow that can be muted, to discard the last writes of an abandoned writer."""
 
     closed = False
@@ -72,7 +70,7 @@ class TableSink:
         self._schema = self._arrow.schema(
             {name: arrow_type(each, self._arrow) for name, each in columns.items()}
         )
-        self._file, self._group_bytes = _ArrowFile(sink), group_bytes
+        self._file, self._group_bytes = ArrowFile(sink), group_bytes
         self._rows: list[tuple[Any, ...]] = []
         self._pending_bytes = 0
         if kind == "parquet":
@@ -90,7 +88,7 @@ class TableSink:
     def write(self, document: Document) -> int:
         """Add a document; returns its bytes."""
         to_line(document)  # raises for values that could not be read back
-        metadata = orjson.dumps(document.metadata, option=orjson.OPT_SORT_KEYS).decode()
+        metadata = dump_metadata(document).decode()
         row: tuple[Any, ...] = (document.id, document.text, document.url, metadata)
         num_bytes = sum(len(item) if item.isascii() else len(item.encode()) for item in row)
         if self._types is not None:

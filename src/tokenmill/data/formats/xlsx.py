@@ -20,6 +20,7 @@ from tokenmill.data.extraction.office.markup import RAISED_END, RAISED_START
 from tokenmill.data.extraction.office.prepare import prepare_package
 from tokenmill.data.formats.csv import read_csv
 from tokenmill.data.formats.reading import ReadContext
+from tokenmill.data.row_layout import RowLayout
 from tokenmill.errors import FOR_ONE_JOB, InputError
 from tokenmill.native import optional
 
@@ -77,7 +78,11 @@ def read_xlsx(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
     data = text.getvalue().encode()
     piece = replace(source.piece, end=len(data), num_bytes=len(data))
     config = replace(source.config, encoding="utf-8")
-    yield from read_csv(io.BytesIO(data), replace(source, piece=piece, config=config), delimiters=",")
+    yield from read_csv(
+        io.BytesIO(data),
+        replace(source, piece=piece, config=config, layout=RowLayout(source="xlsx")),
+        delimiters=",",
+    )
 
 
 def _mark_raised_text(content: bytes) -> bytes:

@@ -93,7 +93,7 @@ def to_cell(value: Any, kind: ColumnType) -> Any:
     """Return a value as a column of its type stores it."""
     if value is None:
         return None
-    if kind in ("json", {}):
+    if kind in ("json", {}) or (kind == "string" and not isinstance(value, str)):
         return orjson.dumps(value, option=orjson.OPT_SORT_KEYS).decode()
     if isinstance(kind, list):
         return [to_cell(item, kind[0]) for item in value]

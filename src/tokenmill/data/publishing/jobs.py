@@ -12,7 +12,7 @@ from tokenmill.data.publishing.destination import CARD, Destination, check_uploa
 from tokenmill.data.publishing.history import read_history
 from tokenmill.data.publishing.layout import find_splits, nest_path, place_files
 from tokenmill.data.publishing.survey import Survey
-from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.readers import ReaderConfig, account_of, choose_row_mode, read_documents, report_reading
 from tokenmill.errors import ConfigError, FixScope, InputError, TokenmillError
 from tokenmill.executors.planning.estimate import checker
 from tokenmill.html import units
@@ -84,6 +84,7 @@ class DatasetPublishConfig:
 def run_survey(config: SurveyConfig, task: Task) -> None:
     """Find the types of the shard's metadata, and count its opt-outs and licences."""
     account = account_of(task)
+    account.row_mode = choose_row_mode(task)
     survey = Survey()
     for document in read_documents(pieces_of(task, config.reader.input), config.reader, account):
         survey.add(document)
@@ -106,6 +107,7 @@ def run_schema(config: SchemaConfig, task: Task) -> None:
     if not survey.counts["total"]["documents"]:
         fix = "`tokenmill report RUN` shows where the run that made them has dropped them"
         raise InputError("there are no documents to publish", where="inputs.documents", fix=fix)
+    survey.restore_text_columns()
     with task.output("schema/schema.json") as file:
         file.write(storage.dump_json(survey.record()))
 

@@ -22,8 +22,8 @@ class Survey:
 
     Attributes:
         types: key of the metadata -> its type.
-        counts: documents by name, in the groups ``total``, ``filled`` (by key), ``opt_outs``, ``licence`` and
-            ``language``.
+        counts: documents by name, in the groups ``total``, ``filled`` and ``text_cells`` (by key),
+            ``opt_outs``, ``licence`` and ``language``.
     """
 
     def __init__(self) -> None:
@@ -33,7 +33,10 @@ class Survey:
     def add(self, document: Document) -> None:
         """Add a document; raises ``InputError`` if there would be too many columns."""
         metadata = document.metadata
+        has_text_cells = document.row_layout is not None and bool(document.row_layout.source)
         for key, value in metadata.items():
+            if has_text_cells and isinstance(value, str | int | float):
+                self.counts["text_cells"][key] += 1
             self._add_type(key, infer_type(value))
             self.counts["filled"][key] += value is not None
         stated = recorded_names(document, "opt_outs")
@@ -59,13 +62,19 @@ class Survey:
             for name, count in counts.items():
                 self._count(group, name, count)
 
+    def restore_text_columns(self) -> None:
+        """Make strings of CSV columns in which only some cells were read as numbers, as of postcodes."""
+        for key, count in self.counts.pop("text_cells", Counter()).items():
+            if self.types[key] == "json" and count == self.counts["filled"][key]:
+                self.types[key] = "string"
+
     def record(self) -> dict[str, Any]:
         """Return the plain values."""
         return {"format": 1, "types": self.types, "counts": self.counts}
 
     def _count(self, group: str, name: str, count: int = 1) -> None:
         counts = self.counts[group]
-        name = name if group == "filled" else name[:_MAX_VALUE_CHARACTERS]
+        name = name if group in ("filled", "text_cells") else name[:_MAX_VALUE_CHARACTERS]
         counts[name if name in counts or len(counts) < _MAX_VALUES else "not itemised"] += count
 
     def _add_type(self, key: str, kind: ColumnType) -> None:

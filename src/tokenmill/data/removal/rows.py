@@ -18,6 +18,7 @@ from tokenmill.data.document import ByteSink, Document, is_documents_file, read_
 from tokenmill.data.inspect import search
 from tokenmill.data.removal.frames import FrameLayout, cut_documents, read_frame_lines
 from tokenmill.data.removal.rules import list_strings
+from tokenmill.data.row_layout import LAYOUT_KEY, find_layout
 from tokenmill.native import optional
 
 __all__: list[str] = []
@@ -75,10 +76,20 @@ def _build_document(row: Mapping[str, Any], position: int) -> Document | None:
     if isinstance(metadata, str):  # a table holds it as JSON
         with contextlib.suppress(orjson.JSONDecodeError):
             metadata = orjson.loads(metadata)
+    layout = find_layout(metadata)
     others = {key: value for key, value in row.items() if key not in ("id", "text", "url", "metadata")}
     others |= metadata if isinstance(metadata, dict) else {"metadata": metadata}
+    if layout is not None:  # the names of columns must not match
+        del others[LAYOUT_KEY]
     names = ["" if row.get(key) is None else str(row[key]) for key in ("id", "url")]
-    return Document(names[0], text if isinstance(text, str) else "", names[1], others, position=position)
+    return Document(
+        names[0],
+        text if isinstance(text, str) else "",
+        names[1],
+        others,
+        position=position,
+        row_layout=layout,
+    )
 
 
 def _is_ours(url: str) -> bool:

@@ -380,7 +380,7 @@ class _Buckets(Repeat):
         self._last_bucket = bucket
         if self._has_steps:
             return copies[bucket] if bucket else "below_first_step"
-        document.metadata[BUCKET_KEY] = bucket
+        document.annotate({BUCKET_KEY: bucket})
         return copies[bucket] or ("low_bucket" if any(copies) else "group_without_share")
 
     def count(self, document: Document, num_copies: int) -> None:

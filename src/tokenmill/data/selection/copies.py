@@ -105,7 +105,7 @@ class Repeat(Block):
             self.drop(document, "not_drawn" if mean else "no_copies")
             return []
         self.count(document, num_copies)
-        document.metadata["upsampled"] = passes  # a later pass must not give the same ids again
+        document.annotate({"upsampled": passes})  # a later pass must not give the same ids again
         names = [f"{number}_{passes}".removesuffix("_1") for number in range(2, num_copies + 1)]
         return [document] + [
             replace(document, id=copy_id(document.id, name), metadata=dict(document.metadata))

@@ -132,8 +132,8 @@ class TopicFilter(Block):
         for batch in batched(documents, _BATCH):
             assigned = self._topics.of(batch).tolist()
             for document, topic in zip(batch, assigned, strict=True):
-                document.metadata["topic"] = topic
-                document.metadata["topic_label"] = self._topics.labels[topic] if topic >= 0 else ""
+                document.annotate({"topic": topic})
+                document.annotate({"topic_label": self._topics.labels[topic] if topic >= 0 else ""})
                 if topic >= 0 and (reason := self._reasons[topic]):
                     self.drop(document, reason)
                 else:

@@ -93,7 +93,7 @@ def run_sample(config: RatingSampleConfig, task: Task) -> None:
         for document in chosen:
             extract = cut(document.text, config.extract_characters)
             parts = (part.replace("{rubric}", rubric) for part in config.template.split("{extract}"))
-            document.metadata["prompt"] = extract.join(parts)
+            document.annotate({"prompt": extract.join(parts)})
             output.write(document)
     task.counters.add("sample/documents", len(chosen))
     task.report.texts("Documents to rate", items=[excerpt(document, "") for document in chosen[:2]])

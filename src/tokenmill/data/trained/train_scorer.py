@@ -293,7 +293,7 @@ class _FastTextScorer(Filter):
         config = self._config
         self._languages.check(document)
         score = round(_expected_rating(self._model.scores(plain_of(document).text)), 6)
-        document.metadata[config.score_key] = score
+        document.annotate({config.score_key: score})
         return "low_score" if config.min_score is not None and score < config.min_score else None
 
 

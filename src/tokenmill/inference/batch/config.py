@@ -1,5 +1,6 @@
 """Config of the batch inference job."""
 
+import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
@@ -41,7 +42,10 @@ class BatchConfig:
     A new run has true for documents with ``as_chat``, unless ``system`` is set to an empty text."""
     column: str = "answer"
     """Output column: a name in the metadata, beside NAME_finish_reason, NAME_num_tokens and, if there is
-    any, NAME_reasoning; or ``text``, which replaces the text and moves the old one to ``input_text``."""
+    any, NAME_reasoning; or ``text``, which replaces the text and moves the old one to ``input_text``.
+    If a table has a column ``answer`` already, the default becomes ``model_answer``."""
+    json_schema: str = values.added("")
+    """JSON schema that every answer follows (structured outputs), as a text."""
     max_new_tokens: int = 512
     """Maximum tokens per answer. Requests of a batch file may override this, ``stops`` and ``sampling``."""
     stops: tuple[str, ...] = ()
@@ -67,6 +71,8 @@ class BatchConfig:
             object.__setattr__(self, "as_chat", True)
         self.sampling.check()
         check_range(self, "max_new_tokens", "max_rows", at_least=1)
+        if self.json_schema:
+            self._check_schema()
         if self.system and not self.as_chat:
             raise ConfigError("a system message needs a conversation", where="system", fix="as_chat: true")
         if template_options(self.chat_template_kwargs) and self.format == "documents" and not self.as_chat:
@@ -84,3 +90,15 @@ class BatchConfig:
                 expected='"http://127.0.0.1:{port}/v1"',
                 got=self.endpoint.base_url if self.endpoint else "no endpoint",
             )
+
+    def _check_schema(self) -> None:
+        if self.format == "openai":
+            fix = "leave it out, and give each request a response_format"
+            raise ConfigError("the requests of a batch file are not changed", where="json_schema", fix=fix)
+        try:
+            problem = "" if isinstance(json.loads(self.json_schema), dict) else "no object"
+        except ValueError as error:
+            problem = str(error)
+        if problem:
+            fix = """--json-schema '{"type": "object"}', or the name of a file with such a text"""
+            raise ConfigError("not a JSON schema", where="json_schema", got=problem, fix=fix)

@@ -14,13 +14,15 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.data.document import Document
 from tokenmill.data.formats.account import Account
+from tokenmill.data.formats.kept_rows import restore_values, spell_cells
 from tokenmill.data.formats.reading import find_text
 from tokenmill.data.pipeline import pieces_of
-from tokenmill.data.readers import number_documents
+from tokenmill.data.readers import choose_row_mode, number_documents
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inference.api.reading import read_body
 from tokenmill.inference.api.responses import ResponsesRequest, build_response
 from tokenmill.inference.batch.config import BatchConfig
+from tokenmill.inference.batch.table import NO_TEXT, returns_table
 from tokenmill.inference.endpoint import MAX_STOPS, sampling_fields
 from tokenmill.run_folder.jobs.job import Task
 
@@ -79,10 +81,14 @@ def read_rows(config: BatchConfig, task: Task, account: Account) -> Iterator[Bat
     is_batch = config.format == "openai"
     reader = replace(config.reader, text_key="custom_id") if is_batch else config.reader
     pieces = pieces_of(task, config.reader.input)
+    is_table = returns_table(config, task)
+    account.row_mode = choose_row_mode(task, reader if is_table else None)
     for number, document in number_documents(task, pieces, reader, account):
         try:
             request = (
-                _line_request(document, number) if is_batch else _document_request(document, number, config)
+                _line_request(document, number)
+                if is_batch
+                else _document_request(document, number, config, is_table)
             )
         except _NoRequestError as error:
             yield BatchRow(document=document, asked=None, failure=failure(*error.args))
@@ -94,15 +100,16 @@ class _NoRequestError(Exception):
     """A row cannot be made into a request; the arguments are reason and explanation."""
 
 
-def _document_request(document: Document, number: int, config: BatchConfig) -> BatchRequest:
-    if config.column in document.metadata:
+def _document_request(document: Document, number: int, config: BatchConfig, is_table: bool) -> BatchRequest:
+    cells = _read_cells(document) if is_table else {}
+    if config.column in document.metadata or config.column in cells:
         raise ConfigError(
             "the answers would replace a column",
             where=f"column, document {document.id!r}",
             got=config.column,
             fix="--set jobs.JOB.config.column=OTHER",
         )
-    prompt = _render(config.prompt, document, config.reader.text_key)
+    prompt = _render(config.prompt, document, config.reader.text_key, cells)
     body: dict[str, Any] = {"max_tokens": config.max_new_tokens, "temperature": config.sampling.temperature}
     if config.as_chat:
         system = [{"role": "system", "content": config.system}] if config.system else []
@@ -111,6 +118,9 @@ def _document_request(document: Document, number: int, config: BatchConfig) -> B
             body["chat_template_kwargs"] = dict(config.chat_template_kwargs)
     else:
         body["prompt"] = prompt
+    if config.json_schema:
+        schema = {"name": "answer", "schema": json.loads(config.json_schema)}
+        body["response_format"] = {"type": "json_schema", "json_schema": schema}
     if config.stops:
         body["stop"] = list(config.stops[: MAX_STOPS if config.endpoint else None])
     body |= sampling_fields(config.sampling, document.id)
@@ -119,9 +129,20 @@ def _document_request(document: Document, number: int, config: BatchConfig) -> B
     )
 
 
-def _render(template: str, document: Document, text_key: str) -> str:
+def _read_cells(document: Document) -> dict[str, Any]:
+    """Return the columns of a row as the user wrote them; none for another document."""
+    layout = document.row_layout
+    return spell_cells(restore_values(document, layout)[0], layout) if layout else {}
+
+
+def _render(template: str, document: Document, text_key: str, cells: Mapping[str, Any]) -> str:
     """Fill a template with a row's fields; placeholders inside their values are not expanded."""
     known = {text_key: document.text, "text": document.text, "id": document.id, "url": document.url}
+    if cells:
+        for name, cell in cells.items():
+            if name != "text" and not isinstance(cell, list | dict):
+                known[name] = "" if cell is None else cell
+        _check_cells(_FIELD.findall(template), known, document)
 
     def value_of(field: re.Match[str]) -> str:
         value = known.get(field[1]) if field[1] in known else find_text(document.metadata, field[1])
@@ -131,6 +152,15 @@ def _render(template: str, document: Document, text_key: str) -> str:
         return value if isinstance(value, str) else storage.dump_json(value).decode().strip()
 
     return _FIELD.sub(value_of, template)
+
+
+def _check_cells(fields: list[str], known: Mapping[str, Any], document: Document) -> None:
+    """Raise ``_NoRequestError`` if the cells that a prompt names are empty, or if its text is nested."""
+    if fields and all(known.get(name) == "" for name in fields):
+        raise _NoRequestError(NO_TEXT, "the cells of the prompt are empty")
+    for key in document.row_layout.text_from if document.row_layout else ():
+        if {"text", key}.intersection(fields) and isinstance(find_text(document.metadata, key), list | dict):
+            raise _NoRequestError("text_type", f"{key!r} is no text; conversations need an OpenAI batch file")
 
 
 def _line_request(line: Document, number: int) -> BatchRequest:
@@ -184,11 +214,13 @@ def with_answer(document: Document, answer: Answer, config: BatchConfig) -> Docu
     }
     if reasoning := _reasoning(answer):
         columns[f"{column}_reasoning"] = reasoning
+    answered = replace(document, metadata=dict(document.metadata))
     if column == "text":
-        return replace(
-            document, text=text, metadata={**document.metadata, "input_text": document.text, **columns}
-        )
-    return replace(document, metadata={**document.metadata, column: text, **columns})
+        answered.text = text
+        answered.annotate({"input_text": document.text, **columns})
+    else:
+        answered.annotate({column: text, **columns})
+    return answered
 
 
 def result_line(row: BatchRow, answer: Answer) -> bytes:

@@ -18,11 +18,13 @@ from tokenmill.inference.batch.rows import (
     Answer,
     BatchRequest,
     BatchRow,
+    answer_text,
     read_rows,
     reject_empty,
     result_line,
     with_answer,
 )
+from tokenmill.inference.batch.table import NO_TEXT, add_answer_column, choose_column, returns_table
 from tokenmill.run_folder.jobs.job import Task
 
 __all__: list[str] = []
@@ -33,6 +35,7 @@ _LOG_SECONDS = 30.0
 
 def write(config: BatchConfig, task: Task) -> None:
     """Write the output of the job; raises what the entry ``job.run`` raises."""
+    config = choose_column(config, task)
     with Answers(task) as answers:
         tally = _generate(config, task, answers)
         tally.check(task)
@@ -59,7 +62,7 @@ class _Tally:
 
     def add(self, name: str, answer: Answer) -> None:
         """Count a row if it has no answer."""
-        if "reason" in answer:
+        if "reason" in answer and answer["reason"] != NO_TEXT:
             self.failures[answer["reason"]] += 1
             self.examples.setdefault(answer["reason"], f"{name}: {answer['error']}")
 
@@ -148,8 +151,9 @@ def _answer(row: BatchRow, answers: Answers) -> Answer:
 
 
 def _write_documents(rows: Iterator[tuple[BatchRow, Answer]], config: BatchConfig, task: Task) -> None:
-    """Documents with their answers, and rejected ones with the reason."""
+    """Documents with their answers, and rejected ones with the reason; a table keeps those too."""
     samples, writer = Samples(), config.writer
+    is_table = returns_table(config, task)
     with contextlib.ExitStack() as stack:
         kept = stack.enter_context(PortWriter(task, writer.port, writer))
         rejected = None
@@ -159,18 +163,35 @@ def _write_documents(rows: Iterator[tuple[BatchRow, Answer]], config: BatchConfi
             )
             rejected = stack.enter_context(port)
         for row, answer in rows:
+            is_row = is_table and row.document.row_layout is not None
+            if is_row:
+                _count_outcome(answer, task)
             if "reason" not in answer:
                 document = with_answer(row.document, answer, config)
-                kept.write(document)
+                kept.write(add_answer_column(document, config.column) if is_row else document)
                 samples.keep(_report_sample(document, config))
                 task.counters.add("batch/tokens", document.metadata[f"{config.column}_num_tokens"] or 0)
                 continue
-            row.document.metadata |= {"rejected_by": "batch", **answer}
+            if is_row:
+                kept.write(add_answer_column(row.document, config.column))
+            if answer["reason"] == NO_TEXT:
+                continue
+            row.document.annotate({"rejected_by": "batch", **answer})
             samples.reject(row.document, "batch", answer["reason"])
             if rejected is not None:
                 rejected.write(row.document)
     task.report.texts("Answers", items=samples.kept)
     task.report.texts("Rows without an answer", items=samples.rejected)
+
+
+def _count_outcome(answer: Answer, task: Task) -> None:
+    """Count what the cell of an answer does not show, for the run's warnings."""
+    if "reason" in answer:
+        task.counters.add(
+            "batch/rows_without_text" if answer["reason"] == NO_TEXT else "batch/rows_failed", 1
+        )
+    elif answer_text(answer)[1] == "length":
+        task.counters.add("batch/rows_cut", 1)
 
 
 def _report_sample(document: Document, config: BatchConfig) -> Document:

@@ -19,6 +19,11 @@ _TEXT_WARNINGS = {
     "format .doc, from which the job read {}. To leave it out, save such files as .docx.",
     "read/noted/guessed_": "The encoding of {} was guessed, which can garble a short text. To be sure, save "
     "text files as UTF-8, or name their encoding: --encoding NAME.",
+    "dedup/rows_without_text": "There was nothing to compare in {}, and such rows are all kept. To compare "
+    "more columns: --text-column NAME NAME.",
+    "batch/rows_without_text": "The prompt's column is empty in {}, and so is the answer.",
+    "batch/rows_failed": "The answer is empty in {} that failed; the output rejected has the reasons.",
+    "batch/rows_cut": "The answer was cut off in {}. For longer answers: --max-new-tokens N.",
 }
 """The beginning of the names of counters -> the warning about the documents that they count."""
 
@@ -29,6 +34,14 @@ def build_text_warnings(job: str, counters: Mapping[str, float]) -> list[dict[st
     for prefix, text in _TEXT_WARNINGS.items():
         if count := sum(int(value) for name, value in counters.items() if name.startswith(prefix)):
             warnings.append(text.format(counted(count, "document")))
+    num_duplicates = int(counters.get("dedup/dropped/duplicate", 0))
+    num_rows = int(counters.get("dedup/documents_in", 0))
+    if counters.get("dedup/rows") and 2 * num_duplicates > num_rows:
+        warnings.append(
+            f"Most rows were dropped as duplicates: {num_duplicates:,} of {num_rows:,}. If they differ in "
+            "other columns, compare those too: --text-column NAME NAME. If they share a template: "
+            "--threshold 0.95."
+        )
     report = Report()
     if warnings:
         report.note(f"Warnings of {job} about its texts", *warnings, kind="warning")

@@ -9,6 +9,7 @@ Only the overrides are saved with a run, so nothing after this package knows of 
     computed      flags that determine other flags' values
     lists         several paths or rewards in one flag, with their weights
     trl_values    the values that TRL names differently, also for ``convert``
+    tables        several text columns, and a JSON schema
     translation   from flags to overrides
 """
 

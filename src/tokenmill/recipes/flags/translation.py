@@ -22,6 +22,7 @@ from tokenmill.recipes.flags.declared import RecipeOption, list_flags, name_inpu
 from tokenmill.recipes.flags.lists import format_rewards, split_paths
 from tokenmill.recipes.flags.resources import NodeFacts, describe_resized_gangs, translate_resources
 from tokenmill.recipes.flags.resuming import translate_resuming
+from tokenmill.recipes.flags.tables import assign_text_columns, read_json_schema
 from tokenmill.recipes.flags.trl_values import NO_CLIPPING, NOT_PAGED, TRL_VALUES
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.keys.options import OptionKey
@@ -379,6 +380,10 @@ class _Translator:
         if name == "reward":
             rewards = format_rewards(flag, self.flags.get("reward-weights"))
             overrides = [self._assign(path, rewards) for path in targets]
+        elif name == "text-column" and len(set(flag.words)) > 1:
+            overrides = assign_text_columns(flag, targets)
+        elif name == "json-schema":
+            overrides = [self._assign(path, read_json_schema(flag)) for path in targets]
         elif option.metavar:
             overrides = [self._assign(path, _in_own_words(name, flag)) for path in targets]
         else:

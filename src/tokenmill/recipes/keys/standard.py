@@ -311,10 +311,13 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
     ),
     "text-column": StandardOption(
         "NAME",
-        "Column or key that has the text.",
+        "Column or key that has the text; several are joined.",
         "reader:reader.text_key",
         "text-key text-field dataset-text-field",
         is_for_all=True,
+    ),
+    "json-schema": StandardOption(
+        "SCHEMA", "JSON schema of the answers, or its file.", "batch_generation:json_schema", "guided-json"
     ),
     "sheet": StandardOption(
         "NAME", "Sheet of an Excel workbook.", "examples:reader.sheet reader:reader.sheet", is_for_all=True
@@ -438,6 +441,7 @@ _ADVICE = {
     "--reward-weights 1,0.2",
     "output-format": "this recipe does not end in documents; after the run, tokenmill export RUN FOLDER "
     "writes a model",
+    "keep-columns": "it is for the file of --output, as in --output rows.parquet --keep-columns",
     "error e": "leave it out: tokenmill logs RUN shows the output and the errors",
     "dedup": "first: tokenmill run dedup --data DOCUMENTS; then give --data runs/dedup",
     "trust-remote-code": "leave it out: the supported model families need no remote code",

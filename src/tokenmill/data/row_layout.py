@@ -1,0 +1,100 @@
+"""The record of where a document keeps the cells of the row that it was made from.
+
+    order,prompt,paid        id        orders.csv/0
+    007,Where is it?,TRUE    text      Where is it?
+                             metadata  {"order": "007", "paid": true}
+                             layout    order, prompt (the text), paid (spelled TRUE)
+
+Files have it as a JSON text in the metadata, so that their shape stays the same. Readers take it out again.
+``formats.kept_rows`` makes layouts and restores rows.
+"""
+
+import functools
+from collections.abc import Container
+from typing import NamedTuple
+
+import orjson
+
+__all__: list[str] = []
+
+LAYOUT_KEY = "tokenmill_row"
+Pairs = tuple[tuple[str, str], ...]
+
+
+class RowLayout(NamedTuple):
+    """The columns of a row. Most rows of a file have an equal layout, so work on it is cached."""
+
+    columns: tuple[str, ...] = ()
+    places: Pairs = ()
+    """The columns that are not in the metadata. Each is the document's ``text``, ``id``, ``integer_id`` or
+    ``url``, or it is ``null`` or ``empty``, or the ``object`` that has the ``nested`` keys."""
+    nested: tuple[str, ...] = ()
+    """The keys of an object in the column ``metadata``."""
+    moved: Pairs = ()
+    """The key in the metadata of each column, or ``metadata.KEY``, whose own name was taken."""
+    text_from: tuple[str, ...] = ()
+    """The columns or dotted paths of which the text is only a copy."""
+    source: str = ""
+    """``csv`` or ``xlsx`` if all cells were read as texts."""
+    spellings: Pairs = ()
+    """The texts that cannot be made from their values, such as ``n/a`` and ``4,5``."""
+    types: Pairs = ()
+    """The types that a file has declared, each as the JSON of a ``ColumnType``."""
+    is_whole: bool = False
+    """Whether the last job has handed on whole rows. Its annotations are then not part of the table."""
+
+    def open(self) -> "RowLayout":
+        """Return the layout for a job that may change cells, without the copy of the column ``metadata``."""
+        spellings = tuple(pair for pair in self.spellings if pair[0] != "metadata")
+        return self._replace(is_whole=False, spellings=spellings)
+
+
+@functools.lru_cache(maxsize=1024)
+def dump_layout(layout: RowLayout) -> str:
+    """Return the stored form of a layout."""
+    return orjson.dumps({name: value for name, value in layout._asdict().items() if value}).decode()
+
+
+@functools.lru_cache(maxsize=1024)
+def load_layout(text: str) -> RowLayout | None:
+    """Return the layout of a stored form; None if the text is something else."""
+    try:
+        fields = orjson.loads(text)
+        for name in ("columns", "nested", "text_from"):
+            fields[name] = tuple(map(str, fields.get(name, ())))
+        for name in ("places", "moved", "spellings", "types"):
+            fields[name] = tuple((str(key), str(value)) for key, value in fields.get(name, ()))
+        fields["source"] = str(fields.get("source", ""))
+        fields["is_whole"] = bool(fields.get("is_whole"))
+        return RowLayout(**fields)
+    except (ValueError, TypeError, AttributeError):
+        return None
+
+
+def find_layout(metadata: object) -> RowLayout | None:
+    """Return the layout in a record's metadata, if it has one."""
+    text = metadata.get(LAYOUT_KEY) if isinstance(metadata, dict) else None
+    return load_layout(text) if isinstance(text, str) else None
+
+
+@functools.lru_cache(maxsize=1024)
+def find_owners(layout: RowLayout) -> dict[str, str]:
+    """Return the column, or ``metadata.KEY``, to which each of the user's keys in the metadata belongs."""
+    places = dict(layout.places)
+    keys = {name: name for name in layout.columns if name not in places}
+    keys |= {f"metadata.{key}": key for key in layout.nested}
+    keys.update(layout.moved)
+    return {key: name for name, key in keys.items()}
+
+
+@functools.lru_cache(maxsize=1024)
+def list_text_cells(layout: RowLayout) -> frozenset[str]:
+    """Return the columns whose file has only texts, and no types."""
+    return frozenset(layout.columns if layout.source else ()).difference(dict(layout.types))
+
+
+def find_free_name(name: str, prefix: str, taken: Container[str]) -> str:
+    """Return a name with as many prefixes as make it a new one."""
+    while name in taken:
+        name = prefix + name
+    return name

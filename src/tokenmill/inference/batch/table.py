@@ -1,0 +1,51 @@
+"""A user's table in the batch job: every row comes back, with one more column."""
+
+from dataclasses import replace
+from itertools import islice
+
+from tokenmill.data.document import Document
+from tokenmill.data.folder import find_whole_input
+from tokenmill.data.pipeline import pieces_of
+from tokenmill.data.readers import Account, choose_row_mode, number_documents
+from tokenmill.data.row_layout import find_free_name
+from tokenmill.inference.batch.config import BatchConfig
+from tokenmill.listing.file_types import ROW_FORMATS, find_type
+from tokenmill.run_folder.jobs.job import Task
+
+__all__: list[str] = []
+
+NO_TEXT = "no_text"
+"""The reason of a row that asks nothing, and so has not failed."""
+_SAMPLE_ROWS = 1000
+
+
+def returns_table(config: BatchConfig, task: Task) -> bool:
+    """Return whether the job adds a column to the user's own rows."""
+    if config.format == "openai" or config.column == "text":
+        return False
+    return choose_row_mode(task, config.reader)() == "whole"
+
+
+def choose_column(config: BatchConfig, task: Task) -> BatchConfig:
+    """Return the config with a default column that the table lacks. All shards judge by its first rows."""
+    own = pieces_of(task, config.reader.input)
+    if config.column != BatchConfig.column or not own or not returns_table(config, task):
+        return config
+    tables = (
+        each for each in find_whole_input(task, own[0]).pieces if find_type(each.url).format in ROW_FORMATS
+    )
+    taken: set[str] = set()
+    account = Account(row_mode=lambda: "whole")
+    reader = replace(config.reader, missing_column="count")  # the shard that has such a file reports it
+    for _, document in islice(number_documents(task, tables, reader, account), _SAMPLE_ROWS):
+        if document.row_layout is not None:
+            taken.update(document.metadata, document.row_layout.columns)
+    return replace(config, column=find_free_name(config.column, "model_", taken))
+
+
+def add_answer_column(document: Document, column: str) -> Document:
+    """Return a row whose last column is the answer in its metadata, or is empty."""
+    layout = document.row_layout
+    assert layout is not None
+    layout = layout._replace(columns=(*layout.columns, column), types=(*layout.types, (column, '"string"')))
+    return replace(document, metadata={column: None, **document.metadata}, row_layout=layout)

@@ -1,0 +1,285 @@
+"""A table comes out of a run as it went in. pandas and pyarrow write and read the files."""
+
+import csv
+import datetime
+import decimal
+import json
+import random
+import shlex
+from pathlib import Path
+
+import openpyxl
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from served import serving
+from typer.testing import CliRunner
+
+import tokenmill
+from tokenmill.api.output_file import write_output_file
+from tokenmill.cli import app
+from tokenmill.cli.generate import _write_answers
+from tokenmill.data.flat_tables.writing import write_table
+from tokenmill.data.row_layout import RowLayout
+from tokenmill.data.rows import find_whole_piece, read_rows
+from tokenmill.errors import InputError
+
+pd = pytest.importorskip("pandas")
+pytestmark = pytest.mark.not_quick
+
+SHEETS = ("csv", "tsv", "xlsx")
+OUTPUTS = (*SHEETS, "jsonl", "jsonl.gz", "parquet")
+TEXTS = ("a,b", 'a "b"', "two\nlines", "a\tb", " padded ", "n/a", "Ünï 文", "1.10", "[1, 2]", None)
+CELLS = {
+    "ID": (1, 2, 30),
+    "url": ("https://a.test/", None),
+    "postcode": ("01067", "10115", None),
+    "amount": (-5, 0, 12, None),
+    "share": (0.25, -1.5, 1e-05, None),
+    "paid": (True, False),
+    "text": TEXTS,
+    "cluster_id": TEXTS,
+    "reason": TEXTS,
+    "tags": (["a", "b"], [], None),
+    "metadata": ({"reason": "inner", "cluster_size": 7}, None),
+}
+
+
+@pytest.fixture(autouse=True)
+def in_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def invoke(line, code=0):
+    words = shlex.split(line)
+    result = CliRunner().invoke(app, [*words, "--executor", "local"] if words[0] == "run" else words)
+    assert result.exit_code == code, result.output
+    return " ".join(result.output.split())
+
+
+def save(rows, path):
+    ending = path.partition(".")[2]
+    frame = pd.DataFrame([{name: as_sheet_cell(row[name]) for name in row} for row in rows], dtype=object)
+    if ending == "xlsx":
+        frame.to_excel(path, index=False)
+    elif ending in SHEETS:
+        frame.to_csv(path, index=False, sep="," if ending == "csv" else "\t")
+    elif ending == "parquet":
+        pq.write_table(pa.Table.from_pylist(rows), path, row_group_size=7)
+    elif ending == "arrow":
+        table = pa.Table.from_pylist(rows)
+        with pa.ipc.new_file(path, table.schema) as writer:
+            writer.write_table(table)
+    else:
+        Path(path).write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+
+def as_sheet_cell(value):
+    return json.dumps(value) if isinstance(value, list | dict) else value
+
+
+def load(path):
+    ending = path.partition(".")[2]
+    if ending == "parquet":
+        return pq.read_table(path).to_pylist()
+    if ending.startswith("jsonl"):
+        return list(map(json.loads, pa.input_stream(path).read().splitlines()))
+    options = {"keep_default_na": False, "na_values": [""]}
+    if ending == "xlsx":
+        frame = pd.read_excel(path, dtype=object, **options)
+    else:
+        frame = pd.read_csv(path, sep="," if ending == "csv" else "\t", dtype={"postcode": str}, **options)
+    return frame.astype(object).where(frame.notna(), None).to_dict("records")
+
+
+def read_ours(path):
+    return [list(row.values.items()) for row in read_rows([find_whole_piece(str(Path(path).resolve()))])]
+
+
+@pytest.mark.slow_except("csv-1", "xlsx-1", "jsonl-1", "parquet-0")
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("source", [*SHEETS, "jsonl", "parquet", "arrow"])
+def test_every_pair_of_formats_equals_drop_duplicates(source, seed):
+    """Odd seeds have duplicates."""
+    rng = random.Random(f"{source} {seed}")
+    names = rng.sample([*CELLS, "prompt"], len(CELLS) + 1)
+    prompts = ["".join(rng.choices("abcdefgh ", k=40)) for _ in range(30)]
+    prompts = [None, *(rng.choices(prompts, k=30) if seed % 2 else prompts)]
+    rows = [{name: rng.choice(CELLS.get(name, [prompt])) for name in names} for prompt in prompts]
+    kept = pd.DataFrame(rows).drop_duplicates("prompt").index
+    save(rows, f"in.{source}")
+    output = invoke(f"run dedup --data in.{source} --text-column prompt -o packed.jsonl")
+    assert "--keep-columns" in output
+    assert "nothing to compare in 1 " in output
+    for target in OUTPUTS:
+        assert write_output_file("runs/dedup", f"out.{target}", keeps_columns=True) == (len(kept), [])
+        convert = as_sheet_cell if source in SHEETS or target in SHEETS else lambda value: value
+        expected = [[(name, convert(rows[index][name])) for name in names] for index in kept]
+        assert [list(row.items()) for row in load(f"out.{target}")] == expected, target
+    write_output_file("runs/dedup", "packed.parquet")
+    given = read_ours(f"in.{source}")
+    for path in ("packed.jsonl", "packed.parquet"):
+        assert load(path)[0].keys() == {"id", "text", "url", "metadata"}
+        assert read_ours(path) == [given[index] for index in kept]
+
+
+@pytest.mark.slow_except("runs/dedup", "first.parquet")
+@pytest.mark.parametrize("result", ["runs/dedup", "first.parquet", "first.jsonl"])
+def test_two_columns_are_compared_and_then_another_one(result):
+    lines = ["Title,Body,n", "a,x,n/a", "a,y,1e+05", "a,x,3", "b,y,4", "c,,5", "d,,TRUE"]
+    Path("in.csv").write_text("\n".join(lines))
+    invoke(f"run dedup --data in.csv --text-column Title Body -o {result}")
+    invoke(f"run dedup --data {result} --text-column Body --run-dir second -o out.csv")
+    assert Path("out.csv").read_text().split() == [*lines[:3], *lines[5:]]
+
+
+@pytest.mark.parametrize("source", ["csv", "jsonl"])
+def test_a_misspelled_second_column_is_refused(source):
+    save([{"title": "a", "body": "b"}], f"in.{source}")
+    assert "'bdy'" in invoke(f"run dedup --data in.{source} --text-column title bdy", 1)
+
+
+def write_recipe(entry, **config):
+    job = {"entry": f"tokenmill.{entry}.run", "inputs": {"documents": "documents"}, "config": config}
+    Path("own.yaml").write_text(
+        json.dumps({"name": "own", "inputs": {"documents": None}, "jobs": {"a": job}})
+    )
+
+
+@pytest.mark.slow_except("found")
+@pytest.mark.parametrize("flag", ["", "--text-column messages.content"], ids=["found", "named"])
+def test_conversations_stay_whole_until_a_block_changes_their_text(flag):
+    system = {"role": "system", "content": " ".join(a + b for a in "abcdefghijklm" for b in "nopqrstuvwxyz")}
+    rows = [{"messages": [system, {"role": "user", "content": text}]} for text in ("Why?", "Ask ann@firm.de")]
+    save(rows * 3, "in.jsonl")
+    assert "4 of 6" in invoke(f"run dedup --data in.jsonl {flag} --keep-columns -o out.jsonl")
+    assert json.dumps(load("out.jsonl")) == json.dumps(rows)
+    write_recipe("data.pipeline", blocks=[{"kind": "pii"}])
+    invoke("run own.yaml --data runs/dedup -o clean.jsonl")
+    assert "ann@firm.de" not in Path("clean.jsonl").read_text()
+
+
+def test_parquet_keeps_its_types():
+    moment = datetime.datetime(2024, 2, 1, 3, 4, 5, 6000)
+    columns = {
+        "text": ["a", "b"],
+        "id": pa.array([1, None], pa.int32()),
+        "at": pa.array([moment, None], pa.timestamp("us", "Europe/Berlin")),
+        "day": [moment.date(), None],
+        "time": [moment.time(), None],
+        "took": [datetime.timedelta(seconds=3), None],
+        "price": [decimal.Decimal("1.50"), None],
+        "loss": pa.array([0.1, float("inf")], pa.float32()),
+        "image": [{"path": "a", "bytes": b"\xff\x00"}, {"path": None, "bytes": b"ff00"}],
+        "edits": [[moment], []],
+        "metadata": ['{"a":1}', "5"],
+    }
+    pq.write_table(pa.table(columns), "in.parquet")
+    invoke("run --keep-columns dedup --data in.parquet -o out.parquet")
+    assert pq.read_table("out.parquet") == pq.read_table("in.parquet")
+
+
+def test_a_workbook_keeps_its_dates():
+    rows = [
+        {"text": "a", "at": datetime.datetime(2024, 2, 1)},
+        {"text": "b", "at": datetime.datetime(2024, 2, 1, 3)},
+    ]
+    save(rows, "in.xlsx")
+    invoke("run dedup --data in.xlsx -o out.xlsx")
+    write_output_file("runs/dedup", "out.parquet", keeps_columns=True)
+    assert load("out.xlsx") == load("out.parquet") == rows
+
+
+def write_cells(path, cells):
+    return write_table(path, lambda: [({"=name": cell}, RowLayout()) for cell in cells])
+
+
+def test_text_never_becomes_a_formula():
+    formulas = ["=1+1", "-2+3", "@SUM(A1)", "+cmd|' /C calc'!A0", "\t=1", "\r=1"]
+    harmless = ["-5", "+49", "-1,5", "-", "#N/A", "a\r=1"]
+    assert "': 7;" in write_cells("a.csv", formulas + harmless)[1][0]
+    with open("a.csv", newline="") as file:
+        assert [cell for (cell,) in csv.reader(file)] == [
+            f"'{each}" for each in ["=name", *formulas]
+        ] + harmless
+    write_cells("a.xlsx", [*formulas, *harmless, 2**60, "a\x0b"])
+    cells = [(cell.value, cell.data_type) for cell in openpyxl.load_workbook("a.xlsx").active["A"]]
+    assert cells == [(text, "s") for text in ["=name", *formulas, *harmless, str(2**60), "a_x000B_"]]
+
+
+@pytest.mark.parametrize(("cells", "message"), [(["a" * 32_768], "row 1, column"), ([1, 2, 3], "many rows")])
+def test_the_limits_of_excel_leave_no_file(cells, message, monkeypatch, tmp_path):
+    monkeypatch.setattr("tokenmill.data.flat_tables.workbook._MAX_ROWS", 2)
+    with pytest.raises(InputError, match=message):
+        write_cells("a.xlsx", cells)
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("source", ["csv", "jsonl"])
+def test_batch_returns_every_row_in_order_with_one_more_column(source):
+    questions = ["Where?", None, 'Two\n"lines"', "Why?", "Who?"]
+    rows = [{"postcode": f"00{n}", "question": text, "answer": "mine"} for n, text in enumerate(questions)]
+    save(rows, f"in.{source}")
+    Path("schema.json").write_text('{"type": "object",\n "required": []}')
+
+    def echo(handler):
+        prompt = server.received[-1]["prompt"]
+        handler.answer(
+            200, {"choices": [{"text": "" if prompt == "Why?" else prompt, "finish_reason": "stop"}]}
+        )
+
+    with serving() as server:
+        server.faults = [echo] * 4
+        write_recipe(
+            "inference.batch.job", endpoint={"base_url": server.url, "model": "m", "num_connections": 1}
+        )
+        options = "--set jobs.a.tolerance.broken_share=1 --set jobs.a.sharding.target_bytes=100"
+        output = invoke(f"run own.yaml --data in.{source} --json-schema schema.json {options} -o out.csv")
+    answers = [None if text == "Why?" else text for text in questions]
+    assert load("out.csv") == [row | {"model_answer": text} for row, text in zip(rows, answers, strict=True)]
+    assert "1 document that failed" in output
+    assert server.received[0]["response_format"]["json_schema"]["schema"] == {
+        "type": "object",
+        "required": [],
+    }
+    assert "not a JSON schema" in invoke(f"run own.yaml --data in.{source} --json-schema '{{a'", 1)
+
+
+@pytest.mark.parametrize("target", ["out.csv", "out.xlsx", "out.parquet"])
+def test_generate_adds_one_column(target):
+    row = {"postcode": "007", "prompt": "Why?", "answer": "12"}
+    _write_answers(target, [row], [{"prompt": "Why?", "text": "So."}], "in.csv")
+    assert load(target) == [row | {"answer": 12, "model_answer": "So."}]
+
+
+def test_a_block_replaces_no_column():
+    save([{"text": "The weather is fine, and we are going for a walk.", "language": "mine"}], "in.jsonl")
+    write_recipe("data.pipeline", blocks=[{"kind": "language", "languages": []}])
+    invoke("run own.yaml --data in.jsonl -o out.csv")
+    [row] = load("out.csv")
+    assert (row["language"], row["tokenmill_language"]) == ("mine", "en")
+
+
+def test_a_takedown_finds_a_moved_cell_and_no_column_name():
+    lines = ["text,cluster_id,last name", "a,Ann Lee,", "a,Ann Lee,", ",Ann Lee,", ",Bob,", "b,Eve,"]
+    Path("in.csv").write_text("\n".join(lines))
+    invoke("run dedup --data in.csv")
+    invoke("remove runs/dedup --text 'Ann Lee' --text 'last name' --yes")
+    assert not list(tokenmill.read_documents("runs/dedup:dedup.rejected"))
+    for name, flag in (("same", ""), ("again", "--num-bands 3")):
+        invoke(f"run dedup --data in.csv {flag} -o {name}.csv")
+        assert Path(f"{name}.csv").read_text().splitlines() == [lines[0], *lines[4:]]
+
+
+def test_a_job_of_an_earlier_release_keeps_its_documents(monkeypatch):
+    monkeypatch.setattr("tokenmill.run_folder.ledger._REVISION", 9)
+    Path("in.csv").write_text("id,text,n\n1,a,2\n2,,3\n")
+    invoke("run dedup --data in.csv -o out.jsonl")
+    assert Path("out.jsonl").read_text() == '{"id":"1","metadata":{"n":2},"text":"a","url":""}\n'
+
+
+def test_a_late_postcode_is_published_without_quotation_marks():
+    postcodes = ["10115"] * 1100 + ["01067"]
+    save([{"text": "a", "postcode": postcode} for postcode in postcodes], "in.csv")
+    invoke("run publish --data in.csv --set jobs.publish.config.folder=public")
+    assert pq.read_table("public/data")["postcode"].to_pylist() == postcodes
