@@ -19,10 +19,11 @@ from typing import IO, Any, cast
 import orjson
 
 from tokenmill import storage
-from tokenmill.data.document import ByteSink, Document
+from tokenmill.data.document import ByteSink, Document, dump_metadata
 from tokenmill.data.inspect.queries import GAP, WORD_FIELDS, ParsedQuery, build_analyzer, mark_gaps
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.row_layout import LAYOUT_KEY, find_layout
 from tokenmill.data.stats.groups import domain_of
 from tokenmill.data.user_values import list_user_values
 from tokenmill.errors import ConfigError, FormatError
@@ -116,7 +117,7 @@ def make_index(documents: Iterable[Document], folder: Path, *, has_columns: bool
             "reason": dropped,
             "text": mark_gaps(document.text),
             "columns": [mark_gaps(value) for _, value in list_user_values(document)],
-            "metadata": orjson.dumps(metadata),
+            "metadata": dump_metadata(document),
         }
         writer.add_document(tantivy.Document(**{name: value for name, value in fields.items() if value}))
         count += 1
@@ -150,7 +151,9 @@ def _restore(stored: Any) -> Document:
     metadata = orjson.loads(bytes(stored.get_first("metadata") or b"{}"))
     if dropped and not metadata:  # format 1
         metadata["rejected_by"], _, metadata["reason"] = dropped.partition(": ")
-    return Document(name, text.replace(GAP, ""), url, metadata)
+    layout = find_layout(metadata)
+    metadata.pop(LAYOUT_KEY, None)
+    return Document(name, text.replace(GAP, ""), url, metadata, row_layout=layout)
 
 
 def pack(folder: Path, file: ByteSink) -> None:

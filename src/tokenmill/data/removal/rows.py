@@ -14,7 +14,7 @@ import orjson
 import zstandard
 
 from tokenmill import storage
-from tokenmill.data.document import ByteSink, Document, is_documents_file, read_frames
+from tokenmill.data.document import ByteSink, Document, is_documents_file, read_frames, to_line
 from tokenmill.data.inspect import search
 from tokenmill.data.removal.frames import FrameLayout, cut_documents, read_frame_lines
 from tokenmill.data.removal.rules import list_strings
@@ -193,7 +193,7 @@ def _choose_rows(
 def _read_search_index(url: str) -> Iterator[tuple[int, Any]]:
     with search.open_index(url) as folder:
         for number, each in enumerate(search.read_indexed(folder)):
-            yield number, {"id": each.id, "text": each.text, "url": each.url, "metadata": each.metadata}
+            yield number, orjson.loads(to_line(each))
 
 
 def _cut_search_index(url: str, numbers: Container[int], sink: ByteSink) -> None:
