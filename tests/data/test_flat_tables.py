@@ -283,3 +283,32 @@ def test_a_late_postcode_is_published_without_quotation_marks():
     save([{"text": "a", "postcode": postcode} for postcode in postcodes], "in.csv")
     invoke("run publish --data in.csv --set jobs.publish.config.folder=public")
     assert pq.read_table("public/data")["postcode"].to_pylist() == postcodes
+
+
+def test_each_cell_of_a_workbook_keeps_its_type_and_format():
+    def read(path):
+        return [
+            [(cell.value, cell.number_format) for cell in row] for row in openpyxl.load_workbook(path).active
+        ]
+
+    workbook = openpyxl.Workbook()
+    workbook.active.append(["A title"])
+    workbook.active.append(["text", "mixed", "digits"])
+    values = [
+        "none",
+        0.9,
+        datetime.datetime(2007, 1, 1),
+        datetime.time(8, 30),
+        True,
+        "12",
+        0.075,
+        -1234.5,
+        67,
+    ]
+    for word, value in zip("abcdefghi", values, strict=True):
+        workbook.active.append([word, value, "123"])
+    for cell, number_format in (("B9", "0.0%"), ("B10", '"$"#,##0.00'), ("B11", "00000")):
+        workbook.active[cell].number_format = number_format
+    workbook.save("in.xlsx")
+    invoke("run dedup --data in.xlsx --output out.xlsx")
+    assert read("out.xlsx") == read("in.xlsx")[1:]

@@ -40,6 +40,8 @@ class RowLayout(NamedTuple):
     """The texts that cannot be made from their values, such as ``n/a`` and ``4,5``."""
     types: Pairs = ()
     """The types that a file has declared, each as the JSON of a ``ColumnType``."""
+    number_formats: Pairs = ()
+    """Excel's format of each cell that was no text in its workbook."""
     is_whole: bool = False
     """Whether the last job has handed on whole rows. Its annotations are then not part of the table."""
 
@@ -62,7 +64,7 @@ def load_layout(text: str) -> RowLayout | None:
         fields = orjson.loads(text)
         for name in ("columns", "nested", "text_from"):
             fields[name] = tuple(map(str, fields.get(name, ())))
-        for name in ("places", "moved", "spellings", "types"):
+        for name in ("places", "moved", "spellings", "types", "number_formats"):
             fields[name] = tuple((str(key), str(value)) for key, value in fields.get(name, ()))
         fields["source"] = str(fields.get("source", ""))
         fields["is_whole"] = bool(fields.get("is_whole"))

@@ -58,20 +58,27 @@ class FlatTable:
     def _add_types(self, row: Mapping[str, Any], layout: RowLayout) -> None:
         types = dict(layout.types)
         untyped = list_text_cells(layout)
+        formats = dict(layout.number_formats)
         for name, cell in row.items():
             column = self.columns[name]
-            value = parse_exactly(cell) if name in untyped else cell
+            is_text_cell = layout.source == "xlsx" and cell != "" and name not in formats
+            is_parsed = name in untyped and not is_text_cell
+            value = parse_exactly(cell) if is_parsed else cell
             column.kind = merge_types(column.kind, infer_type(value))
-            if name in untyped and layout.source == "xlsx" and parse_date(cell):
+            if is_parsed and layout.source == "xlsx" and parse_date(cell):
                 column.declared.add(_TIMESTAMP)
             elif value is not None or name in types:
                 column.declared.add(types.get(name, ""))
 
     def read_typed_rows(self) -> Iterator[dict[str, Any]]:
         """Yield the rows. A column of CSV or Excel has numbers or booleans only if all its cells are such."""
+        return (row for row, _, _ in self.read_with_cells())
+
+    def read_with_cells(self) -> Iterator[tuple[dict[str, Any], Mapping[str, Any], RowLayout]]:
+        """Yield each typed row, with its cells as they were read and with its layout."""
         texts = {name for name, column in self.columns.items() if column.kind in ("string", "json")}
         for cells, layout in self.read_rows():
             row = dict(cells)
             for name in list_text_cells(layout) & row.keys():
                 row[name] = (row[name] or None) if name in texts else parse_exactly(row[name])
-            yield row
+            yield row, cells, layout

@@ -266,9 +266,20 @@ def _documents(
             value["metadata"] = object_of(value["metadata"])
         if invalid:
             value = source.repair(value)
+        source = _with_number_formats(source, names, number)
         document = source.document(value, number, "row", _find_parsed(names, row, value))
         if document is not None:
             yield document
+
+
+def _with_number_formats(source: ReadContext, names: Sequence[str], number: int) -> ReadContext:
+    """Return a context whose layout says which cells of a workbook's row were numbers or dates."""
+    if number + 1 >= len(source.number_formats):
+        return source
+    formats = tuple(pair for pair in zip(names, source.number_formats[number + 1], strict=False) if pair[1])
+    if formats == source.layout.number_formats:
+        return source
+    return replace(source, layout=source.layout._replace(number_formats=formats))
 
 
 def _keep_names(keys: list[str], header: _Header, source: ReadContext) -> tuple[list[str], ReadContext]:

@@ -3,7 +3,7 @@
 import codecs
 import functools
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -183,6 +183,8 @@ class ReadContext:
     form: RecordForm = "documents"
     layout: RowLayout = RowLayout()  # noqa: RUF009 - it is immutable
     """The ``source`` and ``types`` of the file's rows."""
+    number_formats: Sequence[tuple[str, ...]] = ()
+    """For each row of a workbook, from its top, the formats of its cells; empty for a text."""
     has_text_column: bool = True
     """False if the first records of a JSON file all lack the text, which is then a fault in any mode."""
 

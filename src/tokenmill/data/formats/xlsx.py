@@ -60,13 +60,15 @@ def read_xlsx(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
     file.seek(0)
     content = file.read()
     text = io.StringIO()
+    formats: list[tuple[str, ...]] = []
     try:
         if source.account.reads_whole_files():
             content = _mark_raised_text(content)
         with warnings.catch_warnings():
             # They are about styles, drawings and other parts that hold no cells.
             warnings.filterwarnings("ignore", category=UserWarning, module="openpyxl")
-            csv.writer(text, lineterminator="\n").writerows(_pad_rows(list(_read_rows(content, source))))
+            rows = _pad_rows(list(_read_rows(content, source, formats)))
+            csv.writer(text, lineterminator="\n").writerows(rows)
     except (*_DAMAGE, expat.ExpatError) as error:
         raise InputError(
             "a workbook cannot be read",
@@ -80,7 +82,7 @@ def read_xlsx(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
     config = replace(source.config, encoding="utf-8")
     yield from read_csv(
         io.BytesIO(data),
-        replace(source, piece=piece, config=config, layout=RowLayout(source="xlsx")),
+        replace(source, piece=piece, config=config, layout=RowLayout(source="xlsx"), number_formats=formats),
         delimiters=",",
     )
 
@@ -111,7 +113,9 @@ def _format_raised(match: re.Match[str]) -> str:
     return f"^{match[1]}" if any(map(str.isdigit, match[1])) else match[1]
 
 
-def _read_rows(content: bytes, source: ReadContext) -> Iterator[list[str]]:
+def _read_rows(content: bytes, source: ReadContext, formats: list[tuple[str, ...]]) -> Iterator[list[str]]:
+    """Yield the texts of each row, and append the number formats of its cells to ``formats``."""
+    distinct: dict[tuple[str, ...], tuple[str, ...]] = {}  # most rows can share one tuple
     load = optional("openpyxl", "Excel files").load_workbook
     with (
         contextlib.closing(load(io.BytesIO(content), read_only=True, data_only=True)) as values,
@@ -125,6 +129,8 @@ def _read_rows(content: bytes, source: ReadContext) -> Iterator[list[str]]:
         merged = _read_merged_ranges(values[name])
         rows = zip(values[name].rows, formulas[name].rows, strict=True)
         for pairs in _fill_merged((list(zip(*row, strict=False)) for row in rows), merged):
+            own = tuple("" if isinstance(cell.value, str | None) else cell.number_format for cell, _ in pairs)
+            formats.append(distinct.setdefault(own, own))
             problems = filter(None, (_find_problem(*pair) for pair in pairs))
             if problem := next(problems, None):
                 source.fault("cell", f"sheet {name}", problem)
