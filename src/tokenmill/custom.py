@@ -10,6 +10,7 @@ import dataclasses
 import functools
 import importlib
 import inspect
+import os
 import shlex
 import sys
 import traceback
@@ -137,10 +138,10 @@ def add_module_folder(folder: str) -> None:
         _added_folders.add(folder)
 
 
-def is_on_path(module: str) -> bool:
-    """Return whether a top-level module's file is found without the folders of ``add_module_folder``."""
+def is_on_path(module: str, file: str) -> bool:
+    """Return whether a module's name leads to this file without the folders of ``add_module_folder``."""
     spec = PathFinder.find_spec(module, [entry for entry in sys.path if entry not in _added_folders])
-    return spec is not None and spec.origin is not None
+    return spec is not None and os.path.realpath(spec.origin or "") == os.path.realpath(file)
 
 
 def import_custom(name: str, what: str, where: str, *, is_block: bool = True) -> Any:

@@ -287,7 +287,7 @@ def test_a_model_without_any_digest_counts_as_unchanged(name):
 
 
 @pytest.mark.slow
-def test_an_edited_script_runs_again_with_the_jobs_after_it():
+def test_an_edited_script_runs_again_when_asked_with_the_jobs_after_it():
     def script(*command):
         return {"entry": "tokenmill.mapping.script.run", "layout": "gang", "config": {"command": command}}
 
@@ -296,8 +296,68 @@ def test_an_edited_script_runs_again_with_the_jobs_after_it():
     Path("scripts.yaml").write_text(json.dumps({"name": "scripts", "jobs": jobs}))
     for word in ("old", "new", "old"):
         Path("write.sh").write_text(f"echo {word} > a\n")
-        start("run scripts.yaml")
+        if Path("run").exists():
+            assert "may overwrite its results" in start("run scripts.yaml", code=1)
+            assert Path("a").read_text().strip() != word
+        start("run scripts.yaml --use-new-inputs")
         assert Path("b").read_text().strip() == word
+
+
+def test_more_steps_do_not_continue_the_checkpoint_of_earlier_code():
+    write_tokens(Path("a.tokens").absolute(), seed=0)
+    start("run train.yaml --stop-at-step 1")
+    edit("code/edited_code.py")
+    longer = "run train.yaml --set train.num_steps=3"
+    assert "the unfinished training train would start again" in start(longer, code=1)
+    assert "continues" not in start(f"{longer} --use-new-inputs")
+    start(longer, "new")
+    assert read_result("train.checkpoint") == read_result("train.checkpoint", "new") != []
+
+
+def test_a_log_beside_the_code_restarts_nothing():
+    Path("code/seen.log").write_text("x")
+    Path("code/edited_code.py").write_text(
+        "from pathlib import Path\n"
+        "def judge(document):\n"
+        "    with open(Path(__file__).parent / 'seen.log', 'a') as file:\n"
+        "        return file.write('x') > 0\n"
+    )
+    start("run filter.yaml")
+    attempts = list_attempts()
+    assert "seen.log" in start("run filter.yaml").rpartition("report:")[2]
+    assert list_attempts() == attempts
+
+
+def test_each_file_of_a_model_is_compared_or_warned_of():
+    Path("code/edited_code.py").write_text(
+        "import dataclasses\n@dataclasses.dataclass\nclass Config: ...\ndef run(config: Config, task): ..."
+    )
+    job = {"entry": "edited_code.run", "inputs": {"model": "own"}, "sharding": {"mode": "whole"}}
+    Path("own.yaml").write_text(json.dumps({"name": "own", "inputs": {"own": "own"}, "jobs": {"use": job}}))
+    Path("own/2_Dense").mkdir(parents=True)
+    others = ["2_Dense/model.safetensors", "modeling_x.py", "training_args.bin"]
+    for name in ("config.json", "model.onnx", *others):
+        Path("own", name).write_text("{}")
+    start("run own.yaml")
+    for name in others:
+        Path("own", name).write_text("longer")
+    end = start("run own.yaml").rpartition("report:")[2]
+    assert [name for name in others if name in end] == others[:2]
+    Path("own/model.onnx").write_text("[]")
+    assert "inputs.own has changed" in start("run own.yaml")
+
+
+@pytest.mark.parametrize("flag", ["", "--use-new-inputs"])
+def test_a_requeued_script_follows_edits_in_later_commands_or_when_asked(flag, monkeypatch):
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    start("run filter.yaml")
+    old = read_result("filter.documents")
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    if not flag:
+        start("run filter.yaml")
+    edit("rows/a.csv")
+    start(f"run filter.yaml {flag}")
+    assert read_result("filter.documents") != old
 
 
 def test_weights_that_were_not_written_are_not_hashed_again(monkeypatch):

@@ -634,7 +634,7 @@ def test_a_site_file_may_be_called_default(project, options):
 def test_a_reward_is_named_by_its_file(project, monkeypatch):
     monkeypatch.setattr("sys.path", [entry for entry in sys.path if entry])
     (project / "sub").mkdir()
-    for name in ("sub/deep_reward.py", "sub/json.py", "near_reward.py"):
+    for name in ("sub/deep_reward.py", "sub/json.py", "csv.py", "near_reward.py"):
         (project / name).write_text("def score(completions, **columns): ...")
     for path in map(Path, ("sub/deep_reward.py", "near_reward.py", "near_reward.py")):
         _, [rewards] = translate(f"grpo --reward {path}:score")
@@ -642,6 +642,7 @@ def test_a_reward_is_named_by_its_file(project, monkeypatch):
         assert rewards.value == [{"kind": "function", "function": f"{path.stem}.score", "folder": folder}]
     for word, text in {
         "sub/json.py:a": "rename",
+        "csv.py:a": "rename",
         "sub/no.py:a": "no such",
         "near_reward.py": "FUNCTION",
     }.items():

@@ -15,7 +15,7 @@ from tokenmill.run_folder.graph import Node, lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 from tokenmill.run_folder.jobs.sources import Source
-from tokenmill.run_folder.reading import read_run
+from tokenmill.run_folder.reading import list_sibling_folders, read_run
 
 __all__: list[str] = []
 
@@ -86,7 +86,7 @@ def _sentence(node: Node, changes: Mapping[str, tuple[Any, Any]], *, is_same_job
     more = f" and {len(changes) - _MAX_SHOWN} more" if len(changes) > _MAX_SHOWN else ""
     if is_same_job:
         then = "it stays the same job, and keeps the work that it has done"
-    elif step := find_continued_step(node.job, node.folder.url, node.sources):
+    elif step := predict_continued_step(node):
         then = f"it continues from the checkpoint of step {step}, if its input files are as they were"
     elif is_job(node.folder.url):
         then = "it had these values earlier, and continues from there"
@@ -115,6 +115,13 @@ def shorten(value: object) -> str:
     """Return a value as text of at most a line or two."""
     text = str(value)
     return text if len(text) <= _MAX_VALUE_CHARACTERS else f"{text[:_MAX_VALUE_CHARACTERS]}…"
+
+
+def predict_continued_step(node: Node) -> int:
+    """As ``find_continued_step``, for a job whose folder may not record its edits yet."""
+    step = find_continued_step(node.job, node.folder.url, node.sources)
+    others = list_sibling_folders(node.folder.url) if step else []
+    return step if any(folder.record.get("edits", {}) == node.edits for folder in others) else 0
 
 
 def find_continued_step(job: Job, url: str, sources: Mapping[str, Source]) -> int:

@@ -120,7 +120,7 @@ NewInputsOption = Annotated[
     bool,
     typer.Option(
         "--use-new-inputs",
-        help="After such a change, start even an unfinished training or a large job again.",
+        help="After such a change, start even an unfinished training, a large job or a script again.",
     ),
 ]
 
@@ -262,6 +262,7 @@ def _follow_changes(run: RecipeRun, manner: RunMode, placement: PlacementOptions
         raise ConfigError("two flags contradict each other", where=where, fix="leave one of them out")
     options = EditOptions(
         keeps_old=manner.keep_old_inputs,
+        uses_new=manner.use_new_inputs,
         is_resume=run.resumption is not None,
         is_recorded=run.is_recorded,
         is_plan=manner.dry_run,
@@ -273,9 +274,9 @@ def _follow_changes(run: RecipeRun, manner: RunMode, placement: PlacementOptions
     recipe = continue_trainings(
         recipe, run.run_dir, run.resumption, is_recorded=run.is_recorded, is_dry_run=manner.dry_run
     )
-    was_asked = options.is_resume and is_at_terminal()  # by ``continue_trainings``
-    if not (manner.keep_old_inputs or manner.use_new_inputs or was_asked):
-        refuse_costly_restart(recipe, run.run_dir)
+    has_asked = options.is_resume and is_at_terminal()  # by ``continue_trainings``
+    if not (manner.keep_old_inputs or manner.use_new_inputs):
+        refuse_costly_restart(recipe, run.run_dir, has_asked=has_asked)
     sys.stderr.writelines(f"{line}\n" for line in lines)
     return replace(run, recipe=recipe)
 

@@ -12,9 +12,10 @@ from dataclasses import replace
 from tokenmill import storage
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.run_folder.changes import is_fresh, list_changed_modules, read_last_modules
-from tokenmill.run_folder.graph import code_key, lay_out
+from tokenmill.run_folder.graph import Node, code_key, lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of
 
 __all__: list[str] = []
 
@@ -25,15 +26,15 @@ def follow_code(recipe: Recipe, run_url: str, modules: UserModules) -> tuple[Rec
     nodes = lay_out(recipe, run_url)
     # A job's identity has the label of its partner, so the partner is settled first.
     for job in sorted(recipe.in_order(), key=lambda job: bool(job.partner)):
-        digests = modules.digests(job, recipe.jobs)
+        digests = _select_code(job, modules.digests(job, recipe.jobs))
         folder = nodes[job.name].folder
         if not digests:
             continue
-        if files := _find_changes(job, folder, digests):
+        if files := _find_changes(job, _locate_work(nodes[job.name], run_url), digests):
             changes[job.name] = files
         elif not is_fresh(folder) or code_key(job.name) not in recipe.edits:
             continue
-        recipe = _choose_label(recipe, job, run_url, digests)
+        recipe = _choose_label(recipe, job, run_url, digests, is_edited=bool(files))
         nodes = lay_out(recipe, run_url)
     return recipe, changes
 
@@ -44,6 +45,22 @@ def with_label(recipe: Recipe, job: str, label: str) -> Recipe:
     return replace(recipe, edits={key: value for key, value in edits.items() if value})
 
 
+def _select_code(job: Job, digests: Mapping[str, str]) -> Mapping[str, str]:
+    """Leave out the data files beside the modules, which the job itself may write; they cause a warning."""
+    if job.kind.role == "script":
+        return digests
+    return {name: digests[name] for name in digests if name.endswith(".py") or name.startswith("__main__.")}
+
+
+def _locate_work(node: Node, run_url: str) -> JobFolder:
+    """Return the folder whose work a job would use; a training with more steps continues the run's last."""
+    if node.job.kind.is_training and is_fresh(node.folder):
+        last = folders_of(run_url).get(node.job.name)
+        if last and not is_fresh(last) and last.record.get("edits", {}) == node.edits:
+            return last
+    return node.folder
+
+
 def _find_changes(job: Job, folder: JobFolder, digests: Mapping[str, str]) -> list[str]:
     """Compare with the code that a job last ran, since its user has chosen to continue with that."""
     is_unfinished_script = job.kind.role == "script" and not folder.done()  # it resumes by itself
@@ -52,7 +69,9 @@ def _find_changes(job: Job, folder: JobFolder, digests: Mapping[str, str]) -> li
     return list_changed_modules(read_last_modules(folder), digests)
 
 
-def _choose_label(recipe: Recipe, job: Job, run_url: str, digests: Mapping[str, str]) -> Recipe:
+def _choose_label(
+    recipe: Recipe, job: Job, run_url: str, digests: Mapping[str, str], *, is_edited: bool
+) -> Recipe:
     """Return the recipe in which a job has earlier work of this code, or else a folder without work."""
 
     def locate(label: str) -> JobFolder:
@@ -65,6 +84,10 @@ def _choose_label(recipe: Recipe, job: Job, run_url: str, digests: Mapping[str, 
             folder = locate(label)
             if not is_fresh(folder) and not _find_changes(job, folder, digests):
                 return with_label(recipe, job.name, label)
+    if not is_edited:
+        return recipe
     numbered = (f"{digest}-{number}" for number in itertools.count(2))
-    labels = itertools.chain([recipe.edits.get(code_key(job.name), ""), digest], numbered)
+    present = recipe.edits.get(code_key(job.name), "")
+    # Under its present label, a training would find the checkpoints of the earlier code.
+    labels = (label for label in itertools.chain([digest], numbered) if label != present)
     return with_label(recipe, job.name, next(label for label in labels if is_fresh(locate(label))))

@@ -77,6 +77,8 @@ class EditOptions:
 
     keeps_old: bool = False
     """Keep the work on the earlier content, or return to it."""
+    uses_new: bool = False
+    """Work on the present content, even in a requeued job."""
     is_resume: bool = False
     """The command is ``resume``, which keeps the work of earlier code and of an earlier model."""
     is_recorded: bool = False
@@ -140,11 +142,12 @@ class _Comparison:
         record = read_run(self._url) if is_run(self._url) else {}
         self._modules = options.modules if record else None
         self._models = ModelDigests(self._url, record.get("file_stamps", {}))
-        self._is_requeued = bool(record) and _is_requeued(self._url, record.get("slurm_job", ""))
+        self._is_requeued = bool(record) and not options.uses_new and _is_requeued(self._url)
         self._first: dict[str, str] = dict(record.get("first_contents", {}))
         self._earlier: dict[str, str] = dict(record.get("earlier_contents", {}))
         self._replaced: dict[str, str] = {}
         self._verified: list[str] = []
+        self._uncompared: list[str] = []
         self._warnings: list[str] = []
 
     def follow(self) -> Recipe:
@@ -160,8 +163,9 @@ class _Comparison:
             first=self._first,
             earlier=self._replaced or self._earlier,
             verified=tuple(self._verified),
+            uncompared=frozenset(self._uncompared),
             stamps=self._models.stamps,
-            slurm_job=variable("SLURM_JOB_ID"),
+            slurm_job=_name_slurm_start(),
             warnings=tuple(self._warnings),
         )
         return replace(self._recipe, contents=contents)
@@ -192,6 +196,8 @@ class _Comparison:
             return
         if digest != _LARGE:  # all large contents have this placeholder
             self._verified.append(content_key(given.paths))
+        if digest.startswith(MODEL_PREFIX):
+            self._uncompared += self._models.list_other_files(given.paths, self._list_model_files(given))
         if digest == before:
             return
         if self._options.is_recorded and not self._is_requeued:
@@ -251,6 +257,9 @@ class _Comparison:
                 self._replaced[key] = self._recipe.edits.get(key, "")
         for job, files in changes.items():
             self._report_edit(f"the code of the job {job}", describe_changes(files))
+        for folder in _list_replaced_work(self._recipe, edited, self._url) if changes else ():
+            if _writes_outside(folder):
+                self._report(f"But the job {folder.job.name} may overwrite its results outside the run.")
         self._recipe = edited
 
     def _undo_last_edits(self, digests: Mapping[str, str]) -> None:
@@ -300,12 +309,20 @@ class _Comparison:
         self._report(f"warning: {text}")
 
 
-def _is_requeued(run_url: str, last_job: str) -> bool:
+def _name_slurm_start() -> str:
+    """Return the id and the restart count of this command's SLURM job; empty outside one."""
+    return f"{variable('SLURM_JOB_ID')} {variable('SLURM_RESTART_COUNT')}".rstrip()
+
+
+def _is_requeued(run_url: str) -> bool:
     """Return whether SLURM repeats this command; a run that another job has finished is not continued."""
     if variable("SLURM_RESTART_COUNT") in ("", "0"):
         return False
+    last_start: str = read_run(run_url).get("slurm_job", "")
+    if last_start == _name_slurm_start():  # the count stays set for the script's later commands
+        return False
     is_complete = all(has_manifest(folder.url) for folder in folders_of(run_url).values())
-    return not is_complete or last_job == variable("SLURM_JOB_ID")
+    return not is_complete or last_start.partition(" ")[0] == variable("SLURM_JOB_ID")
 
 
 def _list_replaced_work(before: Recipe, edited: Recipe, run_url: str) -> list[JobFolder]:
@@ -322,23 +339,28 @@ def _list_replaced_work(before: Recipe, edited: Recipe, run_url: str) -> list[Jo
     return replaced
 
 
-def refuse_costly_restart(recipe: Recipe, run_dir: str) -> None:
+def refuse_costly_restart(recipe: Recipe, run_dir: str, *, has_asked: bool = False) -> None:
     """Refuse the result of ``follow_edits`` if it replaces work that its user may rather keep.
 
-    That is an unfinished training, and after an edit of code or of a model also a job on large data.
+    That is an unfinished training, and after an edit of code or of a model also a job on large data or
+    one that writes outside the run. With ``has_asked``, the user has agreed to restart the trainings.
     """
     run_url = storage.absolute(run_dir)
     before = with_recorded_edits(recipe, run_url)
     keys = {key for key, _ in before.edits.items() ^ recipe.edits.items()}
-    if not keys or _is_requeued(run_url, read_run(run_url).get("slurm_job", "")):
+    if not keys or _is_requeued(run_url):
         return
     inputs = [given for key, given in _find_local_inputs(recipe, run_url).items() if key in keys]
     code = [f"the code of the job {job.name}" for job in recipe.jobs if code_key(job.name) in keys]
-    spares_large_jobs = bool(code) or any(given.kind == "model" for given in inputs)
+    is_code_or_model = bool(code) or any(given.kind == "model" for given in inputs)
     for folder in _list_replaced_work(before, recipe, run_url):
         if is_training(folder) and not has_manifest(folder.url):
+            if has_asked:
+                continue
             work = f"the unfinished training {folder.job.name}"
-        elif spares_large_jobs and _reads_large_data(folder):
+        elif is_code_or_model and _writes_outside(folder):
+            work = f"the job {folder.job.name}, which may overwrite its results outside the run,"
+        elif is_code_or_model and _reads_large_data(folder):
             work = f"the large job {folder.job.name}"
         else:
             continue
@@ -349,9 +371,13 @@ def refuse_costly_restart(recipe: Recipe, run_dir: str) -> None:
             f"files have changed, so {work} would start again",
             where=", ".join([*(f"inputs.{given.name}" for given in inputs), *code]),
             expected="the files that the run has worked on",
-            fix=f"to keep its work and continue, {keep}; to start again beside that work, "
+            fix=f"to keep its work and continue, {keep}; to start again, "
             "give `tokenmill run` the flag --use-new-inputs",
         )
+
+
+def _writes_outside(folder: JobFolder) -> bool:
+    return folder.job.kind.writes_outside or folder.job.kind.role == "script"
 
 
 def _reads_large_data(folder: JobFolder) -> bool:

@@ -20,9 +20,19 @@ MIN_STAMPED_BYTES = 10_000_000
 """A file of this size is hashed again only after its size or one of its times has changed."""
 _MIN_ANNOUNCED_BYTES = 1_000_000_000
 _NUM_THREADS = 8
-_WEIGHTS = (".safetensors", ".bin", ".gguf", f"/{INDEX_NAME}")
+_OTHER_FORMATS = (".bin", ".gguf", ".onnx", "model.pt")
+_WEIGHTS = (".safetensors", *_OTHER_FORMATS, f"/{INDEX_NAME}")
 _CONFIGS = ("config.json", "tuning.json", ".index.json", ".jinja")
-_TOKENIZERS = ("tokenizer.json", "tokens.json", "tokens_map.json", "vocab.json", "merges.txt", ".model")
+_TOKENIZERS = (
+    "tokenizer.json",
+    "tokens.json",
+    "tokens_map.json",
+    "vocab.json",
+    "vocab.txt",
+    "merges.txt",
+    ".model",
+)
+_NOTES = (".md", ".log", "/LICENSE", "results.json", "/trainer_state.json", "/training_args.bin")
 
 
 class ModelDigests:
@@ -41,9 +51,16 @@ class ModelDigests:
         """Return the files that make up a model, or only its tokenizer."""
         found = []
         for path in paths:
-            urls = [file.url for file in list_input(path) if not file.url.startswith(self._own)]
-            found += _select_files(urls, has_weights=has_weights)
+            found += _select_files(self._list_urls(path), has_weights=has_weights)
         return found
+
+    def list_other_files(self, paths: Sequence[str], compared: Sequence[str]) -> list[str]:
+        """Return the files that are neither compared nor notes; a custom job may read them."""
+        urls = [url for path in paths for url in self._list_urls(path)]
+        return [url for url in urls if url not in compared and not url.endswith(_NOTES)]
+
+    def _list_urls(self, path: str) -> list[str]:
+        return [file.url for file in list_input(path) if not file.url.startswith(self._own)]
 
     def digest(self, urls: Sequence[str]) -> str:
         """Return the digest of some files' base names and bytes; empty if they are gone or unreadable."""
@@ -80,6 +97,7 @@ def _select_files(urls: list[str], *, has_weights: bool) -> list[str]:
     if len(urls) == 1 and whole_name(urls[0]) != urls[0]:  # the first part of a GGUF file names all
         return sorted(glob.glob(f"{glob.escape(whole_name(urls[0]).removesuffix('.gguf'))}-*-of-*.gguf"))
     known = [url for url in urls if url.endswith((*_WEIGHTS, *_CONFIGS, *_TOKENIZERS))]
+    known = [url for url in known if not url.endswith(_NOTES)]
     if len(urls) == 1 or not known:  # a custom job may read any format
         return urls
     main = [url for url in known if url.endswith(_WEIGHTS if has_weights else _TOKENIZERS)]
@@ -90,5 +108,5 @@ def _select_files(urls: list[str], *, has_weights: bool) -> list[str]:
     if not has_weights:
         unread = _WEIGHTS
     elif any(url.endswith(".safetensors") for url in known):
-        unread = (".bin", ".gguf")
+        unread = _OTHER_FORMATS
     return [url for url in known if not url.endswith(unread)]

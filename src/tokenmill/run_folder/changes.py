@@ -66,8 +66,10 @@ def changed_inputs(folder: JobFolder) -> list[str]:
     return [str(change) for change in find_input_changes(folder)]
 
 
-def find_input_changes(folder: JobFolder, verified: Collection[str] = ()) -> list[InputChange]:
-    """As ``changed_inputs``, with typed changes; without the inputs whose content is ``verified``."""
+def find_input_changes(
+    folder: JobFolder, verified: Collection[str] = (), uncompared: Collection[str] = ()
+) -> list[InputChange]:
+    """As ``changed_inputs``, with typed changes; of ``verified`` inputs, only the ``uncompared`` files."""
     url = folder.at(_PLAN)
     if not storage.exists(url):
         return []
@@ -77,11 +79,13 @@ def find_input_changes(folder: JobFolder, verified: Collection[str] = ()) -> lis
         return []
     changes = []
     for name, source in folder.sources.items():
-        if content_key(source.paths) in verified:
+        is_verified = content_key(source.paths) in verified
+        if is_verified and not uncompared:
             continue
         rows = itertools.zip_longest(header["files"].get(name, ()), header.get("versions", {}).get(name, ()))
         planned = {row[0]: version or str(row[2]) for row, version in rows}
-        changes += _changed(source, planned, folder)
+        found = _changed(source, planned, folder)
+        changes += [change for change in found if not is_verified or change.url in uncompared]
     return changes
 
 
@@ -121,9 +125,11 @@ def _changed_parts(source: Source, planned: dict[str, str], run_url: str) -> lis
     return [InputChange(file.url, "is new") for file in files if file.url not in planned]
 
 
-def warn_of_changes(folder: JobFolder, verified: Collection[str] = ()) -> None:
+def warn_of_changes(
+    folder: JobFolder, verified: Collection[str] = (), uncompared: Collection[str] = ()
+) -> None:
     """Warn if a job's finished work is based on inputs that have changed."""
-    if is_fresh(folder) or not (changes := find_input_changes(folder, verified)):
+    if is_fresh(folder) or not (changes := find_input_changes(folder, verified, uncompared)):
         return
     _log.warning(
         "job %s: inputs have changed since it was planned, and finished work is kept as it is: %s. "

@@ -102,6 +102,8 @@ def _is_same_training(node: Node, current: JobFolder) -> bool:
     is_branch = bool(current.job.branched_from) and not compare_inputs(current.sources, node.sources)
     if not is_branch and RESUME_INPUT not in node.job.inputs:
         return False
+    if current.record.get("edits", {}) != node.edits:
+        return False
     history = TrainingHistory(current)
     changes = compare_options(current.job, node.job)
     if any(segment.folder.url == node.folder.url for segment in history.segments):

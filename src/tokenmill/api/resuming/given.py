@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.api.changes import find_continued_step, shorten
+from tokenmill.api.changes import predict_continued_step, shorten
 from tokenmill.api.resuming.extension import build_config, describe_jump, select_loop_options
 from tokenmill.checkpoint_index import INDEX_NAME, State, read_index, state_of
 from tokenmill.config import Override
@@ -50,7 +50,7 @@ def describe_starts(recipe: Recipe, run_url: str) -> Iterator[str]:
         if not node.job.kind.is_training or node.job.branched_from or has_begun:
             continue
         _refuse_lost_checkpoint(node)
-        if step := find_continued_step(node.job, node.folder.url, node.sources):
+        if step := predict_continued_step(node):
             history = TrainingHistory(current[name]) if name in current else None
             saved = history.newest if history else None
             if history and saved and saved.step == step and (jump := describe_jump(node.job, history, saved)):

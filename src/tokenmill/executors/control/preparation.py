@@ -47,13 +47,15 @@ def prepare_run(
         forget_refusals(run_url)
     folders = [node.folder for node in nodes.values()]
     pin_inputs(run_url, folders, retry_failed=retry_failed, is_successor=is_successor)
+    verified = recipe.contents.verified if recipe.contents else ()
+    uncompared = recipe.contents.uncompared if recipe.contents else ()
     for name, node in nodes.items():
         if not is_successor:
             # A repeated command with --stop-at-step has nothing to do, and so needs no allocation.
             if not 0 < node.job.stop_at_step <= node.folder.read_stopped_step():
                 storage.remove(node.folder.at("cancelled.json"))
             node.folder.reset_idle_launches()
-            warn_of_changes(node.folder, recipe.contents.verified if recipe.contents else ())
+            warn_of_changes(node.folder, verified, uncompared)
         has_changed = name in changed or name in served_anew
         if retry_failed or has_changed or is_outdated(node.folder):  # outdated: inputs were fixed
             node.folder.release()

@@ -54,7 +54,7 @@ def _describe_reward(item: str, flag: TypedFlag) -> dict[str, object]:
         fix = f"{flag.option} {shlex.quote(path)}:FUNCTION"
         raise ConfigError("the reward's function is not named", where=str(flag), fix=fix)
     # A file on PYTHONPATH gets no folder, which would change the identity of a job that has begun.
-    if "/" not in path and (not is_file or is_on_path(module)):
+    if "/" not in path and (not is_file or is_on_path(module, path)):
         return {"kind": "function", "function": re.sub(r"(\.py)?:", ".", item)}
     if not is_file:
         expected = os.path.join(folder, f"{module}.py")

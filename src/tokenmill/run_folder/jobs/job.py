@@ -361,10 +361,12 @@ class InputContents:
     """The digest that an input had before its last edit, to which ``--keep-old-inputs`` returns."""
     verified: tuple[str, ...]
     """The inputs whose present content is known to be the one of the recipe's jobs."""
+    uncompared: frozenset[str] = frozenset()
+    """The files of those inputs that no digest covers, so that only their sizes and times show a change."""
     stamps: Mapping[str, str] = field(default_factory=dict)
     """The digests of the models' large files, which spare the next command their hashing."""
     slurm_job: str = ""
-    """The id of the SLURM job in which the command runs, if any."""
+    """The id and the restart count of the SLURM job in which the command runs, if any."""
     warnings: tuple[str, ...] = ()
     """A sentence for each edited input whose earlier work is kept."""
 
