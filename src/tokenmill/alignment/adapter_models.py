@@ -29,7 +29,7 @@ from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.checkpointing.importing import import_model, publish_weights, write_checkpoint
 from tokenmill.training.checkpointing.pretrained_config import ModelImportConfig, files_of
 
-__all__ = ["run_import"]
+__all__: list[str] = []
 
 _log = logging.getLogger("tokenmill.alignment")
 

@@ -115,16 +115,16 @@ def _check_program(command: Sequence[str], placement: PlacementOptions) -> None:
     if shutil.which(program):
         return
     if os.path.isfile(program):
-        words = ["python" if program.endswith(".py") else "bash", *command]
+        fix = shlex.join(["python" if program.endswith(".py") else "bash", *command])
     elif " " in program:
-        words = ["bash", "-c", " ".join(command)]
+        fix = "bash -c " + shlex.quote(" ".join(command))
     elif "=" in program:
-        words = ["env", *command]
+        fix = shlex.join(["env", *command])
     elif may_be_on_nodes:
         return
     else:
         raise ConfigError("the program is not on the PATH", got=program, fix="activate its environment")
-    raise ConfigError("the command must begin with a program", got=program, fix=f"-- {shlex.join(words)}")
+    raise ConfigError("the command must begin with a program", got=program, fix=f"-- {fix}")
 
 
 def _find_last_job(run_dir: str) -> JobFolder | None:

@@ -59,8 +59,8 @@ def start_group(group: CallGroup, code_names: Sequence[str]) -> None:
         python = flat.container.python if flat.container else flat.python
         imports = f"{group.run_dir}.py"  # a script job freezes what the Python files in its command import
         storage.write_atomic(imports, "".join(f"__import__({name!r})\n" for name in code_names).encode())
-        words = ("-u", "-m", supervisor.__name__, json.dumps(settings), *group.job_ids, imports)
-        command = python_command(*words, python=python)
+        words = (json.dumps(settings), *group.job_ids, imports)
+        command = python_command("-u", "-m", supervisor.__name__, *words, python=python)
         values: dict[str, Any] = {"jobs.script.resources.section": _SECTION}
         if not any(name.startswith("mem") for name in request.resources):
             # SLURM is asked for no memory, so a script's large default for GPUs must not rule out nodes.

@@ -42,6 +42,6 @@ def find_main_modules(command: Sequence[str], folder: str) -> list[tuple[str, st
     for before, word in itertools.pairwise(["", *list_words(command, folder)]):
         if word.endswith(".py") and os.path.isfile(os.path.join(folder, word)):
             found.append(os.path.split(os.path.realpath(os.path.join(folder, word))))
-        elif before in ("-m", "--module") and re.fullmatch(r"[\w.]+", word):
+        elif before in {"-m", "--module"} and re.fullmatch(r"[\w.]+", word):
             found.append((folder, f"{word}.__main__"))
     return list(dict.fromkeys(found))
