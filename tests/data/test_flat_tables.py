@@ -245,6 +245,23 @@ def test_batch_returns_every_row_in_order_with_one_more_column(source):
     assert "not a JSON schema" in invoke(f"run own.yaml --data in.{source} --json-schema '{{a'", 1)
 
 
+def test_a_takedown_leaves_no_answer_to_a_removed_row():
+    def answer(handler):
+        handler.answer(200, {"choices": [{"text": "She lives in Ulm.", "finish_reason": "stop"}]})
+
+    def find_copies():
+        return [path for path in Path("run").rglob("*") if path.is_file() and b"in Ulm" in path.read_bytes()]
+
+    Path("in.csv").write_text("text,customer\nWhere?,ann@x.test\n")
+    with serving() as server:
+        server.faults = [answer]
+        write_recipe("inference.batch.job", endpoint={"base_url": server.url, "model": "m"})
+        invoke("run own.yaml --data in.csv --run-dir run")
+    assert find_copies()
+    invoke("remove run --text ann@x.test --yes")
+    assert not find_copies()
+
+
 @pytest.mark.parametrize("target", ["out.csv", "out.xlsx", "out.parquet"])
 def test_generate_adds_one_column(target):
     row = {"postcode": "007", "prompt": "Why?", "answer": "12"}

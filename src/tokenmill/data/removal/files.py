@@ -217,6 +217,8 @@ class RunFiles:
             kind = "examples"
         if place.inner.startswith(f"{STAGES_FOLDER}/") and job_kind.is_built_in_for("examples"):
             kind = "cache"  # a dictionary would turn its hashes back into the words of questions
+        if place.inner.startswith("progress/written/") and job_kind.is_built_in:
+            kind = "cache"  # the journal of batch inference, whose answers do not name their rows
         roles = {self.jobs[job].job.kind.role for job in self.readers.get(path, ())}
         return RunFile(
             path=path,
