@@ -329,3 +329,53 @@ def test_each_cell_of_a_workbook_keeps_its_type_and_format():
     workbook.save("in.xlsx")
     invoke("run dedup --data in.xlsx --output out.xlsx")
     assert read("out.xlsx") == read("in.xlsx")[1:]
+
+
+def test_a_takedown_leaves_the_rows_of_other_customers():
+    Path("in").mkdir()
+    Path("in/a.csv").write_text(
+        "id,text,who\n1,hello there,ann@x.org\n2,hello there,eve\nacme.com/4711,b,jo\n"
+    )
+    Path("in/b.csv").write_text("id,text,who\n1,,bob\n")
+    Path("list.csv").write_text("text,email\nann@x.org,a\nacme.com/4711,b\n")
+    invoke("run dedup --data in")
+    assert "not used: email" in invoke("remove runs/dedup --texts-from list.csv --yes")
+    for port, who in (("documents", "bob"), ("rejected", "eve")):
+        assert [each.metadata["who"] for each in tokenmill.read_documents(f"runs/dedup:dedup.{port}")] == [
+            who
+        ]
+
+
+def test_a_filter_numbers_the_rows_as_its_older_signatures_did(monkeypatch):
+    Path("in.tsv").write_text('text\tn\n"open\t1\nmiddle\t2\nend"\t3\nsame\t4\nsame\t5\nlast\t6\n')
+    with monkeypatch.context() as patch:
+        patch.setattr("tokenmill.run_folder.ledger._REVISION", 9)
+        invoke("run dedup --data in.tsv")
+    invoke("run dedup --data in.tsv --set jobs.dedup.config.writer.level=4")
+    assert [each.text for each in tokenmill.read_documents("runs/dedup:dedup.rejected")] == ["same"]
+
+
+def test_an_empty_cell_counts_and_losses_are_told():
+    rows = [{"a": "x", "b": ""}, {"a": "", "b": "x"}, {"a": "x", "b": "", "n": [10**23 + 1]}]
+    save(rows, "in.jsonl")
+    output = invoke("run dedup --data in.jsonl --text-column a b --keep-columns -o out.jsonl")
+    assert load("out.jsonl") == rows[:2]
+    assert "similar rows count too" in output
+    assert "16 digits, in 1 document" in output
+
+
+def test_a_stored_row_keeps_its_text_beside_a_column_of_that_name():
+    Path("in.csv").write_text("prompt,text\na,x\nb,x\n")
+    invoke("run dedup --data in.csv --text-column prompt -o packed.jsonl")
+    invoke("run dedup --data packed.jsonl --run-dir second -o out.csv")
+    assert load("out.csv") == load("in.csv")
+
+
+def test_a_misspelled_path_is_refused():
+    save([{"messages": [{"content": "a"}]}], "in.jsonl")
+    assert "no row has a text" in invoke("run dedup --data in.jsonl --text-column messages.contnt", 1)
+
+
+def test_a_formula_after_a_semicolon_is_quoted():
+    write_cells("a.csv", ["x;=1+1;"])
+    assert Path("a.csv").read_text().split()[1] == '"x;=1+1;"'

@@ -78,6 +78,8 @@ FORMS = {
     "quoted.tsv": as_csv(delimiter="\t"),
     "title.csv": as_csv(TITLED),
     "title-semicolons.csv": as_csv(TITLED, delimiter=";"),
+    "wide-title.csv": as_csv([["Exam", "May 2026", ""], *CELLS]),
+    "wide-title.xlsx": as_workbook([["Exam", "May 2026"], [], *CELLS]),
     "typed-title.csv": b"Exam\n\n" + as_csv(),
     "blank-rows.csv": as_csv([[], *CELLS[:2], ["", "", ""], *CELLS[2:], []]),
     "margins.csv": as_csv([["", *row, "", ""] for row in CELLS]),
@@ -240,6 +242,19 @@ def test_a_removal_list_of_one_column_needs_no_header(save, name, write, header)
 def test_a_removal_list_is_never_guessed(save, content):
     with pytest.raises(ConfigError, match=r"not clear|among the entries"):
         of_removal(save("a.csv", content))
+
+
+@pytest.mark.parametrize(
+    ("content", "fix"),
+    [(b"Customer\na@x.org\n", "change it to text"), (b"a@x\nKim, Jo\nb@x\n", "ending .txt")],
+)
+def test_a_doubtful_removal_list_is_refused_with_a_fix(save, content, fix):
+    with pytest.raises(TokenmillError, match=fix):
+        of_removal(save("a.csv", content))
+
+
+def test_a_cell_with_a_usual_name_makes_no_title_of_the_header(save):
+    assert len(of_items(save("a.csv", b",kind,body\na,text,b\nc,image,d\n"))) == 2
 
 
 def test_the_flags_that_generate_names_work(save):

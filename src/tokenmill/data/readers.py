@@ -62,7 +62,8 @@ from tokenmill.listing.file_types import (
 )
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.ledger import open_job_folder
-from tokenmill.run_folder.reading import find_output_revision
+from tokenmill.run_folder.lineage import find_key_maker
+from tokenmill.run_folder.reading import find_job_revision, find_output_revision
 from tokenmill.run_folder.record.fields import STORED_PREFIX
 
 __all__ = [
@@ -79,6 +80,7 @@ __all__ = [
 _MAX_LOGGED = 100
 _KEPT_ROWS_REVISION = 10
 _WHOLE_FILES_REVISION = 10
+_KEY_MAKER_REVISION = 10
 Read = Callable[[BinaryIO, ReadContext], Iterator[Document]]
 _READERS: Mapping[Format, Read] = {
     "jsonl": read_jsonl,
@@ -385,12 +387,13 @@ def account_of(task: Task, *, progress: Literal["eta", "count", "none"] = "eta")
     account.records_consent = functools.cache(lambda: open_job_folder(task).revision > 2)
     account.has_first_crawlers = functools.cache(lambda: open_job_folder(task).revision < 5)
     account.reads_nested_names = functools.cache(lambda: open_job_folder(task).revision > 5)
-    account.keeps_currency = functools.cache(lambda: find_output_revision(task) > 6)
-    account.reads_folders = functools.cache(lambda: find_output_revision(task) > 7)
-    account.reads_whole_files = functools.cache(lambda: find_output_revision(task) >= _WHOLE_FILES_REVISION)
+    revision = functools.cache(lambda: _find_reading_revision(task))
+    account.keeps_currency = functools.cache(lambda: revision() > 6)
+    account.reads_folders = functools.cache(lambda: revision() > 7)
+    account.reads_whole_files = functools.cache(lambda: revision() >= _WHOLE_FILES_REVISION)
     account.find_input = functools.partial(folder.find_whole_input, task)
     account.allows_damage = task.job.tolerance.broken_share > 0
-    account.keeps_wiki_holes = functools.cache(lambda: find_output_revision(task) < 8)
+    account.keeps_wiki_holes = functools.cache(lambda: revision() < 8)
     if "writer" in task.job.config:
         account.row_mode = choose_row_mode(task)
     if rules := read_run_rules(task):
@@ -401,6 +404,16 @@ def account_of(task: Task, *, progress: Literal["eta", "count", "none"] = "eta")
     return account
 
 
+def _find_reading_revision(task: Task) -> int:
+    """Return the revision by which a job reads. Keys are positions, so a filter reads as their maker did."""
+    own = find_output_revision(task)
+    maker = find_key_maker(open_job_folder(task))
+    if maker is None:
+        return own
+    of_maker = find_job_revision(maker, maker.job.name)
+    return of_maker if max(own, of_maker) >= _KEY_MAKER_REVISION else own
+
+
 def choose_row_mode(task: Task, selecting: ReaderConfig | None = None) -> Callable[[], RowMode]:
     """Return an account's ``row_mode``; ``selecting`` is the reader of a job that changes no cell.
 
@@ -408,7 +421,7 @@ def choose_row_mode(task: Task, selecting: ReaderConfig | None = None) -> Callab
     """
 
     def choose() -> RowMode:
-        if find_output_revision(task) < _KEPT_ROWS_REVISION:
+        if _find_reading_revision(task) < _KEPT_ROWS_REVISION:
             return "none"
         if selecting is None:
             return "columns"

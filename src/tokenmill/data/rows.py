@@ -25,6 +25,8 @@ from tokenmill.run_folder.jobs.job import Piece
 
 __all__: list[str] = []
 
+REPAIR_FIX = "repair the file, or obtain it again; leave out a folder's other files, as in folder/*.jsonl"
+
 
 class Row(NamedTuple):
     """A row of a file.
@@ -132,7 +134,7 @@ def refuse_broken(where: str, what: str) -> None:
         where=where,
         expected="JSON lines, JSON, CSV, TSV, Excel, Parquet or Arrow",
         got=what,
-        fix="repair the file, or obtain it again; leave out a folder's other files, as in folder/*.jsonl",
+        fix=REPAIR_FIX,
     )
 
 

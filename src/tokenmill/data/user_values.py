@@ -44,7 +44,8 @@ def list_user_values(document: Document) -> Iterator[tuple[str, str]]:
     names = {"id": original_id(document.id), "url": document.url}
     layout = document.row_layout or RowLayout()
     owners = find_owners(layout)
-    if _MADE_ID.fullmatch(names["id"]):
+    has_given_id = any(place == "id" for _, place in layout.places)
+    if not has_given_id and _MADE_ID.fullmatch(names["id"]):
         del names["id"]
     for column, value in (*names.items(), *document.metadata.items()):
         if column in owners:  # a row's layout knows, whatever the name

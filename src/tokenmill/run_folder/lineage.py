@@ -33,6 +33,7 @@ from tokenmill.run_folder.starts import ANCESTORS, TrainingStart, read_starts
 __all__: list[str] = []
 
 READERS = "readers"
+_KEY_ROLES = ("minhash", "dedup_buckets", "dedup_tables")
 _log = logging.getLogger("tokenmill.driver")
 
 
@@ -79,6 +80,26 @@ def list_parents(folder: JobFolder) -> list[JobFolder]:
         if has_paths and folder.num_shards() is not None:  # a glob or a folder of links may lead into runs
             urls += {url.rpartition("/")[0]: url for url in folder.planned_files(name)}.values()
     return open_writers(urls)
+
+
+def find_key_maker(folder: JobFolder) -> JobFolder | None:
+    """Return the job that read the documents for the tables of a deduplication's filter; else None."""
+    if not is_job(folder.url) or folder.job.kind.role != "dedup_filter":
+        return None
+    pending = _list_table_writers(folder)
+    while pending:
+        writer = pending.pop(0)
+        if "reader" in writer.job.config:
+            return writer
+        pending += _list_table_writers(writer)
+    return None
+
+
+def _list_table_writers(folder: JobFolder) -> list[JobFolder]:
+    of_other_data = [folder.job.config.get(key) for key in ("earlier", "earlier_input", "index")]
+    sources = [source for name, source in folder.sources.items() if name not in of_other_data]
+    writers = open_writers(url for source in sources for url in source.urls)
+    return [each for each in writers if is_job(each.url) and each.job.kind.role in _KEY_ROLES]
 
 
 def list_continued(folder: JobFolder, start: TrainingStart) -> list[JobFolder]:

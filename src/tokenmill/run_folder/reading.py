@@ -119,10 +119,14 @@ def find_original(run_url: str) -> str:
 
 def find_output_revision(task: Task) -> int:
     """Return the revision that a job began with, or its original, whose bytes a repetition writes again."""
-    folder = JobFolder(task.job_url)
+    return find_job_revision(JobFolder(task.job_url), task.job.name)
+
+
+def find_job_revision(folder: JobFolder, name: str) -> int:
+    """Return ``find_output_revision`` for the job of this name in a folder."""
     original = find_original(folder.run_url) if is_run(folder.run_url) else ""
     if original and is_run(original):
-        folder = folders_of(original).get(task.job.name, folder)
+        folder = folders_of(original).get(name, folder)
     return folder.revision
 
 

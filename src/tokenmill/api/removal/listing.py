@@ -191,12 +191,14 @@ def _describe_output_files(findings: ScanResult) -> Iterator[str]:
         if url not in rewritten:
             yield (
                 f"--output wrote {url}, which may hold them and is not changed. After the removal, delete "
-                f"that file and its copies, and repeat the run's command with --output {shlex.quote(url)}"
+                f"that file and its copies, and repeat the run's command with --output {shlex.quote(url)} "
+                "(and with --keep-columns, if that file was written with it)"
             )
 
 
 def _list_notes(findings: ScanResult, request: Request, readers: Sequence[JobFolder]) -> Iterator[str]:
     files = findings.files
+    yield from request.notes
     yield from _describe_output_files(findings)
     yield from _describe_bystanders(findings)
     yield from describe_sources(findings)

@@ -1,5 +1,6 @@
 """Computing signatures: the part that MinHash and exact hashing share."""
 
+import zlib
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 
@@ -8,6 +9,7 @@ import numpy as np
 from tokenmill.data.dedup.order import PriorityConfig, SortKeys, content_hash, runs_of
 from tokenmill.data.dedup.signatures import Band, Rows, Signatures
 from tokenmill.data.document import Document
+from tokenmill.data.formats.kept_rows import list_empty_cells
 from tokenmill.data.guard import DocumentGuard
 from tokenmill.data.readers import ReaderConfig, account_of, choose_row_mode, read_documents, report_reading
 from tokenmill.data.text.plain import plain_of
@@ -60,6 +62,7 @@ def sign_pieces(
     table = HashTable(hasher.num_bands * (2 if hasher.has_checks else 1))
     ordered = SortKeys(priority)
     ends: list[int] = []
+    compares_text = task.job.config.get("by") not in ("id", "url")
 
     def track_pieces() -> Iterator[Piece]:
         for piece in pieces:
@@ -68,7 +71,11 @@ def sign_pieces(
 
     def sign(document: Document) -> bool:
         text_hash = content_hash(plain_of(document).data)
-        is_hashed = hasher.hash(document, text_hash, table.row(len(ordered)))
+        hashes = table.row(len(ordered))
+        is_hashed = hasher.hash(document, text_hash, hashes)
+        if compares_text and (empty := list_empty_cells(document)):
+            # The rows (x, "") and ("", x) have the same text, but must not have the same hashes.
+            hashes ^= np.uint64(zlib.crc32(str(empty).encode()))
         if is_hashed:
             ordered.add(document, text_hash[0])
         return is_hashed

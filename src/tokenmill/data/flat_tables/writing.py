@@ -11,7 +11,7 @@ import orjson
 
 from tokenmill import storage
 from tokenmill.data.document import ByteSink
-from tokenmill.data.flat_tables.formulas import escape_formula
+from tokenmill.data.flat_tables.formulas import INNER_FORMULA, escape_formula
 from tokenmill.data.flat_tables.parquet import write_parquet
 from tokenmill.data.flat_tables.survey import FlatTable, ReadRows
 from tokenmill.data.flat_tables.workbook import write_workbook
@@ -62,6 +62,7 @@ class _CsvLines:
 
 def _write_csv(table: FlatTable, sink: ByteSink, delimiter: str) -> list[str]:
     writer = csv.writer(_CsvLines(sink), delimiter=delimiter)
+    quoting_writer = csv.writer(_CsvLines(sink), delimiter=delimiter, quoting=csv.QUOTE_ALL)
     names = list(table.columns)
     rows = ([format_cell(row.get(name)) for name in names] for row, _ in table.read_rows())
     num_escaped = 0
@@ -69,7 +70,10 @@ def _write_csv(table: FlatTable, sink: ByteSink, delimiter: str) -> list[str]:
         escaped = list(map(escape_formula, cells))
         if escaped != cells:
             num_escaped += sum(new != old for new, old in zip(escaped, cells, strict=True))
-        writer.writerow(escaped)
+        if delimiter == "," and INNER_FORMULA.search(",".join(escaped)):
+            quoting_writer.writerow(escaped)
+        else:
+            writer.writerow(escaped)
     if not num_escaped:
         return []
     return [

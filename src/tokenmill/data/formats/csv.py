@@ -52,7 +52,7 @@ def read_csv(file: BinaryIO, source: ReadContext, delimiters: str = "") -> Itera
     csv.field_size_limit(source.config.max_line_bytes)
     head = list(itertools.islice(_preview_lines(file, source), _MAX_TITLE_LINES))
     first = "\t" if ".tsv" in source.piece.name.lower() else ","
-    header = _header(head, delimiters or first + _DELIMITERS, source.config)
+    header = _header(head, delimiters or first + _DELIMITERS, source)
     if source.form == "entries" and not _is_wide(header.names):
         header = replace(header, names=["" for _ in header.names], num_above=-1)
     is_unquoted = header.delimiter == "\t" and _is_unquoted(file, header, source)
@@ -116,8 +116,9 @@ def _decode_lines(lines: Iterator[tuple[int, Line]], invalid: list[int]) -> Iter
             yield str(line, "utf-8", "surrogateescape") + "\n"
 
 
-def _header(head: Sequence[str], delimiters: str, config: ReaderConfig) -> _Header:
+def _header(head: Sequence[str], delimiters: str, source: ReadContext) -> _Header:
     """Infer the layout from the first lines; the first delimiter is preferred, and the fallback."""
+    config = source.config
     options = {delimiter: _parse_head(head, delimiter) for delimiter in delimiters}
     if config.text_key:
         candidates = [
@@ -125,6 +126,8 @@ def _header(head: Sequence[str], delimiters: str, config: ReaderConfig) -> _Head
         ]
     else:
         candidates = _by_known_names(options, config.known_columns)
+    if not candidates and source.account.reads_whole_files():
+        candidates = list(_below_wide_title(options, config.text_key))
     delimiter, index = candidates[0] if candidates else _by_shape(options)
     row = options[delimiter][index] if options[delimiter] else []
     return _Header(
@@ -137,6 +140,24 @@ def _header(head: Sequence[str], delimiters: str, config: ReaderConfig) -> _Head
 
 def _is_wide(row: Sequence[str]) -> bool:
     return sum(map(bool, row)) > 1
+
+
+def _below_wide_title(options: Mapping[str, list[list[str]]], text_key: str) -> Iterator[tuple[str, int]]:
+    """Yield the delimiter and number of a header below a title of several cells.
+
+    Such a title looks like a header itself. So the real one must be the first row with a usual name, reach
+    further to the right than all above it, and have no number.
+    """
+    known = {*_LONE_NAMES, "answer", text_key.casefold()} - {""}
+    for delimiter, rows in options.items():
+        names = [{cell.strip().casefold() for cell in row} for row in rows]
+        index = next((index for index, row in enumerate(names) if row & known), 0)
+        title = [row for row in rows[:index] if any(row)]
+        if not title or not _is_wide(title[0]) or any(map(str.isdigit, names[index])):
+            continue
+        width = max(number for row in title for number, cell in enumerate(row, 1) if cell)
+        if any(rows[index][width:]) and all(len(row) == len(rows[index]) for row in rows[index : index + 2]):
+            yield delimiter, index
 
 
 def _by_shape(options: Mapping[str, list[list[str]]]) -> tuple[str, int]:

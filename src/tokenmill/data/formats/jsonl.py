@@ -1,5 +1,6 @@
 """JSON lines: one object a line; also the objects of an array, or laid out over several lines."""
 
+import contextlib
 import itertools
 import json
 from collections.abc import Iterator
@@ -11,7 +12,9 @@ import orjson
 from tokenmill.data.document import Document, is_documents_file
 from tokenmill.data.formats.columns import find_missing_key, has_text, list_columns
 from tokenmill.data.formats.json_text import is_one_value, values_in, values_of
+from tokenmill.data.formats.kept_rows import join_cells
 from tokenmill.data.formats.lines import Line, lines_of, read_lines_of, stored_text
+from tokenmill.data.formats.metadata import has_huge_number
 from tokenmill.data.formats.reading import ReadContext
 from tokenmill.errors import InputError
 
@@ -37,6 +40,9 @@ def read_jsonl(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
     records = records_of(file, source)
     if source.row_mode == "whole" or source.config.more_text_keys:
         records, source = _check_columns(records, source)
+        records = _check_paths(records, source)
+    if source.row_mode == "whole":
+        records = _count_huge_numbers(records, source)
     for position, value in records:
         if no_text_yet:  # its fields are consumed below
             names = list_columns(value) if type(value) is dict and len(columns) < _MAX_COLUMNS else []
@@ -69,6 +75,37 @@ def _check_columns(records: Iterator[Record], source: ReadContext) -> tuple[Iter
     if find_missing_key(names, source) == source.config.text_key:
         source = replace(source, has_text_column=False)
     return itertools.chain(peeked, records), source
+
+
+def _check_paths(records: Iterator[Record], source: ReadContext) -> Iterator[Record]:
+    """Pass records on, and raise InputError if a dotted path gives no text in all of a file's first piece."""
+    config = source.config
+    is_checked = source.is_first and config.missing_column == "stop"
+    unseen = [key for key in (config.text_key, *config.more_text_keys) if is_checked and "." in key]
+    columns: set[str] = set()
+    for position, value in records:
+        if unseen and type(value) is dict:
+            columns.update(value)
+            with contextlib.suppress(RecursionError):  # the record is counted as broken later
+                unseen = [key for key in unseen if key not in value and not join_cells(value, [key])]
+        yield position, value
+    for key in unseen:
+        if (column := key.partition(".")[0]) in columns:
+            raise InputError(
+                "no row has a text at this path",
+                where=source.piece.url,
+                got=repr(key),
+                fix=f"correct its spelling, or take the whole column: --text-column {column}; to continue "
+                "with empty texts: --set jobs.JOB.config.reader.missing_column=count",
+            )
+
+
+def _count_huge_numbers(records: Iterator[Record], source: ReadContext) -> Iterator[Record]:
+    for position, value in records:
+        with contextlib.suppress(RecursionError):  # the record is counted as broken later
+            if has_huge_number(value):
+                source.account.note("number_beyond_64_bits")
+        yield position, value
 
 
 def records_of(file: BinaryIO, source: ReadContext) -> Iterator[Record]:

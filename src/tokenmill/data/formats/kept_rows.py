@@ -171,6 +171,15 @@ def _add_columns(row: dict[str, Any], more: Mapping[str, Any], prefix: str) -> d
     return row
 
 
+def list_empty_cells(document: Document) -> list[int]:
+    """Return the numbers of the empty ones among several cells that were joined to a whole row's text."""
+    layout = document.row_layout
+    if layout is None or not layout.is_whole or len(layout.text_from) < 2:
+        return []
+    row = restore_row(document)
+    return [number for number, key in enumerate(layout.text_from) if not _join_value(row, key)]
+
+
 def drop_outdated_cells(document: Document) -> Document:
     """Return a document without the cells that its text was copied from, if a block has changed the text.
 

@@ -27,6 +27,17 @@ def make_writable(metadata: dict[str, Any]) -> dict[str, Any]:
     return metadata
 
 
+def has_huge_number(value: Any) -> bool:
+    """Return whether a JSON value has a number that was or will be rounded if it was given as an integer."""
+    if isinstance(value, dict):
+        return any(map(has_huge_number, value.values()))
+    if isinstance(value, list):
+        return any(map(has_huge_number, value))
+    if type(value) is float:
+        return value.is_integer() and not _INTEGERS.start < value < _INTEGERS.stop
+    return type(value) is int and value not in _INTEGERS
+
+
 def _round_integers(value: Any) -> Any:
     if isinstance(value, dict):
         return {key: _round_integers(item) for key, item in value.items()}

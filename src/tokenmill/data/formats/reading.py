@@ -313,7 +313,9 @@ class ReadContext:
         keys = (config.text_key, config.id_key, config.url_key, *config.more_text_keys)
         is_default = keys == ("text", "id", "url")
         names = {config.text_key, config.text_key.partition(".")[0]} - {"metadata"}
-        if names.isdisjoint(layout.columns) or (is_default and self.row_mode != "whole"):
+        is_text_elsewhere = ("text", "text") not in layout.places
+        keeps_text = is_default and (self.row_mode != "whole" or is_text_elsewhere)
+        if keeps_text or names.isdisjoint(layout.columns):
             document = self._build_document(value, position, place)
             if document and is_default:
                 is_open = self.row_mode == "columns" or config.metadata_keys is not None

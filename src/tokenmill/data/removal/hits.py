@@ -225,16 +225,19 @@ class Matcher:
             return None
         hit = replace(_build_hit(document, path, job, causes), columns=self.rules.find_columns(document))
         if hit.columns and "text" not in hit.columns and not document.url:
-            # The digest of its text would make later jobs drop another customer's row with the same words.
-            return replace(hit, digest="")
+            # Its digest and its cluster would also remove another customer's row with the same words.
+            duplicates = hash_key("duplicate", _find_cluster(document, job))
+            return replace(hit, digest="", keys=tuple(key for key in hit.keys if key != duplicates))
         return hit
 
     def match_keys(self, document: Document, path: str, job: str) -> DocumentHit | None:
         """Return the hit if a document answers to a key."""
+        # A row with an empty text still has its own cells, while a statistic has nothing but a name.
+        has_content = bool(document.text) or document.row_layout is not None
         for key, kind in list_answered_keys(document, job).items():
             if key not in self.keys:
                 continue
-            is_in_doubt = kind in ("name", "whole", "member") and not document.url and bool(document.text)
+            is_in_doubt = kind in ("name", "whole", "member") and not document.url and has_content
             texts = _read_members(document)[key] if kind == "member" else [document.text]
             if not is_in_doubt or any(_overlaps(hash_grams(text), self.keys[key]) for text in texts):
                 return _build_hit(document, path, job, [(_CAUSES[kind], "")])

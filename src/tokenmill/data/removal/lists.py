@@ -6,17 +6,23 @@ from typing import Any
 
 from tokenmill.data.formats.lines import text_lines
 from tokenmill.data.formats.reading import ReaderConfig
-from tokenmill.data.rows import find_whole_piece, has_rows, read_strictly
-from tokenmill.errors import ConfigError
+from tokenmill.data.rows import REPAIR_FIX, find_whole_piece, has_rows, read_strictly
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.listing.file_types import find_type
 
 __all__: list[str] = []
 
 _HEADINGS = ("text", "pattern", "id", "url", "domain", "name", "email", "e-mail", "address", "phone")
 """At the top of a single column, these words and their plurals name it. As entries they would match much."""
+_SURE_ENTRY = re.compile(r"[@,\\]|\d\d|\w\.\w|^[#\d]")
+"""Addresses, numbers, patterns and comments have what the name of a column hardly ever has."""
+_AS_LINES = "if each line is one entry, give the file the ending .txt"
 
 
-def read_list(url: str, columns: Sequence[str]) -> Iterator[tuple[str, str]]:
+def read_list(url: str, columns: Sequence[str], notes: list[str]) -> Iterator[tuple[str, str]]:
     """Yield the place and text of each entry; of several columns, those named in ``columns`` are read.
+
+    A sentence about the other columns is appended to ``notes``.
 
     Raises:
         InputError: a file of rows cannot be read.
@@ -25,15 +31,45 @@ def read_list(url: str, columns: Sequence[str]) -> Iterator[tuple[str, str]]:
     if not has_rows(url):
         yield from ((f"{url}, line {number}", line) for number, line in enumerate(text_lines(url), 1))
         return
-    records = read_strictly(find_whole_piece(url), ReaderConfig(known_columns=tuple(columns)), is_list=True)
-    for number, (_, record) in enumerate(records, 1):
+    ignored: dict[str, None] = {}
+    for number, row in enumerate(_read_rows(url, columns), 1):
         where = f"{url}, row {number}"
-        cells = _choose_cells(record, columns, where)
+        cells = _choose_cells(row, columns, where)
+        if len(row) > 1:
+            ignored |= {name: None for name in row if _normalize_name(name) not in columns}
+        elif number == 1 and cells and find_type(url).format in ("csv", "xlsx"):
+            _refuse_probable_header(cells[0], columns[0], where)
         yield from ((where, cell) for cell in cells if not _is_heading(cell, number, where))
+    if ignored:
+        notes.append(
+            f"These columns of {url} are not used: {', '.join(ignored):.200}. To remove by one of them "
+            f"too, also name it {columns[0]}, or give it as a list of its own."
+        )
 
 
-def _choose_cells(record: Any, columns: Sequence[str], where: str) -> list[str]:
-    row = record if isinstance(record, dict) else {"": record}
+def _read_rows(url: str, columns: Sequence[str]) -> Iterator[dict[str, Any]]:
+    config = ReaderConfig(known_columns=tuple(columns))
+    try:
+        for _, record in read_strictly(find_whole_piece(url), config, is_list=True):
+            yield record if isinstance(record, dict) else {"": record}
+    except InputError as error:
+        if find_type(url).format == "csv":
+            error.fill(REPAIR_FIX, f"{_AS_LINES}; or else repair the table")
+        raise
+
+
+def _refuse_probable_header(cell: str, column: str, where: str) -> None:
+    if _normalize_name(cell) not in _HEADINGS and not _SURE_ENTRY.search(cell):
+        raise ConfigError(
+            "it is not clear whether the first row is a header or an entry",
+            where=where,
+            expected=f"the header {column}",
+            got=repr(cell),
+            fix=f"if it is a header, change it to {column}; if it is an entry, add a row {column} above it",
+        )
+
+
+def _choose_cells(row: dict[str, Any], columns: Sequence[str], where: str) -> list[str]:
     cells = [cell for name, cell in row.items() if len(row) == 1 or _normalize_name(name) in columns]
     if not cells or any(isinstance(cell, list | dict) for cell in cells):
         raise ConfigError(
@@ -41,7 +77,7 @@ def _choose_cells(record: Any, columns: Sequence[str], where: str) -> list[str]:
             where=where,
             expected=f"texts in a single column, or in a column named {' or '.join(columns)}",
             got=f"the columns {', '.join(row):.200}",
-            fix=f"name the column {columns[0]}; if each line is one entry, give the file the ending .txt",
+            fix=f"name the column {columns[0]}; {_AS_LINES}",
         )
     return [str(cell) for cell in cells if cell is not None]
 

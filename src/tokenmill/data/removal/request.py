@@ -29,6 +29,8 @@ class Request:
     reason: str = ""
     anchors: dict[str, int] = field(default_factory=dict)
     """As in ``Removal``."""
+    notes: list[str] = field(default_factory=list)
+    """Sentences about the columns of its lists that are not used."""
 
     @classmethod
     def of(cls, removal: Removal) -> "Request":
@@ -58,7 +60,7 @@ class Request:
         found += [("url", normalize_entry("urls", text, "--url")) for text in urls]
         for url in files:
             pages: list[str] = []
-            lines = read_list(url, ("url", "domain"))
+            lines = read_list(url, ("url", "domain"), self.notes)
             names = [normalize_line("domains", line, where, on_page=pages.append) for where, line in lines]
             listed = [("domain", name) for name in names if name] + [("url", page) for page in pages]
             _refuse_empty(url, len(listed))
@@ -68,7 +70,7 @@ class Request:
 
     def add_ids(self, ids: Sequence[str], files: Sequence[str]) -> None:
         """Add ids or their beginnings, and files with one a line; raises ConfigError for an empty one."""
-        for text in _with_lines(ids, files, "id"):
+        for text in _with_lines(ids, files, "id", self.notes):
             name = original_id(text.strip()).rstrip("/")
             if not name:
                 raise ConfigError(
@@ -81,7 +83,7 @@ class Request:
 
     def add_texts(self, texts: Sequence[str], files: Sequence[str]) -> None:
         """Add plain texts, and files with one a line; raises ConfigError for an empty one."""
-        for text in _with_lines(texts, files, "text"):
+        for text in _with_lines(texts, files, "text", self.notes):
             self._add_text(text, is_exact=False)
 
     def _add_text(self, text: str, *, is_exact: bool) -> None:
@@ -93,7 +95,7 @@ class Request:
 
     def add_patterns(self, patterns: Sequence[str], files: Sequence[str]) -> None:
         """Add regular expressions, and files with one a line; raises ConfigError for a faulty one."""
-        for pattern in _with_lines(patterns, files, "pattern"):
+        for pattern in _with_lines(patterns, files, "pattern", self.notes):
             if compile_pattern(pattern).search("") or not pattern.strip():
                 raise ConfigError(
                     "the pattern would match nearly every document",
@@ -117,10 +119,10 @@ class Request:
             )
 
 
-def _with_lines(given: Sequence[str], files: Sequence[str], column: str) -> Iterator[str]:
+def _with_lines(given: Sequence[str], files: Sequence[str], column: str, notes: list[str]) -> Iterator[str]:
     yield from given
     for url in files:
-        lines = [(where, line) for where, line in read_list(url, [column]) if line.strip()]
+        lines = [(where, line) for where, line in read_list(url, [column], notes) if line.strip()]
         _refuse_empty(url, len(lines))
         for where, line in lines:
             _check_line(line, where)

@@ -19,6 +19,8 @@ _TEXT_WARNINGS = {
     "format .doc, from which the job read {}. To leave it out, save such files as .docx.",
     "read/noted/guessed_": "The encoding of {} was guessed, which can garble a short text. To be sure, save "
     "text files as UTF-8, or name their encoding: --encoding NAME.",
+    "read/noted/number_beyond_64_bits": "Numbers beyond 64 bits are kept as floats of about 16 digits, in "
+    "{}. To keep every digit, put such numbers in quotation marks.",
     "dedup/rows_without_text": "There was nothing to compare in {}, and such rows are all kept. To compare "
     "more columns: --text-column NAME NAME.",
     "batch/rows_without_text": "The prompt's column is empty in {}, and so is the answer.",
@@ -36,6 +38,11 @@ def build_text_warnings(job: str, counters: Mapping[str, float]) -> list[dict[st
             warnings.append(text.format(counted(count, "document")))
     num_duplicates = int(counters.get("dedup/dropped/duplicate", 0))
     num_rows = int(counters.get("dedup/documents_in", 0))
+    if counters.get("dedup/rows") and num_duplicates:
+        warnings.append(
+            f"Dropped as duplicates: {counted(num_duplicates, 'row')}. With MinHash, similar rows count too, "
+            "even 12 + 30 and 12 - 30. The output rejected has them all; for examples: tokenmill inspect RUN."
+        )
     if counters.get("dedup/rows") and 2 * num_duplicates > num_rows:
         warnings.append(
             f"Most rows were dropped as duplicates: {num_duplicates:,} of {num_rows:,}. If they differ in "
