@@ -78,7 +78,7 @@ FORMS = {
     "quoted.tsv": as_csv(delimiter="\t"),
     "title.csv": as_csv(TITLED),
     "title-semicolons.csv": as_csv(TITLED, delimiter=";"),
-    "wide-title.csv": as_csv([["Exam", "May 2026", ""], *CELLS]),
+    "wide-title.csv": as_csv([["Exam", "May 2026", ""], ["", "", ""], *CELLS]),
     "wide-title.xlsx": as_workbook([["Exam", "May 2026"], [], *CELLS]),
     "typed-title.csv": b"Exam\n\n" + as_csv(),
     "blank-rows.csv": as_csv([[], *CELLS[:2], ["", "", ""], *CELLS[2:], []]),
@@ -255,6 +255,11 @@ def test_a_doubtful_removal_list_is_refused_with_a_fix(save, content, fix):
 
 def test_a_cell_with_a_usual_name_makes_no_title_of_the_header(save):
     assert len(of_items(save("a.csv", b",kind,body\na,text,b\nc,image,d\n"))) == 2
+    assert len(of_items(save("b.csv", b"field,kind,\nage,int,\nname,text,checked\ncity,str,\n"))) == 3
+
+
+def test_a_list_of_names_without_a_header_is_still_read(save):
+    assert len(of_removal(save("a.csv", b"Jane Doe\nJohn Roe\n"))) == 2
 
 
 def test_the_flags_that_generate_names_work(save):

@@ -145,15 +145,15 @@ def _is_wide(row: Sequence[str]) -> bool:
 def _below_wide_title(options: Mapping[str, list[list[str]]], text_key: str) -> Iterator[tuple[str, int]]:
     """Yield the delimiter and number of a header below a title of several cells.
 
-    Such a title looks like a header itself. So the real one must be the first row with a usual name, reach
-    further to the right than all above it, and have no number.
+    Such a title looks like a header itself. So the real one must be the first row with a usual name, follow a
+    blank row, reach further to the right than all above it, and have no number.
     """
     known = {*_LONE_NAMES, "answer", text_key.casefold()} - {""}
     for delimiter, rows in options.items():
         names = [{cell.strip().casefold() for cell in row} for row in rows]
         index = next((index for index, row in enumerate(names) if row & known), 0)
         title = [row for row in rows[:index] if any(row)]
-        if not title or not _is_wide(title[0]) or any(map(str.isdigit, names[index])):
+        if not title or not _is_wide(title[0]) or any(rows[index - 1]) or any(map(str.isdigit, names[index])):
             continue
         width = max(number for row in title for number, cell in enumerate(row, 1) if cell)
         if any(rows[index][width:]) and all(len(row) == len(rows[index]) for row in rows[index : index + 2]):

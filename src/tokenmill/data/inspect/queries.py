@@ -29,8 +29,8 @@ _UNSPACED = (
 _WORD = rf"[{_UNSPACED}{GAP}]|[[\p{{L}}\p{{N}}]--[{_UNSPACED}]][[\p{{L}}\p{{N}}\p{{M}}]--[{_UNSPACED}]]*"
 _BEFORE_GAP = re.compile(rf"[{_UNSPACED}](?=(?:[^\w{_UNSPACED}]|_)+[{_UNSPACED}])")
 _QUOTED = r""""(?:\\.|[^"\\])*"|(?<!\w)'[^']*'|[\[{][^\]}]*[\]}]"""
-_TOKEN = re.compile(rf"[-+)]|(?:\w+:)?\(|(?:{_QUOTED}|\\.|[^\s()])+")
-_FIELD = re.compile(r"(\w+):")
+_TOKEN = re.compile(rf"[-+]\s|[-+)]|(?:\w+:\s*)?\(|(?:\w+:\s*(?:IN\s+)?)?(?:{_QUOTED}|\\.|[^\s()])+")
+_FIELD = re.compile(r"(\w+):\s*")
 _UNSUPPORTED = re.compile(r"[*|]|\w~|^!")
 """Wildcards, fuzzy terms and operators of other programs, which Tantivy would take for punctuation."""
 
@@ -93,6 +93,10 @@ class ParsedQuery:
     def _join(self, clauses: list[Clause], occur: Any) -> Clause:
         if len(clauses) == 1:
             return clauses[0]
+        if occur == self._occur.Must and all(own == self._occur.MustNot for own, _ in clauses):
+            return self._occur.MustNot, self._combine(*((self._occur.Should, query) for _, query in clauses))
+        if occur == self._occur.Should and any(own == self._occur.Must for own, _ in clauses):
+            raise ValueError("+ requires a term that OR makes optional; leave one of them out")
         return self._occur.Should, self._combine(*((occur, self._combine(each)) for each in clauses))
 
     def _read_query(self, field: str) -> Any:

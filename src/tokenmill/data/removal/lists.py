@@ -32,13 +32,14 @@ def read_list(url: str, columns: Sequence[str], notes: list[str]) -> Iterator[tu
         yield from ((f"{url}, line {number}", line) for number, line in enumerate(text_lines(url), 1))
         return
     ignored: dict[str, None] = {}
-    for number, row in enumerate(_read_rows(url, columns), 1):
+    rows = list(_read_rows(url, columns))
+    for number, row in enumerate(rows, 1):
         where = f"{url}, row {number}"
         cells = _choose_cells(row, columns, where)
         if len(row) > 1:
             ignored |= {name: None for name in row if _normalize_name(name) not in columns}
         elif number == 1 and cells and find_type(url).format in ("csv", "xlsx"):
-            _refuse_probable_header(cells[0], columns[0], where)
+            notes += _check_first_cell(url, cells[0], rows[1:], columns[0])
         yield from ((where, cell) for cell in cells if not _is_heading(cell, number, where))
     if ignored:
         notes.append(
@@ -58,15 +59,22 @@ def _read_rows(url: str, columns: Sequence[str]) -> Iterator[dict[str, Any]]:
         raise
 
 
-def _refuse_probable_header(cell: str, column: str, where: str) -> None:
-    if _normalize_name(cell) not in _HEADINGS and not _SURE_ENTRY.search(cell):
+def _check_first_cell(url: str, cell: str, below: Sequence[dict[str, Any]], column: str) -> list[str]:
+    """Refuse a probable header, and return a note on a possible one. Lists in CSV have never needed one."""
+    if _normalize_name(cell) in _HEADINGS or _SURE_ENTRY.search(cell):
+        return []
+    is_unlike_others = bool(below) and all(
+        _SURE_ENTRY.search("".join(map(str, row.values()))) for row in below
+    )
+    if is_unlike_others or find_type(url).format == "xlsx":
         raise ConfigError(
             "it is not clear whether the first row is a header or an entry",
-            where=where,
+            where=f"{url}, row 1",
             expected=f"the header {column}",
             got=repr(cell),
             fix=f"if it is a header, change it to {column}; if it is an entry, add a row {column} above it",
         )
+    return [f"The first row of {url} counts as an ENTRY. If it is a header, change it to {column}."]
 
 
 def _choose_cells(row: dict[str, Any], columns: Sequence[str], where: str) -> list[str]:
