@@ -1,4 +1,4 @@
-# Data: A clean, deduplicated corpus from any folder of documents
+# Data: A clean, deduplicated corpus from any folder
 #
 # Reads PDF, Office files, EPUB, e-mail, HTML, Markdown, plain text, and tables with a column `text`, in any language.
 # Extracts the main text of pages, repairs garbled characters, and drops repetitive documents and near-duplicates.

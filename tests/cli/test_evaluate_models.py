@@ -101,7 +101,7 @@ def test_a_node_that_cannot_confine_programs(hub, monkeypatch) -> None:
 def test_replaced_weights_do_not_get_the_old_scores() -> None:
     words = ["evaluate", "plain", "--tasks", "piqa", "--shots", 0, "--limit", 2, "--executor", "local"]
     assert f"weights of plain: {Path.cwd()}/plain" in invoke(*words).stderr
-    Path("plain/notes.json").write_text("{}")
+    Path("plain/notes.md").write_text("A note.")
     shutil.copy("chat/model.safetensors", "plain")
     assert "changed" not in invoke(*words).stderr
     weights = Path("plain/model.safetensors")

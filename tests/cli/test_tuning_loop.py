@@ -118,7 +118,7 @@ def test_the_merge_command_of_a_second_stage_names_its_base():
     tune("one")
     said = tune("two", "inputs.model=runs/one", "jobs.sft.config.lora={rank: 2, merge: false}")
     assert "runs/one:sft.checkpoint --adapter runs/two:sft.adapter" in said
-    assert "runs/one:sft.checkpoint --adapter" in invoke("generate", "runs/two:sft.adapter", "a", code=1)
+    assert "runs/one:sft.checkpoint" in invoke("generate", "runs/two:sft.adapter", "a")
     tune("one", "num_steps=1")  # its name now means other weights
     said = invoke("generate", "runs/two:sft.adapter", "a", code=1)
     command = said.partition("fix: tokenmill ")[2].partition(";")[0]

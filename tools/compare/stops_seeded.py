@@ -57,7 +57,7 @@ def build_command(kind: str, num_items: int) -> list[str]:
 
 
 @contextlib.contextmanager
-def started(folder: Path, command: list[str]) -> Iterator[subprocess.Popen]:
+def started(folder: Path, command: list[str]) -> Iterator[subprocess.Popen[bytes]]:
     """Start a command, and kill what is left of it at the end of the block."""
     environment = os.environ | {MARK: str(folder)}
     with open(folder / "stdout", "w") as out, open(folder / "stderr", "a") as err:

@@ -125,7 +125,7 @@ class Table:
         print(f"{name}: {seen}", file=sys.stderr, flush=True)
         return seen
 
-    def _cause_event(self, cell: Cell, client: subprocess.Popen, job: str) -> None:
+    def _cause_event(self, cell: Cell, client: subprocess.Popen[bytes], job: str) -> None:
         if cell.event == "preemption":
             self._preemption.wait()
         elif cell.event == "scancel":

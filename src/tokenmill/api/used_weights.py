@@ -1,13 +1,23 @@
-"""The lines that name the weights which a command uses."""
+"""The weights that a command uses: the line that names them, and scores that belong to replaced ones."""
 
+import os
+import shlex
 import sys
+from collections.abc import Sequence
 
+from tokenmill import storage
 from tokenmill.api.options import Output
+from tokenmill.errors import IdentityError
 from tokenmill.inputs.downloads import describe_models
 from tokenmill.inputs.weights_origin import WeightsOrigin
+from tokenmill.run_folder.changes import describe_changes, find_input_changes, is_fresh
 from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.reading import list_job_folders
+from tokenmill.tokens.special import COMPANIONS, TOKENIZER_NAME
 
 __all__: list[str] = []
+
+_MODEL_SUFFIXES = (".safetensors", ".bin", ".gguf", ".model", "index.json")
 
 
 def print_origin(origin: WeightsOrigin, output: Output, *, label: str = "weights") -> None:
@@ -22,3 +32,58 @@ def print_commits(recipe: Recipe, run_dir: str, output: Output) -> None:
     """Name the commit of each of a recipe's models from the Hub, on stderr."""
     for line in () if output.quiet else describe_models(recipe, run_dir):
         print(line, file=sys.stderr, flush=True)
+
+
+def choose_run_dir(run_dir: str, paths: Sequence[str], *, is_fixed: bool) -> str:
+    """Return the first of ``run_dir``, ``run_dir-2``, … that holds no work on earlier files of the models.
+
+    It serves programs written against earlier releases; commands now compare a model's content instead.
+
+    Args:
+        run_dir: the folder of the evaluation.
+        paths: the models and tokenizers.
+        is_fixed: no other folder may be taken.
+
+    Raises:
+        IdentityError: the folder is fixed, and a model has changed since it was scored there.
+    """
+    urls = {storage.absolute(path).rstrip("/") for path in paths}
+    changes = _find_replaced_files(run_dir, urls)
+    if not changes:
+        return run_dir
+    number = 2
+    while _find_replaced_files(free := f"{run_dir.rstrip('/')}-{number}", urls):
+        number += 1
+    if is_fixed:
+        raise IdentityError(
+            "the run holds scores of weights that have been replaced since",
+            where=run_dir,
+            expected="the files that were scored",
+            got=describe_changes(changes),
+            fix=f"score the new weights in another folder: --run-dir {shlex.quote(free)}",
+        )
+    print(
+        f"{run_dir} holds scores of earlier weights ({changes[0]}); this run is in {free}",
+        file=sys.stderr,
+        flush=True,
+    )
+    return free
+
+
+def _find_replaced_files(run_dir: str, urls: set[str]) -> list[str]:
+    """Describe each file of these models that has changed since a job of the run worked on it."""
+    changes = []
+    # Jobs of earlier options count too, since the same options bring their results back.
+    for folder in list_job_folders(storage.absolute(run_dir)):
+        if is_fresh(folder):
+            continue
+        if any(path.rstrip("/") in urls for source in folder.sources.values() for path in source.paths):
+            changes += [str(each) for each in find_input_changes(folder) if _concerns_model(each.url, urls)]
+    return list(dict.fromkeys(changes))
+
+
+def _concerns_model(url: str, urls: set[str]) -> bool:
+    """Return whether a file is a model's own, and not a note or in a subfolder."""
+    folder, name = os.path.split(url)
+    is_model_file = name.endswith(_MODEL_SUFFIXES) or name in (TOKENIZER_NAME, *COMPANIONS)
+    return url in urls or (folder in urls and is_model_file)

@@ -39,7 +39,7 @@ class Equivalent(NamedTuple):
 _LOADING = "generate chat serve"
 _MODELS = f"{_LOADING} evaluate"
 _ENGINE = "--set benchmarks.engine"
-_WITH_DRY_RUN = "run resume repeat map datatrove evaluate gc remove verify inspect training-summary"
+_WITH_DRY_RUN = "run resume repeat map submit datatrove evaluate gc remove verify inspect training-summary"
 _ONLY_PLANS = "This command only shows the plan."
 EQUIVALENTS = {
     # An earlier --executor stays, so that a batch script's command is planned as it would run.

@@ -10,6 +10,7 @@ from tokenmill.moved import current_name
 __all__: list[str] = []
 
 _ROLES = {
+    "alignment.adapter_models.run_import": "import",
     "alignment.adapters.run_merge": "conversion",
     "alignment.preferences.dpo.run": "dpo",
     "alignment.preferences.reference.run": "reference",
@@ -26,6 +27,7 @@ _ROLES = {
     "evaluation.runner.run": "evaluation",
     "inference.quantization.gptq.run": "conversion",
     "inference.writing.run": "generation",
+    "mapping.script.run": "script",
     "tokens.megatron.run_import": "tokens_import",
     "tokens.merge.run": "tokens_merge",
     "training.checkpointing.new_tokens.run": "new_tokens",
