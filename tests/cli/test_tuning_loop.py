@@ -119,10 +119,9 @@ def test_the_merge_command_of_a_second_stage_names_its_base():
     said = tune("two", "inputs.model=runs/one", "jobs.sft.config.lora={rank: 2, merge: false}")
     assert "runs/one:sft.checkpoint --adapter runs/two:sft.adapter" in said
     assert "runs/one:sft.checkpoint" in invoke("generate", "runs/two:sft.adapter", "a")
+    (base,) = Path("runs/one/jobs").glob("sft-*")
     tune("one", "num_steps=1")  # its name now means other weights
-    said = invoke("generate", "runs/two:sft.adapter", "a", code=1)
-    command = said.partition("fix: tokenmill ")[2].partition(";")[0]
-    assert "Warnings" not in invoke(*command.split(), "--executor", "local")
+    assert f"an adapter of {base.resolve()}/" in invoke("generate", "runs/two:sft.adapter", "a")
 
 
 def test_the_prompt_of_the_training_reaches_chat_and_ollama_by_every_way(monkeypatch):
