@@ -8,7 +8,7 @@ _STARTS = ("=", "+", "-", "@", "\t", "\r")
 _NUMBER = re.compile(r"[-+]([$£€¥]?[\d.,]+([eE][-+]?\d+)? ?[%$£€¥]?|inf)?")
 """A number, an amount, or a sign alone, which often marks a missing value."""
 INNER_FORMULA = re.compile(r";[-=+@]")
-"""Where Excel separates cells by semicolons, this would begin a formula within a text."""
+"""The start of a formula within a text, if Excel separates cells by semicolons."""
 
 
 def escape_formula(text: str) -> str:
