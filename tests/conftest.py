@@ -230,6 +230,16 @@ def one_thread() -> None:
         torch.set_num_threads(1)
 
 
+@pytest.fixture(autouse=True)
+def default_fast_paths() -> Iterator[None]:
+    """An option such as ``--plain`` holds for the whole process, and must not reach the later tests."""
+    yield
+    if fast_paths := sys.modules.get("tokenmill.kernels.checking.fast_paths"):
+        fast_paths.set_plain(plain=False)
+        fast_paths.allow_triton(is_allowed=True)
+        fast_paths.undo_turn_off()
+
+
 @pytest.fixture(scope="session")
 def real_slurm() -> str:
     """Path of the real cluster's slurm.conf; skips the test if no cluster runs."""
