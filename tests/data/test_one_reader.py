@@ -21,6 +21,7 @@ from tokenmill.data.rows import find_whole_piece, read_row_batches, read_rows
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.evaluation.tasks import items
 from tokenmill.evaluation.tasks.conversations import ConversationsConfig, read_conversations
+from tokenmill.recipes.given_inputs.prompt_column import _find_column
 from tokenmill.run_folder.jobs.job import Job
 
 PLAIN = (
@@ -33,6 +34,14 @@ ROWS = TABLE.to_pylist()
 CELLS = [TABLE.column_names, *(list(row.values()) for row in ROWS)]
 LINES = "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in ROWS)
 TITLED = [["Exam, as of May", "", ""], ["", "", ""], *CELLS]
+ODD_TITLES = {
+    "wide-title": [["Exam", "May 2026", ""], ["", "", ""]],
+    "wide-title-without-gap": [["Exam", "May 2026", ""]],
+    "full-title": [["Exam", "May 2026", "Room B"], ["", "", ""]],
+    "column-groups": [["Given", "", "Other"]],
+    "title-question": [["Question", "", ""], ["", "", ""]],
+    "title-text": [["Text"], []],
+}
 
 
 def as_csv(cells=CELLS, encoding="utf-8", **dialect):
@@ -78,8 +87,8 @@ FORMS = {
     "quoted.tsv": as_csv(delimiter="\t"),
     "title.csv": as_csv(TITLED),
     "title-semicolons.csv": as_csv(TITLED, delimiter=";"),
-    "wide-title.csv": as_csv([["Exam", "May 2026", ""], ["", "", ""], *CELLS]),
-    "wide-title.xlsx": as_workbook([["Exam", "May 2026"], [], *CELLS]),
+    **{f"{name}.csv": as_csv([*title, *CELLS]) for name, title in ODD_TITLES.items()},
+    **{f"{name}.xlsx": as_workbook([*title, *CELLS]) for name, title in ODD_TITLES.items()},
     "typed-title.csv": b"Exam\n\n" + as_csv(),
     "blank-rows.csv": as_csv([[], *CELLS[:2], ["", "", ""], *CELLS[2:], []]),
     "margins.csv": as_csv([["", *row, "", ""] for row in CELLS]),
@@ -246,16 +255,44 @@ def test_a_removal_list_is_never_guessed(save, content):
 
 @pytest.mark.parametrize(
     ("content", "fix"),
-    [(b"Customer\na@x.org\n", "change it to text"), (b"a@x\nKim, Jo\nb@x\n", "ending .txt")],
+    [
+        (b"Customer\na@x.org\n", "change it to text"),
+        (b"Customer\nAnn Lee\nBo Roe\n", "change it to text"),
+        (b"Full name\nAnn Lee\n", "change it to text"),
+        (b"To delete\na@x.org\nb@x.org\nAnn Lee\n", "change it to text"),
+        (b"a@x\nKim, Jo\nb@x\n", "ending .txt"),
+    ],
 )
 def test_a_doubtful_removal_list_is_refused_with_a_fix(save, content, fix):
     with pytest.raises(TokenmillError, match=fix):
         of_removal(save("a.csv", content))
 
 
-def test_a_cell_with_a_usual_name_makes_no_title_of_the_header(save):
-    assert len(of_items(save("a.csv", b",kind,body\na,text,b\nc,image,d\n"))) == 2
-    assert len(of_items(save("b.csv", b"field,kind,\nage,int,\nname,text,checked\ncity,str,\n"))) == 3
+@pytest.mark.parametrize(
+    "content",
+    [
+        ",kind,body\na,text,b\nc,image,d\n",
+        "field,kind,\nage,int,\nname,text,checked\ncity,str,\n",
+        "body,kind\nb1,image\nb2,text\nb3,video\n",
+        "body,kind\n\nb1,text\n\nb2,image\n",
+        "role,kind\nsystem,text\nuser,text\n",
+    ],
+)
+def test_a_cell_with_a_usual_name_makes_no_title_of_the_header(save, content):
+    piece = save("a.csv", content.encode())
+    kinds = [row["kind"] for row in csv.DictReader(io.StringIO(content))]
+    for read in (of_rows, of_tuning, of_items):
+        assert [row["kind"] for row in read(piece)] == kinds, read.__name__
+    for read in (of_documents, of_generate, of_removal):  # they need a column of another name
+        with pytest.raises(TokenmillError, match="kind"):
+            read(piece)
+
+
+@pytest.mark.parametrize("title", ODD_TITLES)
+def test_batch_finds_its_prompts_below_a_title(save, title):
+    piece = save("a.csv", as_csv([*ODD_TITLES[title], ["Prompt", "output", "code"], *CELLS[1:]]))
+    assert _find_column(piece.url, ("prompt", "question"), "", "") == "Prompt"
+    assert len(of_items(piece)) == len(of_tuning(piece)) == len(ROWS)
 
 
 def test_a_list_of_names_without_a_header_is_still_read(save):

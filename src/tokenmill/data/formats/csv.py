@@ -1,41 +1,26 @@
 """CSV and TSV with a header row, from spreadsheets, data frames or written by hand."""
 
-import contextlib
 import csv
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any, BinaryIO
 
 from tokenmill.data.document import Document
 from tokenmill.data.formats.cells import cell_parser
 from tokenmill.data.formats.columns import has_text, number_names, object_of
+from tokenmill.data.formats.csv_header import Header, find_header, is_wide, match_names
 from tokenmill.data.formats.lines import Line, read_lines_of
-from tokenmill.data.formats.reading import ReadContext, ReaderConfig
+from tokenmill.data.formats.reading import ReadContext
 from tokenmill.data.row_layout import RowLayout
 
 __all__ = ["read_csv"]
 
 _DELIMITERS = ",;\t|"
 _MAX_TITLE_LINES = 20
-_LONE_NAMES = ("text", "prompt", "question")
-"""Alone in the first line, these name a column, and are no title."""
 _UNNAMED = "Unnamed: "
 _SAMPLE_ROWS = 1000
 """Rows sampled to infer column types."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class _Header:
-    """Layout of a table."""
-
-    delimiter: str
-    names: list[str]
-    """As in the file, but stripped."""
-    num_above: int
-    """Rows above the column names; -1 if the file has no header."""
-    has_spaces: bool
-    """Whether a space follows each delimiter."""
 
 
 def read_csv(file: BinaryIO, source: ReadContext, delimiters: str = "") -> Iterator[Document]:
@@ -52,8 +37,8 @@ def read_csv(file: BinaryIO, source: ReadContext, delimiters: str = "") -> Itera
     csv.field_size_limit(source.config.max_line_bytes)
     head = list(itertools.islice(_preview_lines(file, source), _MAX_TITLE_LINES))
     first = "\t" if ".tsv" in source.piece.name.lower() else ","
-    header = _header(head, delimiters or first + _DELIMITERS, source)
-    if source.form == "entries" and not _is_wide(header.names):
+    header = find_header(head, delimiters or first + _DELIMITERS, source)
+    if source.form == "entries" and not is_wide(header.names):
         header = replace(header, names=["" for _ in header.names], num_above=-1)
     is_unquoted = header.delimiter == "\t" and _is_unquoted(file, header, source)
     invalid: list[int] = []
@@ -76,7 +61,7 @@ def _preview_lines(file: BinaryIO, source: ReadContext) -> Iterator[str]:
     return _decode_lines(read_lines_of(file, source.uncounted()), [])
 
 
-def _is_unquoted(file: BinaryIO, header: _Header, source: ReadContext) -> bool:
+def _is_unquoted(file: BinaryIO, header: Header, source: ReadContext) -> bool:
     """Return whether the quotation marks of a TSV file are text, because it loses fewer lines that way.
 
     Spreadsheets quote TSV like CSV, but IANA's text/tab-separated-values, which data sets use, does not.
@@ -116,125 +101,12 @@ def _decode_lines(lines: Iterator[tuple[int, Line]], invalid: list[int]) -> Iter
             yield str(line, "utf-8", "surrogateescape") + "\n"
 
 
-def _header(head: Sequence[str], delimiters: str, source: ReadContext) -> _Header:
-    """Infer the layout from the first lines; the first delimiter is preferred, and the fallback."""
-    config = source.config
-    options = {delimiter: _parse_head(head, delimiter) for delimiter in delimiters}
-    if config.text_key:
-        candidates = [
-            (delimiter, index) for delimiter, rows in options.items() for index in _header_rows(rows, config)
-        ]
-    else:
-        candidates = _by_known_names(options, config.known_columns)
-    if not candidates and source.account.reads_whole_files():
-        candidates = list(_below_wide_title(options, config.text_key))
-    delimiter, index = candidates[0] if candidates else _by_shape(options)
-    row = options[delimiter][index] if options[delimiter] else []
-    return _Header(
-        delimiter=delimiter,
-        names=[cell.strip() for cell in row],
-        num_above=index,
-        has_spaces=len(row) > 1 and all(cell.startswith(" ") for cell in row[1:]),
-    )
-
-
-def _is_wide(row: Sequence[str]) -> bool:
-    return sum(map(bool, row)) > 1
-
-
-def _below_wide_title(options: Mapping[str, list[list[str]]], text_key: str) -> Iterator[tuple[str, int]]:
-    """Yield the delimiter and number of a header below a title of several cells.
-
-    Such a title looks like a header itself. So the real one must be the first row with a usual name, follow a
-    blank row, reach further to the right than all above it, and have no number.
-    """
-    known = {*_LONE_NAMES, "answer", text_key.casefold()} - {""}
-    for delimiter, rows in options.items():
-        names = [{cell.strip().casefold() for cell in row} for row in rows]
-        index = next((index for index, row in enumerate(names) if row & known), 0)
-        title = [row for row in rows[:index] if any(row)]
-        if not title or not _is_wide(title[0]) or any(rows[index - 1]) or any(map(str.isdigit, names[index])):
-            continue
-        width = max(number for row in title for number, cell in enumerate(row, 1) if cell)
-        if any(rows[index][width:]) and all(len(row) == len(rows[index]) for row in rows[index : index + 2]):
-            yield delimiter, index
-
-
-def _by_shape(options: Mapping[str, list[list[str]]]) -> tuple[str, int]:
-    """Return the delimiter and number of the first row of several cells, or else of the first row."""
-    preferred = next(iter(options))
-    filled = ((index, "".join(row).strip()) for index, row in enumerate(options[preferred]))
-    top, words = next((each for each in filled if each[1] and not each[1].startswith("sep=")), (0, ""))
-    if words.casefold() in _LONE_NAMES:
-        return preferred, top
-    ranks = {}
-    for delimiter, rows in options.items():
-        index = next((index for index, row in enumerate(rows) if _may_be_header(row)), None)
-        if index is None:
-            continue
-        below = [row for row in rows[index + 1 :] if any(row)]
-        num_fitting = sum(len(row) == len(rows[index]) for row in below)
-        is_table = 2 * num_fitting > len(below)
-        # In a single column, some sentences have a delimiter too, and those above them are no title.
-        is_padded = len(rows[min(top, index)]) == len(rows[index])
-        if is_padded or (is_table and num_fitting >= sum(map(any, rows[top:index]))):
-            ranks[delimiter, index] = (not (is_padded and is_table), index)
-    return min(ranks, key=ranks.__getitem__, default=(preferred, top))
-
-
-def _may_be_header(row: Sequence[str]) -> bool:
-    """Return whether a row has several names, or one beside the unnamed index of a data frame."""
-    return _is_wide(row) or [bool(cell) for cell in row] == [False, True]
-
-
-def _by_known_names(options: Mapping[str, list[list[str]]], names: Sequence[str]) -> list[tuple[str, int]]:
-    """Delimiters and numbers of the rows with known names: first the one with the most, then the highest."""
-    known, found = {name.casefold() for name in names}, []
-    for delimiter, rows in options.items():
-        for index, row in enumerate(rows):
-            width = sum(map(bool, row))
-            if count := len(known & {cell.strip().casefold() for cell in row}):
-                found.append(((-count, index), (delimiter, index)))
-            if count and width > 1:
-                break
-    return [place for _, place in sorted(found, key=lambda each: each[0])]
-
-
-def _header_rows(rows: Sequence[list[str]], config: ReaderConfig) -> Iterator[int]:
-    """Number of the row that names the column of the text, below rows of at most one cell."""
-    keys = {config.text_key, config.text_key.partition(".")[0]}
-    for index, row in enumerate(rows):
-        if keys & {*_names(number_names(row), config)}:
-            yield index
-        if _is_wide(row):
-            return
-
-
-def _names(row: Sequence[str], config: ReaderConfig) -> list[str]:
-    """Stripped column names; configured keys match case-insensitively."""
-    names = [cell.strip() for cell in row]
-    for key in (config.text_key, config.id_key, config.url_key):
-        same = [index for index, name in enumerate(names) if name.casefold() == key.casefold()]
-        if len(same) == 1:
-            names[same[0]] = key
-    return names
-
-
-def _name_columns(header: _Header, source: ReadContext) -> list[str]:
+def _name_columns(header: Header, source: ReadContext) -> list[str]:
     """Return the keys of the cells, with empty and repeated names numbered as in pandas."""
     names = header.names
     if source.account.reads_whole_files():
         names = number_names([name or f"{_UNNAMED}{index}" for index, name in enumerate(names)])
-    return names if source.form == "rows" else _names(names, source.config)
-
-
-def _parse_head(head: Sequence[str], delimiter: str) -> list[list[str]]:
-    """Rows at the start of a file, up to the first one that cannot be read."""
-    rows = []
-    with contextlib.suppress(csv.Error):
-        for row in csv.reader(head, delimiter=delimiter):
-            rows.append(row)  # noqa: PERF402 - what came before an error counts
-    return rows
+    return names if source.form == "rows" else match_names(names, source.config)
 
 
 def _rows(rows: Any, source: ReadContext) -> Iterator[tuple[int, list[str]]]:
@@ -254,7 +126,7 @@ def _rows(rows: Any, source: ReadContext) -> Iterator[tuple[int, list[str]]]:
 
 
 def _documents(
-    rows: Iterator[tuple[int, list[str]]], header: _Header, source: ReadContext, invalid: Sequence[int]
+    rows: Iterator[tuple[int, list[str]]], header: Header, source: ReadContext, invalid: Sequence[int]
 ) -> Iterator[Document]:
     names = _name_columns(header, source)
     if source.row_mode != "none":
@@ -303,7 +175,7 @@ def _with_number_formats(source: ReadContext, names: Sequence[str], number: int)
     return replace(source, layout=source.layout._replace(number_formats=formats))
 
 
-def _keep_names(keys: list[str], header: _Header, source: ReadContext) -> tuple[list[str], ReadContext]:
+def _keep_names(keys: list[str], header: Header, source: ReadContext) -> tuple[list[str], ReadContext]:
     """Return the names in the file's own case, and a context that reads these names."""
     names = _name_columns(header, replace(source, form="rows"))
     own = dict(zip(keys, names, strict=True))

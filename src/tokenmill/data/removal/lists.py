@@ -63,10 +63,12 @@ def _check_first_cell(url: str, cell: str, below: Sequence[dict[str, Any]], colu
     """Refuse a probable header, and return a note on a possible one. Lists in CSV have never needed one."""
     if _normalize_name(cell) in _HEADINGS or _SURE_ENTRY.search(cell):
         return []
-    is_unlike_others = bool(below) and all(
-        _SURE_ENTRY.search("".join(map(str, row.values()))) for row in below
-    )
-    if is_unlike_others or find_type(url).format == "xlsx":
+    ends_as_header = _normalize_name(re.split(r"[\s_]", cell.strip())[-1]) in _HEADINGS  # "Full name"
+    others = ["".join(map(str, row.values())).strip() for row in below]
+    is_above_sure_entries = 2 * sum(1 for text in others if _SURE_ENTRY.search(text)) > len(others)
+    # A single word matches many documents, and a takedown cannot be undone.
+    is_lone_word = len(cell.split()) == 1 and any(" " in text for text in others)
+    if ends_as_header or is_above_sure_entries or is_lone_word or find_type(url).format == "xlsx":
         raise ConfigError(
             "it is not clear whether the first row is a header or an entry",
             where=f"{url}, row 1",

@@ -1,0 +1,217 @@
+"""The separator and the header row of a table, which may begin with a title.
+
+Every command must see the same rows. So all search for the same usual column names, and for those that the
+user has given. A table without any of these names is judged by its shape.
+"""
+
+import contextlib
+import csv
+from collections.abc import Iterator, Mapping, Sequence, Set
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from tokenmill.data.formats.columns import number_names
+from tokenmill.data.formats.reading import ReadContext, ReaderConfig
+from tokenmill.tokens.chat.row_formats import NAMES
+
+__all__: list[str] = []
+
+_USUAL_NAMES = frozenset(name for names in NAMES.values() for name in names)
+_LONE_NAMES = ("text", "prompt", "question")
+"""Alone in a line, these name the column of a table that has only one."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Header:
+    """Layout of a table."""
+
+    delimiter: str
+    names: list[str]
+    """As in the file, but stripped."""
+    num_above: int
+    """Rows above the column names; -1 if the file has no header."""
+    has_spaces: bool
+    """Whether a space follows each delimiter."""
+
+
+class _Candidate(NamedTuple):
+    """A row that may be the header, if the file has this delimiter."""
+
+    delimiter: str
+    number: int
+    num_known: int
+
+
+def find_header(head: Sequence[str], delimiters: str, source: ReadContext) -> Header:
+    """Infer the layout from the first lines; the first delimiter is preferred, and the fallback."""
+    options = {delimiter: _parse_head(head, delimiter) for delimiter in delimiters}
+    if source.account.reads_whole_files():
+        found = _by_names(options, source.config)
+    else:
+        found = _as_earlier_releases(options, source.config)
+    delimiter, index = found or _by_shape(options)
+    row = options[delimiter][index] if options[delimiter] else []
+    return Header(
+        delimiter=delimiter,
+        names=[cell.strip() for cell in row],
+        num_above=index,
+        has_spaces=len(row) > 1 and all(cell.startswith(" ") for cell in row[1:]),
+    )
+
+
+def is_wide(row: Sequence[str]) -> bool:
+    """Return whether a row has several cells that are not empty."""
+    return sum(map(bool, row)) > 1
+
+
+def _by_names(options: Mapping[str, list[list[str]]], config: ReaderConfig) -> tuple[str, int] | None:
+    """Return the delimiter and number of the highest row with known names that can be the header."""
+    keys = (config.text_key, config.text_key.partition(".")[0], *config.known_columns)
+    given = {key.casefold() for key in keys if key}
+    candidates = [
+        candidate
+        for delimiter, rows in options.items()
+        for candidate in _list_candidates(delimiter, rows, given)
+    ]
+    if not candidates:
+        return None
+    candidates.sort(key=lambda candidate: (candidate.number, -candidate.num_known))
+    first = candidates[0]
+    if not is_wide(options[first.delimiter][first.number]):
+        # A title may be a word such as "Question". The real header is then the next row.
+        for delimiter, number, num_known in candidates:
+            rows = options[delimiter]
+            is_next = number > first.number and not any(map(any, rows[first.number + 1 : number]))
+            is_table = is_wide(rows[number]) and _fits_rows_below(rows, number)
+            if is_next and is_table and (num_known > 1 or _follows_gap(rows, number)):
+                return delimiter, number
+    return first.delimiter, first.number
+
+
+def _list_candidates(delimiter: str, rows: Sequence[list[str]], given: Set[str]) -> Iterator[_Candidate]:
+    for number, row in enumerate(rows):
+        known = {cell.strip().casefold() for cell in number_names(row)} & {*_USUAL_NAMES, *given}
+        if not known:
+            continue
+        if _may_end_title(rows, number, known, given):
+            yield _Candidate(delimiter, number, len(known))
+        if is_wide(row):
+            return
+
+
+def _may_end_title(rows: Sequence[list[str]], number: int, known: Set[str], given: Set[str]) -> bool:
+    """Return whether a row with ``known`` names is a header, and not data that has such a word in a cell."""
+    row = rows[number]
+    title = [above for above in rows[:number] if any(above)]
+    if not title:
+        return is_wide(row) or not known.isdisjoint({*given, *_LONE_NAMES})
+    if any(map(is_wide, title)):
+        return _may_end_wide_title(rows, number, known)
+    if not known.isdisjoint(given):
+        return True
+    if is_wide(row):
+        return _fits_rows_below(rows, number)
+    return _follows_gap(rows, number) and not known.isdisjoint(_LONE_NAMES)
+
+
+def _may_end_wide_title(rows: Sequence[list[str]], number: int, known: Set[str]) -> bool:
+    """As ``_may_end_title``. A title of several cells looks like a header itself, so it takes more signs."""
+    row = rows[number]
+    cells_below = {cell.strip().casefold() for below in rows[number + 1 :] for cell in below}
+    if any(map(str.isdigit, row)) or not known.isdisjoint(cells_below) or not _fits_rows_below(rows, number):
+        return False
+    title = [above for above in rows[:number] if any(above)]
+    title_width = max(place for above in title for place, cell in enumerate(above, 1) if cell)
+    signs = [_follows_gap(rows, number), any(row[title_width:]), len(title) == 1]
+    return len(known) > 1 or signs.count(True) > 1
+
+
+def _follows_gap(rows: Sequence[list[str]], number: int) -> bool:
+    """Return whether a row has a blank row above it but none below, unlike those of a double-spaced file."""
+    return not any(rows[number - 1]) and any(map(any, rows[number + 1 : number + 2]))
+
+
+def _fits_rows_below(rows: Sequence[list[str]], number: int) -> bool:
+    widths = [len(row) for row in rows[number + 1 :] if any(row)]
+    return 2 * widths.count(len(rows[number])) > len(widths)
+
+
+def _by_shape(options: Mapping[str, list[list[str]]]) -> tuple[str, int]:
+    """Return the delimiter and number of the first row of several cells, or else of the first row."""
+    preferred = next(iter(options))
+    filled = ((index, "".join(row).strip()) for index, row in enumerate(options[preferred]))
+    top, words = next((each for each in filled if each[1] and not each[1].startswith("sep=")), (0, ""))
+    if words.casefold() in _LONE_NAMES:
+        return preferred, top
+    ranks = {}
+    for delimiter, rows in options.items():
+        index = next((index for index, row in enumerate(rows) if _may_be_header(row)), None)
+        if index is None:
+            continue
+        below = [row for row in rows[index + 1 :] if any(row)]
+        num_fitting = sum(len(row) == len(rows[index]) for row in below)
+        is_table = 2 * num_fitting > len(below)
+        # In a single column, some sentences have a delimiter too, and those above them are no title.
+        is_padded = len(rows[min(top, index)]) == len(rows[index])
+        if is_padded or (is_table and num_fitting >= sum(map(any, rows[top:index]))):
+            ranks[delimiter, index] = (not (is_padded and is_table), index)
+    return min(ranks, key=ranks.__getitem__, default=(preferred, top))
+
+
+def _may_be_header(row: Sequence[str]) -> bool:
+    """Return whether a row has several names, or one beside the unnamed index of a data frame."""
+    return is_wide(row) or [bool(cell) for cell in row] == [False, True]
+
+
+def _as_earlier_releases(
+    options: Mapping[str, list[list[str]]], config: ReaderConfig
+) -> tuple[str, int] | None:
+    """As ``_by_names``, for the jobs that an earlier release has started, whose rows must not change."""
+    if not config.text_key:
+        return next(iter(_by_known_names(options, config.known_columns)), None)
+    for delimiter, rows in options.items():
+        for index in _header_rows(rows, config):
+            return delimiter, index
+    return None
+
+
+def _by_known_names(options: Mapping[str, list[list[str]]], names: Sequence[str]) -> list[tuple[str, int]]:
+    """Delimiters and numbers of the rows with known names: first the one with the most, then the highest."""
+    known, found = {name.casefold() for name in names}, []
+    for delimiter, rows in options.items():
+        for index, row in enumerate(rows):
+            width = sum(map(bool, row))
+            if count := len(known & {cell.strip().casefold() for cell in row}):
+                found.append(((-count, index), (delimiter, index)))
+            if count and width > 1:
+                break
+    return [place for _, place in sorted(found, key=lambda each: each[0])]
+
+
+def _header_rows(rows: Sequence[list[str]], config: ReaderConfig) -> Iterator[int]:
+    """Number of the row that names the column of the text, below rows of at most one cell."""
+    keys = {config.text_key, config.text_key.partition(".")[0]}
+    for index, row in enumerate(rows):
+        if keys & {*match_names(number_names(row), config)}:
+            yield index
+        if is_wide(row):
+            return
+
+
+def match_names(row: Sequence[str], config: ReaderConfig) -> list[str]:
+    """Stripped column names; configured keys match case-insensitively."""
+    names = [cell.strip() for cell in row]
+    for key in (config.text_key, config.id_key, config.url_key):
+        same = [index for index, name in enumerate(names) if name.casefold() == key.casefold()]
+        if len(same) == 1:
+            names[same[0]] = key
+    return names
+
+
+def _parse_head(head: Sequence[str], delimiter: str) -> list[list[str]]:
+    """Rows at the start of a file, up to the first one that cannot be read."""
+    rows = []
+    with contextlib.suppress(csv.Error):
+        for row in csv.reader(head, delimiter=delimiter):
+            rows.append(row)  # noqa: PERF402 - what came before an error counts
+    return rows
