@@ -10,7 +10,6 @@ import datetime
 import functools
 import hashlib
 import json
-import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -26,6 +25,7 @@ from tokenmill.internals import require_internal
 from tokenmill.object_store.git_lfs import refuse_pointer
 from tokenmill.tokens.chat.defaults import PromptDefaults
 from tokenmill.tokens.engine import Encoded, FastEngine, has_huge_word, is_fast_safe
+from tokenmill.tokens.engine.added_tokens import AddedTokens
 from tokenmill.tokens.engine.windows import encode_in_windows, encode_texts
 from tokenmill.tokens.interruptible import interruptible
 from tokenmill.tokens.special import END_TOKEN, companions, read_special
@@ -122,6 +122,7 @@ class Tokenizer:
         ignored_options: the truncation and padding that the file holds, in words; empty if it has none.
         encoder: name of the package that encodes.
         encoder_note: why it is not the fast one; empty if it is.
+        num_slow_bytes: the text that the fast encoder has left to ``tokenizers`` so far.
     """
 
     def __init__(
@@ -145,10 +146,8 @@ class Tokenizer:
         self.prompt_defaults = PromptDefaults()
         self.completes_tools = False
         self.template_time: datetime.datetime | None = None
-        added = self._tokenizer.get_added_tokens_decoder().values()
-        known = [re.escape(token.content) for token in added if not token.special]
-        self._added = "|".join(known).replace("\u2581", "[ \u2581]")  # U+2581 represents a space
-        self._num_added_words = sum(not each.startswith(("<", r"\[")) for each in known)
+        self.num_slow_bytes = 0
+        self._added = AddedTokens(self.added_tokens(), data)
         self._fast: FastEngine | None = None
         self._lazy_characters = _MAX_LAZY_CHARACTERS if is_lazy else 0
         if is_lazy:
@@ -161,7 +160,7 @@ class Tokenizer:
         self.encoder, self.encoder_note = "gigatoken", ""
         if self._fast is None:
             self._disable_fast("gigatoken is missing or does not know this kind of tokenizer")
-        elif self._num_added_words > _MAX_ADDED_WORDS:
+        elif self._added.num_words > _MAX_ADDED_WORDS:
             self._disable_fast("gigatoken lacks added tokens, and this tokenizer has many")
         else:
             self._compare(_PROBES)
@@ -258,24 +257,31 @@ class Tokenizer:
 
     def _encode_fast(self, texts: Sequence[str]) -> Encoded:
         assert self._fast is not None
-        unsure = [
-            index
-            for index, text in enumerate(texts)
-            if not is_fast_safe(text) or self._has_added_token(text) or has_huge_word(text)
-        ]
-        if not unsure:
+        joined = "\n".join(texts)  # one check of a batch costs less than one of each short text
+        is_safe = is_fast_safe(joined) and not any(map(has_huge_word, texts))
+        if is_safe and not self._added.occur_in(joined):
             return self._fast.encode(texts)
-        left_out = set(unsure)
-        fast = self._fast.encode(["" if index in left_out else text for index, text in enumerate(texts)])
-        parts: list[Any] = [fast.text(index) for index in range(len(texts))]
-        slow = encode_texts(self._tokenizer, [texts[index] for index in unsure])
-        for index, ids in zip(unsure, slow, strict=True):
-            parts[index] = ids
-        return Encoded.of(parts)
+        cuts = [self._cut_for_fast_encoder(text, is_safe) for text in texts]
+        slow_texts = [text for text, parts in zip(texts, cuts, strict=True) if parts is None]
+        slow = iter(encode_texts(self._tokenizer, slow_texts))
+        self.num_slow_bytes += sum(len(text.encode()) for text in slow_texts)
+        encoded = self._fast.encode([part for parts in cuts for part in parts or () if isinstance(part, str)])
+        fast = map(encoded.text, range(len(encoded)))
+        ids: list[Any] = []
+        for parts in cuts:
+            if parts is None:
+                ids.append(next(slow))
+            else:
+                ids.append(
+                    np.concatenate([next(fast) if isinstance(part, str) else [part] for part in parts])
+                )
+        return Encoded.of(ids)
 
-    def _has_added_token(self, text: str) -> bool:
-        """Whether a text contains a non-special added token such as <think>, which the fast encoder lacks."""
-        return bool(self._added) and re.search(self._added, text) is not None
+    def _cut_for_fast_encoder(self, text: str, is_safe: bool) -> list[str | int] | None:
+        """Return the parts of a text and the ids between them, or None if it needs ``tokenizers``."""
+        if not is_safe and (not is_fast_safe(text) or has_huge_word(text)):
+            return None
+        return self._added.cut(text) if self._added.occur_in(text) else [text]
 
     def encode_spans(self, text: str) -> tuple[list[int], list[tuple[int, int]]]:
         """Ids of a text, and for each the characters [start, end) that it covers."""

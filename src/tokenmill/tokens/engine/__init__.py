@@ -4,7 +4,7 @@
           └─ one of a new version of Unicode, or folded differently ──► tokenizers
 
 It is enabled only if it agrees with ``tokenizers`` on probe texts; a job checks it again on a sample of its
-own input. ``windows`` runs ``tokenizers`` in bounded memory.
+own input. ``added_tokens`` cuts texts for it, and ``windows`` runs ``tokenizers`` in bounded memory.
 """
 
 import contextlib

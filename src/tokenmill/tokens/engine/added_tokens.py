@@ -1,0 +1,89 @@
+"""Cutting texts at added tokens such as ``<think>``, which the fast encoder lacks.
+
+``tokenizers`` first finds the added tokens that are not normalized, then the others, each time the leftmost
+and longest. It encodes the parts between them one by one. For most tokenizers a part gets the same ids as it
+would as a text of its own, so the fast encoder can take it.
+"""
+
+import functools
+import json
+import re
+import unicodedata
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+__all__: list[str] = []
+
+_MAX_CUT_CHARACTERS = 1 << 20
+"""A longer text may have millions of parts, and ``windows`` encodes it in less memory."""
+_NEUTRAL_NORMALIZERS = (None, {"type": "NFC"}, {"type": "Sequence", "normalizers": []})
+"""They leave every part of a text in NFC as it is."""
+
+
+class AddedTokens:
+    """The added ``tokens`` of a ``tokenizer.json``, as id -> ``tokenizers.AddedToken``.
+
+    Attributes:
+        num_words: those that are neither special nor in brackets, and so make a search slow.
+    """
+
+    def __init__(self, tokens: Mapping[int, Any], tokenizer_json: bytes) -> None:
+        self._tokens = tokens
+        self._tokenizer_json = tokenizer_json
+        known = [token.content for token in tokens.values() if not token.special]
+        self._any = _join_choices(known).replace("\u2581", "[ \u2581]")  # U+2581 represents a space
+        self.num_words = sum(not content.startswith(("<", "[")) for content in known)
+
+    def occur_in(self, text: str) -> bool:
+        """Return whether a text may contain an added token that is not special."""
+        return bool(self._any) and re.search(self._any, text) is not None
+
+    def cut(self, text: str) -> list[str | int] | None:
+        """Return the parts of a text, with ids for its added tokens; None if only ``tokenizers`` knows."""
+        if len(text) > _MAX_CUT_CHARACTERS or not self._are_parts_independent:
+            return None
+        if not unicodedata.is_normalized("NFC", text):
+            return None
+        parts: list[str | int] = [text]
+        for pattern in self._patterns:
+            finer: list[str | int] = []
+            for part in parts:
+                pieces: list[Any] = pattern.split(part) if isinstance(part, str) else [part]
+                pieces[1::2] = map(self._simple_ids.get, pieces[1::2])
+                if None in pieces:
+                    return None
+                finer += pieces
+            parts = finer
+        return parts
+
+    @functools.cached_property
+    def _are_parts_independent(self) -> bool:
+        config = json.loads(self._tokenizer_json)
+        if "Metaspace" in json.dumps(config.get("pre_tokenizer")):  # it may mark only the first part
+            return False
+        is_nfc = all(unicodedata.is_normalized("NFC", token.content) for token in self._tokens.values())
+        return is_nfc and config.get("normalizer") in _NEUTRAL_NORMALIZERS
+
+    @functools.cached_property
+    def _patterns(self) -> list[re.Pattern[str]]:
+        """One for each of the two searches. They have the special tokens too, which may hide others."""
+        patterns = []
+        for is_normalized in (False, True):
+            contents = [token.content for token in self._tokens.values() if token.normalized == is_normalized]
+            if contents:
+                patterns.append(re.compile(f"({_join_choices(contents)})"))
+        return patterns
+
+    @functools.cached_property
+    def _simple_ids(self) -> dict[str, int]:
+        """The ids of the tokens that match wherever they occur, and absorb no white space."""
+        return {
+            token.content: token_id
+            for token_id, token in self._tokens.items()
+            if not (token.special or token.lstrip or token.rstrip or token.single_word)
+        }
+
+
+def _join_choices(contents: Iterable[str]) -> str:
+    """Return a pattern that prefers the longest of several texts."""
+    return "|".join(map(re.escape, sorted(contents, key=len, reverse=True)))
