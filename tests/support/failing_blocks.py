@@ -8,10 +8,13 @@ import time
 import uuid
 from dataclasses import dataclass, field
 from pathlib import Path
+from unittest import mock
 
 from faults.documents_blocks import FAULTS, judge
 
+from tokenmill.data.dedup import minhash, signing
 from tokenmill.data.document import Document, batched
+from tokenmill.run_folder.jobs.job import Task
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -103,3 +106,16 @@ def leave_bad_values(document):
         document.metadata["tags"] = {"a set"}
     if document.id == "doc-0":
         document.text = "half a pair: \ud83d"
+
+
+def run_signatures(config: minhash.SignaturesConfig, task: Task) -> None:
+    """MinHash that fails on every batch with a planted document."""
+    encode = signing.encode_plain_forms
+
+    def encode_or_fail(batch):
+        for document in batch:
+            judge(document)
+        return encode(batch)
+
+    with mock.patch.object(signing, "encode_plain_forms", encode_or_fail):
+        minhash.run_signatures(config, task)

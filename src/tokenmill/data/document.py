@@ -135,6 +135,8 @@ def dump_metadata(document: Document) -> bytes:
 
 
 def _add_layout(metadata: dict[str, Any], layout: RowLayout) -> dict[str, Any]:
+    if not metadata:
+        return {LAYOUT_KEY: dump_layout(layout)}
     return dict(sorted({**metadata, LAYOUT_KEY: dump_layout(layout)}.items()))
 
 

@@ -1,7 +1,8 @@
 """The guard around work on documents: one that fails is skipped, counted and named, and its shard continues.
 
-An error in work on a single document is handled here at once. Crashes, stalls and errors in batches end the
-attempt, and ``executors.documents`` decides what the next one skips.
+An error in work on a single document is handled here at once, and a batch that raises one is repeated
+document by document. Crashes, stalls and errors in a stream end the attempt, and ``executors.documents``
+decides what the next one skips.
 """
 
 import itertools
@@ -14,6 +15,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from typing import NoReturn, TypeVar
 
+from tokenmill.data.batches import Batch
 from tokenmill.data.document import Document
 from tokenmill.errors import InputError, TokenmillError
 from tokenmill.run_folder.evidence.failures import error_class
@@ -23,6 +25,7 @@ from tokenmill.run_folder.task.document_watch import (
     SKIPPED_COUNTER,
     SKIPPED_TITLE,
     SearchStep,
+    SmallBatchWork,
     Work,
     describe_work,
     document_key,
@@ -80,6 +83,45 @@ class DocumentGuard:
             else:
                 watch.set_work(None)
                 yield document, result
+
+    def batches(
+        self, batches: Iterable[Batch], function: Callable[[Batch], _Result]
+    ) -> Iterator[tuple[Batch, _Result]]:
+        """Yield each batch with the result of a function, which must have no effect when it fails.
+
+        A batch that fails is repeated in batches of one, as is a batch that has ended an earlier attempt.
+        """
+        for batch in batches:
+            results = [] if len(batch) == 1 or self._is_suspect(batch) else self._try_batch(batch, function)
+            if results:
+                yield batch, results[0]
+                continue
+            for document, result in self.each(batch, lambda document: function([document])):
+                yield [document], result
+
+    def _is_suspect(self, batch: Batch) -> bool:
+        """Return whether a batch has a document to skip, or one that this attempt is to try alone."""
+        trial = self._search.trial
+        first = self._watch.num_given[self._block]
+        if trial and trial.block == self._block and first <= trial.last and trial.first < first + len(batch):
+            return True
+        return bool(self._known) and any(document_key(document) in self._known for document in batch)
+
+    def _try_batch(self, batch: Batch, function: Callable[[Batch], _Result]) -> list[_Result]:
+        """Return the result in a list, which is empty after an error that a document may have caused."""
+        watch = self._watch
+        first = watch.num_given[self._block]
+        watch.set_work(SmallBatchWork((self._block, batch[-1], first, first + len(batch) - 1, False)))
+        try:
+            result = function(batch)
+        except BaseException as error:
+            if not self._is_from_document(error):
+                raise
+            return []
+        finally:
+            watch.set_work(None)
+        watch.num_given[self._block] += len(batch)
+        return [result]
 
     def stream(
         self, documents: Iterable[Document], process: Callable[[Iterator[Document]], Iterable[_Result]]

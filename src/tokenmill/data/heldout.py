@@ -2,7 +2,8 @@
 
 import hashlib
 import itertools
-from collections.abc import Iterator
+import math
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
@@ -27,7 +28,9 @@ def choose_heldout(
     added_ids: set[str] = set()
     for batch, encoded in batches:
         ids = [original_id(document.id) for document in batch]  # a copy follows its original
-        heldout = np.array([each in added_ids or is_heldout(each, share) for each in ids])
+        heldout = _mark_chosen("heldout", ids, share)
+        if added_ids:
+            heldout |= [each in added_ids for each in ids]
         num_documents += len(batch)
         wanted = min(minimum, num_documents // _DOCUMENTS_PER_HELDOUT)
         if (missing := wanted - num_heldout - int(heldout.sum())) > 0:
@@ -62,6 +65,17 @@ def is_chosen(purpose: str, document_id: str, share: float) -> bool:
     return _hash_of(purpose, document_id) < share * 2**64
 
 
+def _mark_chosen(purpose: str, ids: Sequence[str], share: float) -> NDArray[np.bool_]:
+    """Return ``is_chosen`` for each id of a batch."""
+    if not 0 < share < 1:
+        return np.full(len(ids), share > 0)
+    digests = b"".join([_digest(purpose, document_id) for document_id in ids])
+    return np.frombuffer(digests, ">u8") < np.uint64(math.ceil(share * 2**64))
+
+
 def _hash_of(purpose: str, document_id: str) -> int:
-    digest = hashlib.sha256(f"{purpose}:{document_id}".encode("utf-8", "surrogatepass")).digest()
-    return int.from_bytes(digest[:8], "big")
+    return int.from_bytes(_digest(purpose, document_id), "big")
+
+
+def _digest(purpose: str, document_id: str) -> bytes:
+    return hashlib.sha256(f"{purpose}:{document_id}".encode("utf-8", "surrogatepass")).digest()[:8]

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tokenmill.data import preloading
+from tokenmill.data.batches import MAX_BATCH_DOCUMENTS, Batch
 from tokenmill.data.block_costs import pipeline_workload
 from tokenmill.data.block_inputs import names_of_inputs, with_inputs
 from tokenmill.data.decontaminate import Decontaminate, DecontaminateConfig
@@ -57,7 +58,7 @@ from tokenmill.data.readers import (
     ReaderConfig,
     account_of,
     choose_row_mode,
-    read_documents,
+    read_batches,
     report_reading,
 )
 from tokenmill.data.removal.later_jobs import read_run_rules
@@ -258,7 +259,8 @@ def run_blocks(
     # The writers apply the lists. They see a page as `remove` did, without the boilerplate that may match.
     account.is_removed = None
     pieces = pieces_of(task, reader.input)
-    documents = read_documents(pieces, reader, account)
+    max_documents = MAX_BATCH_DOCUMENTS if all(block.takes_batches for block in steps) else 1
+    batches = read_batches(pieces, reader, account, max_documents=max_documents)
     with contextlib.ExitStack() as stack:
         kept: PortWriter | None = None
         rejected: PortWriter | None = None
@@ -270,7 +272,7 @@ def run_blocks(
         if writer.rejected_port:
             config = replace(writer, format="documents")
             rejected = stack.enter_context(PortWriter(task, writer.rejected_port, config, skip_empty=True))
-        _drain(documents, steps, kept, rejected, samples, task)
+        _Outputs(task, kept, rejected, samples).drain(batches, steps)
         report_reading(task, account)  # may reject the input, so it runs before the files are finalised
     _report(task, account, steps, samples)
 
@@ -293,39 +295,65 @@ def _changes_nothing(task: Task, blocks: Sequence[Block], reader: ReaderConfig, 
     )
 
 
-def _drain(
-    documents: Iterator[Document],
-    blocks: Sequence[Block],
-    kept: PortWriter | None,
-    rejected: PortWriter | None,
-    samples: "Samples",
-    task: Task,
-) -> None:
-    counters = task.counters
-    writer_guard = DocumentGuard(task, "writer")
+class _Outputs:
+    """Writes the kept and the dropped documents, both in an order that does not depend on the batches."""
 
-    def on_drop(document: Document, block: str, reason: str) -> None:
-        samples.reject(document, block, reason)
-        _count_kinds(document, f"rejected/{block}/{reason}", counters)
-        if rejected is not None:
-            _write_rejected(rejected, document, {"rejected_by": block, "reason": reason})
+    def __init__(
+        self, task: Task, kept: PortWriter | None, rejected: PortWriter | None, samples: "Samples"
+    ) -> None:
+        self._task = task
+        self._kept = kept
+        self._rejected = rejected
+        self._samples = samples
+        self._guard = DocumentGuard(task, "writer")
+        self._is_holding = False
+        self._held: dict[int, tuple[str, str]] = {}
+        """Block and reason for each dropped document of the current batch, by the object's ``id``."""
 
-    for block in blocks:
-        block.on_drop = on_drop
-        block.document_guard = DocumentGuard(task, block.name, block.drop_failed)
-        documents = block.run(documents)
-    for document in documents:
-        try:
-            if kept is not None and not kept.write(document):
-                counters.add("writer/dropped/removed", 1)  # no copy goes to the rejected documents
-                continue
-        except FormatError as error:  # a block has left a value that JSON cannot hold
-            writer_guard.skip(document, error)
-            counters.add("writer/dropped/raised", 1)
-            on_drop(document, "writer", "raised")
-        else:
-            samples.keep(document)
-            _count_kinds(document, "kept", counters)
+    def drain(self, batches: Iterator[Batch], blocks: Sequence[Block]) -> None:
+        """Pass all batches through the blocks, and write the results."""
+        batches = self._reject_in_order(batches)
+        for block in blocks:
+            block.on_drop = self._drop
+            block.document_guard = DocumentGuard(self._task, block.name, block.drop_failed)
+            batches = block.run_batches(batches)
+        for batch in batches:
+            self._keep(batch)
+
+    def _reject_in_order(self, batches: Iterator[Batch]) -> Iterator[Batch]:
+        """Pass batches on, and write the dropped documents of each once all blocks have seen it."""
+        for batch in batches:
+            self._is_holding = len(batch) > 1
+            yield batch
+            self._is_holding = False
+            for document in batch:
+                if verdict := self._held.pop(id(document), None):
+                    self._drop(document, *verdict)
+            assert not self._held, "a block that takes batches has dropped a document that it was not given"
+
+    def _drop(self, document: Document, block: str, reason: str) -> None:
+        if self._is_holding:
+            self._held[id(document)] = (block, reason)
+            return
+        self._samples.reject(document, block, reason)
+        _count_kinds(document, f"rejected/{block}/{reason}", self._task.counters)
+        if self._rejected is not None:
+            _write_rejected(self._rejected, document, {"rejected_by": block, "reason": reason})
+
+    def _keep(self, batch: Batch) -> None:
+        counters = self._task.counters
+        for document in batch:
+            try:
+                if self._kept is not None and not self._kept.write(document):
+                    counters.add("writer/dropped/removed", 1)  # no copy goes to the rejected documents
+                    continue
+            except FormatError as error:  # a block has left a value that JSON cannot hold
+                self._guard.skip(document, error)
+                counters.add("writer/dropped/raised", 1)
+                self._drop(document, "writer", "raised")
+            else:
+                self._samples.keep(document)
+                _count_kinds(document, "kept", counters)
 
 
 def _write_rejected(rejected: PortWriter, document: Document, verdict: Mapping[str, str]) -> None:

@@ -32,6 +32,7 @@ import orjson
 
 from tokenmill import storage
 from tokenmill.data import folder
+from tokenmill.data.batches import MAX_BATCH_DOCUMENTS, Batch, cut_batches
 from tokenmill.data.code.reader import is_folder, read_code, suggest_recipe
 from tokenmill.data.document import Document
 from tokenmill.data.formats.account import RowMode, WholeInput
@@ -120,16 +121,30 @@ def read_documents(
 def read_as(
     form: RecordForm, pieces: Iterable[Piece], config: ReaderConfig, account: Account
 ) -> Iterator[Document]:
-    """Yield the records of pieces in a form; every reader of documents or rows passes here."""
+    """Yield the records of pieces in a form, one at a time, so that the account is never ahead of them."""
+    for batch in read_batches(pieces, config, account, form=form, max_documents=1):
+        yield from batch
+
+
+def read_batches(
+    pieces: Iterable[Piece],
+    config: ReaderConfig,
+    account: Account,
+    *,
+    form: RecordForm = "documents",
+    max_documents: int = MAX_BATCH_DOCUMENTS,
+) -> Iterator[Batch]:
+    """Yield batches, each from a single piece; every reader of documents or rows passes here."""
     account.is_strict = config.on_broken == "stop"
     account.broken_share = config.max_broken_share if config.max_broken_share < 1 else 0.0
     account.may_lack_text = config.missing_column == "count"
     account.allows_damage &= config.max_broken_share == 1
     with _start_workers(config) as make_context:
-        documents = _read_pieces(pieces, config, account, functools.partial(make_context, form=form))
+        in_form = functools.partial(make_context, form=form)
+        batches = _read_pieces(pieces, config, account, in_form, max_documents)
         if account.is_removed:
-            documents = _skip_removed(documents, account.is_removed, account)
-        yield from documents if config.duplicate_ids == "ignore" else _check_ids(documents, config, account)
+            batches = _skip_removed(batches, account.is_removed, account)
+        yield from batches if config.duplicate_ids == "ignore" else _check_ids(batches, config, account)
     account.check_share(config.max_broken_share)
 
 
@@ -175,19 +190,24 @@ def number_documents(
 
 
 def _skip_removed(
-    documents: Iterator[Document], match: Callable[[Document], object], account: Account
-) -> Iterator[Document]:
-    for document in documents:
-        if match(document):
-            account.documents -= 1
-            account.skip("removed")
-        else:
-            yield document
+    batches: Iterator[Batch], match: Callable[[Document], object], account: Account
+) -> Iterator[Batch]:
+    for batch in batches:
+        kept = [document for document in batch if not match(document)]
+        if num_removed := len(batch) - len(kept):
+            account.documents -= num_removed
+            account.skip("removed", num_removed)
+        if kept:
+            yield kept
 
 
 def _read_pieces(
-    pieces: Iterable[Piece], config: ReaderConfig, account: Account, make_context: Callable[..., ReadContext]
-) -> Iterator[Document]:
+    pieces: Iterable[Piece],
+    config: ReaderConfig,
+    account: Account,
+    make_context: Callable[..., ReadContext],
+    max_documents: int = 1,
+) -> Iterator[Batch]:
     progress = account.progress
     survey = unknown = InputSurvey()
     for planned in pieces:
@@ -212,7 +232,8 @@ def _read_pieces(
         with open_piece(planned) as (file, piece), account.reading(piece):
             if piece.start < piece.end or planned.start == 0:
                 documents = read(file, make_context(piece=piece, account=account))
-                yield from progress.follow(documents, planned, file) if progress else documents
+                batches = cut_batches(documents, max_documents)
+                yield from progress.follow(batches, planned, file, len) if progress else batches
     if progress:
         progress.finish()
 
@@ -298,14 +319,14 @@ def open_piece(piece: Piece) -> Iterator[tuple[BinaryIO, Piece]]:
         yield file, replace(piece, start=min(piece.start, end), end=end, num_bytes=size)
 
 
-def _check_ids(documents: Iterator[Document], config: ReaderConfig, account: Account) -> Iterator[Document]:
-    """Pass documents through, and check for duplicate ids at the end; takes 8 bytes per document."""
+def _check_ids(batches: Iterator[Batch], config: ReaderConfig, account: Account) -> Iterator[Batch]:
+    """Pass batches through, and check for duplicate ids at the end; takes 8 bytes per document."""
     seen = array("q")
-    remember = seen.append
-    for document in documents:
-        remember(hash(document.id))
-        yield document
-    repeated = len(seen) - len(np.unique(np.frombuffer(seen, np.int64))) if seen else 0
+    for batch in batches:
+        seen.fromlist([hash(document.id) for document in batch])
+        yield batch
+    ordered = np.sort(np.frombuffer(seen, np.int64))  # much faster than the hash table of np.unique
+    repeated = int(np.count_nonzero(ordered[1:] == ordered[:-1]))
     if not repeated:
         return
     account.note("duplicate_id_in_shard", repeated)

@@ -47,8 +47,13 @@ class RowLayout(NamedTuple):
 
     def open(self) -> "RowLayout":
         """Return the layout for a job that may change cells, without the copy of the column ``metadata``."""
-        spellings = tuple(pair for pair in self.spellings if pair[0] != "metadata")
-        return self._replace(is_whole=False, spellings=spellings)
+        return _open_layout(self)
+
+
+@functools.lru_cache(maxsize=1024)
+def _open_layout(layout: RowLayout) -> RowLayout:
+    spellings = tuple(pair for pair in layout.spellings if pair[0] != "metadata")
+    return layout._replace(is_whole=False, spellings=spellings)
 
 
 @functools.lru_cache(maxsize=1024)

@@ -9,16 +9,16 @@ prompts or a removal list must not lose a single row.
 """
 
 import io
-import itertools
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Any, NamedTuple, cast
 
 from tokenmill import storage
+from tokenmill.data.document import Document
 from tokenmill.data.formats.columns import object_of
 from tokenmill.data.formats.reading import Account, Format, ReaderConfig
 from tokenmill.data.formats.xlsx import SHEET_FIX
-from tokenmill.data.readers import read_as
+from tokenmill.data.readers import read_as, read_batches
 from tokenmill.errors import InputError
 from tokenmill.listing.file_types import ROW_FORMATS, find_type
 from tokenmill.run_folder.jobs.job import Piece
@@ -49,10 +49,8 @@ def read_rows(
 
     ``text_key`` only helps to find the header. Counts and errors are otherwise those of ``read_documents``.
     """
-    config = replace(config or ReaderConfig(), metadata_keys=None, duplicate_ids="ignore")
-    for document in read_as("rows", pieces, config, account or Account()):
-        values = {"text": document.text} if document.text else document.metadata
-        yield Row(values, document.file_index, document.position)
+    for batch in read_row_batches(pieces, config, account, max_rows=1):
+        yield from batch
 
 
 def read_row_batches(
@@ -63,13 +61,14 @@ def read_row_batches(
     max_rows: int = 1024,
 ) -> Iterator[list[Row]]:
     """Yield the rows of ``read_rows`` in lists, each of which comes from one file."""
-    for _, rows in itertools.groupby(read_rows(pieces, config, account), lambda row: row.file_index):
-        yield from _cut_batches(rows, max_rows)
+    config = replace(config or ReaderConfig(), metadata_keys=None, duplicate_ids="ignore")
+    for batch in read_batches(pieces, config, account or Account(), form="rows", max_documents=max_rows):
+        yield list(map(_unwrap_row, batch))
 
 
-def _cut_batches(rows: Iterator[Row], max_rows: int) -> Iterator[list[Row]]:
-    while batch := list(itertools.islice(rows, max_rows)):
-        yield batch
+def _unwrap_row(document: Document) -> Row:
+    values = {"text": document.text} if document.text else document.metadata
+    return Row(values, document.file_index, document.position)
 
 
 def has_rows(name: str) -> bool:

@@ -23,7 +23,7 @@ from tokenmill.data.document import Document
 from tokenmill.data.formats.html import is_html
 from tokenmill.data.guard import DocumentGuard
 from tokenmill.data.heldout import choose_heldout, without_heldout_copies
-from tokenmill.data.readers import Account, ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.readers import Account, ReaderConfig, account_of, read_batches, report_reading
 from tokenmill.data.removal.later_jobs import without_removed
 from tokenmill.data.source_names import group_by_source
 from tokenmill.data.tokenizer_report import add_to_report
@@ -309,7 +309,7 @@ def run(config: TokenizeConfig, task: Task) -> None:
     sources = group_by_source(task, config.documents_input, as_listed=config.sources_as_listed)
     account = account_of(task)
     for source, pieces in sources.items():
-        documents = read_documents(pieces, config.reader, account)
+        documents = itertools.chain.from_iterable(read_batches(pieces, config.reader, account))
         _write_shards(config, task, tokenizer, f"{source}/{task.shard_name}", documents)
     count_broken(task, account)
 
@@ -377,9 +377,12 @@ def _add_chosen(
     mask: NDArray[np.bool_] | None,
     chosen: NDArray[np.bool_],
 ) -> None:
-    chosen = chosen & (np.diff(encoded.ends, prepend=0) > 0)  # the ends in a shard must rise
-    selected = encoded.select(chosen)
-    selected_mask = None if mask is None else mask[np.repeat(chosen, np.diff(encoded.ends, prepend=0))]
+    if not chosen.any():
+        return
+    lengths = np.diff(encoded.ends, prepend=0)
+    chosen = chosen & (lengths > 0)  # the ends in a shard must rise
+    selected = encoded if chosen.all() else encoded.select(chosen)
+    selected_mask = None if mask is None else mask[np.repeat(chosen, lengths)]
     output.add(selected.ids, selected.ends, selected_mask)
     if output.provenance:
         output.provenance.add_documents(list(itertools.compress(batch, chosen.tobytes())))
@@ -394,26 +397,39 @@ def encode_documents(
     """
     documents = _documents(task, config) if documents is None else documents
     documents = without_removed(task, documents)
-    num_bytes, is_checked = 0, False
+    num_bytes = 0
+    num_slow_bytes = 0
+    is_checked = False
     layout = config.repositories
     end = [tokenizer.end_id] if config.append_end_token else _find_appended_ids(tokenizer)
     documents = without_heldout_copies(_encodable(documents, task), config.heldout_share, task)
 
     def encode(admitted: Iterator[Document]) -> Iterator[tuple[list[Document], Encoded]]:
-        nonlocal is_checked
+        nonlocal is_checked, num_slow_bytes
         for batch in _batches(admitted, config.batch_documents):
             texts = [document.text for document in batch]
             if not is_checked:
                 _check_encoder(tokenizer, texts, task)
                 is_checked = True
+            slow_before = tokenizer.num_slow_bytes
             ids = encode_repositories(batch, layout, tokenizer) if layout else tokenizer.encode_flat(texts)
+            num_slow_bytes += tokenizer.num_slow_bytes - slow_before
             yield batch, ids.between(tokenizer.special.begin, end)
 
     for batch, encoded in DocumentGuard(task, "tokenizer").stream(documents, encode):
         num_bytes += sum(document.num_bytes for document in batch)
-        if num_pages := sum(map(_is_raw_page, batch)):
+        if num_pages := _count_raw_pages(batch):
             task.counters.add("html_documents", num_pages)
         yield batch, encoded
+    _report_encoders(task, tokenizer, num_bytes, num_slow_bytes)
+
+
+def _report_encoders(task: Task, tokenizer: Tokenizer, num_bytes: int, num_slow_bytes: int) -> None:
+    # A repository's layout adds the names of its files, which ``num_bytes`` lacks.
+    num_fast_bytes = max(0, num_bytes - num_slow_bytes) if tokenizer.encoder == "gigatoken" else 0
+    rows = [("gigatoken", num_fast_bytes), ("tokenizers", num_bytes - num_fast_bytes)]
+    task.counters.merge({f"encoder/{name}_bytes": count for name, count in rows})
+    task.report.bars("Text by encoder", unit="bytes", rows=rows)
     task.counters.add("text_bytes", num_bytes)
     task.counters.add(f"encoder/{tokenizer.encoder}_shards", 1)
     task.report.bars("Encoder", unit="shards", rows=[(tokenizer.encoder, 1)])
@@ -427,9 +443,10 @@ def _find_appended_ids(tokenizer: Tokenizer) -> list[int]:
     return list(marked.ids[len(marked.ids) - count :])
 
 
-def _is_raw_page(document: Document) -> bool:
-    """Return whether a document is HTML, other than a source file, whose markup is meant to be learnt."""
-    return is_html(document.text) and "repository" not in document.metadata
+def _count_raw_pages(batch: Sequence[Document]) -> int:
+    """Count the documents that are HTML, other than source files, whose markup is meant to be learnt."""
+    with_tags = [document for document in batch if "<" in document.text]
+    return sum(is_html(document.text) and "repository" not in document.metadata for document in with_tags)
 
 
 def _check_encoder(tokenizer: Tokenizer, texts: Sequence[str], task: Task) -> None:
@@ -453,7 +470,7 @@ def _encodable(documents: Iterator[Document], task: Task) -> Iterator[Document]:
     for document in documents:
         if not document.text.isascii():
             try:
-                document.text.encode()
+                document.size = (document.text, len(document.text.encode()))  # so it is encoded once
             except UnicodeEncodeError as error:
                 task.log.warning("broken: %s: %s", document.id, error)
                 task.counters.add("broken/lone_surrogate", 1)
@@ -520,7 +537,8 @@ def _character_mask(spans: object, document: Document, key: str) -> NDArray[np.b
 
 def _documents(task: Task, config: TokenizeConfig) -> Iterator[Document]:
     account = account_of(task)
-    yield from read_documents(task.inputs(config.documents_input), config.reader, account)
+    for batch in read_batches(task.inputs(config.documents_input), config.reader, account):
+        yield from batch
     count_broken(task, account)
 
 

@@ -20,7 +20,6 @@ from tokenmill.backends.local import LocalExecutor
 from tokenmill.backends.mpi.executor import MpiExecutor
 from tokenmill.backends.processes import ProcessesExecutor
 from tokenmill.backends.slurm.executor import SlurmExecutor
-from tokenmill.data.dedup import signing
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.native import compiling
@@ -307,12 +306,20 @@ def test_values_that_json_cannot_hold(tmp_path):
     assert (row["documents"], row["dropped"]) == (398, [["writer: raised", 2]])
 
 
-def test_minhash_skips_the_document(tmp_path, monkeypatch):
-    plain_of = signing.plain_of
-    monkeypatch.setattr(signing, "plain_of", lambda each: documents_blocks.judge(each) or plain_of(each))
-    job = Job(name="sign", entry="tokenmill.data.dedup.minhash.run_signatures", inputs={"documents": "docs"})
-    counters = Corpus(tmp_path, {137: "raise"}).run_jobs(job)
-    assert (counters["signatures/documents"], counters["skipped_documents/raised"]) == (399, 1)
+@pytest.mark.slow_except("raise")
+@pytest.mark.parametrize(
+    ("fault", "kind"),
+    [pytest.param("raise", "raised", id="raise"), ("crash", "crashed"), ("deadlock", "stalled")],
+)
+def test_minhash_loses_only_the_document_of_a_batch(tmp_path, fault, kind):
+    limits = Resources(hang_seconds=20) if kind == "stalled" else Resources()
+    job = Job(
+        name="sign", entry="failing_blocks.run_signatures", inputs={"documents": "docs"}, resources=limits
+    )
+    corpus = Corpus(tmp_path, {1137: fault}, count=2500)
+    counters = corpus.run_jobs(job, executor=None if kind == "raised" else ProcessesExecutor(1))
+    assert (counters["signatures/documents"], counters[f"skipped_documents/{kind}"]) == (2499, 1)
+    assert "on document doc-1137" in str(collect(corpus.url))
 
 
 def test_the_tokenizer_loses_only_the_document_of_a_batch(tmp_path, monkeypatch):

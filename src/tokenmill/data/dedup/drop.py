@@ -1,5 +1,6 @@
 """The last deduplication job: keep the survivors, drop the rest, and report examples."""
 
+import bisect
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -59,7 +60,10 @@ class DropDuplicates(Filter):
 
     def __init__(self, rows: Rows) -> None:
         super().__init__("dedup")
-        self._keys, self._rows = rows[:, 0], rows
+        self._rows = rows
+        self._keys = np.ascontiguousarray(rows[:, 0], np.uint64).data  # its items are Python's integers
+        self._gap = range(0)
+        """Keys that belong to no cluster. Keys ascend, so most documents are in the gap of the one before."""
         self._kept: dict[int, str] = {}
         self._waiting: dict[int, str] = {}
         self._pairs: list[list[str]] = []
@@ -74,10 +78,11 @@ class DropDuplicates(Filter):
                 self.tally.event("rows_without_text")
         counts = self._domains.setdefault(domain_of(document.url), [0, 0])
         counts[0] += 1
-        row = int(np.searchsorted(self._keys, np.uint64(document.key)))
-        if row == len(self._keys) or int(self._keys[row]) != document.key:
+        key = document.key
+        row = None if key in self._gap else self._find_row(key)
+        if row is None:
             return None
-        cluster, outcome = int(self._rows[row, 1]), int(self._rows[row, 2])
+        _, cluster, outcome = self._rows[row].tolist()
         size = outcome & SIZE
         document.annotate({"cluster_id": f"{cluster:016x}", "cluster_size": size})
         if outcome & SURVIVES:
@@ -89,6 +94,12 @@ class DropDuplicates(Filter):
             return "duplicate_of_earlier"
         self._remember(cluster, document, self._waiting)
         return "duplicate"
+
+    def _find_row(self, key: int) -> int | None:
+        """Return the row of a cluster's member, and note the gap that follows the key."""
+        after = bisect.bisect_right(self._keys, key)
+        self._gap = range(key + 1, self._keys[after] if after < len(self._keys) else 1 << 64)
+        return after - 1 if after and self._keys[after - 1] == key else None
 
     def _remember(self, cluster: int, document: Document, texts: dict[int, str]) -> None:
         """Keep a text until the other half of a pair comes."""

@@ -12,6 +12,7 @@ share.
 No task holds all hashes. Keys derive from file and position, so the sharding does not matter.
 """
 
+import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from hashlib import blake2b
@@ -55,6 +56,7 @@ __all__ = [
     "run_repeats",
 ]
 
+_USUAL_HOST = re.compile(r"https?://([a-z0-9.-]+)[/?#]")
 _MAX_SHOWN = 20
 
 
@@ -175,6 +177,10 @@ def domain_of(url: str) -> str:
     >>> domain_of("https://www.Example.org:80/a"), domain_of("nothing")
     ('example.org', '')
     """
+    if not url:
+        return ""
+    if usual := _USUAL_HOST.match(url):  # ten times as fast as urlsplit
+        return usual[1].removeprefix("www.")
     try:
         host = urlsplit(url).hostname or ""
     except ValueError:  # not a URL by any standard

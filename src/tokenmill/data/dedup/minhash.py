@@ -13,16 +13,18 @@ Broder 1997, "On the resemblance and containment of documents"; Leskovec et al.,
 section 3.4; settings of Penedo et al. 2024, arXiv 2406.17557, section 3.4.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 import numpy as np
+from numpy.typing import NDArray
 
 from tokenmill import values
 from tokenmill.data.code.headers import strip_licence_header
 from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.buckets import BucketsConfig, run_buckets, settings_of
 from tokenmill.data.dedup.clusters import ClustersConfig, run_clusters
-from tokenmill.data.dedup.compared import compared_words
+from tokenmill.data.dedup.compared import compared_words, num_unspaced
 from tokenmill.data.dedup.drop import DuplicateFilterConfig, run_filter
 from tokenmill.data.dedup.gang import INDEX, cluster_in_gang
 from tokenmill.data.dedup.index import DedupIndexConfig, run_index
@@ -32,7 +34,10 @@ from tokenmill.data.dedup.signing import sign_pieces
 from tokenmill.data.document import Document
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig
-from tokenmill.data.words.hashes import Hashes
+from tokenmill.data.words import lexicon_of
+from tokenmill.data.words.characters import character_tables
+from tokenmill.data.words.hashes import Bytes, Hashes, Ints
+from tokenmill.data.words.table import normals_of
 from tokenmill.native import compiled, compiled_lean, optional
 from tokenmill.native.arrays import copy_into
 from tokenmill.run_folder.jobs.job import Task
@@ -126,6 +131,7 @@ class MinHasher:
         self._n, self._numbers_alike = config.ngram_words, config.numbers_alike
         self.num_bands, rows = bands_and_rows(config)
         self._functions = hash_functions(config)
+        self._function_table = np.array(self._functions)
         numbers = () if config.numbers_alike else ("numbers of tables",)
         self._skips_headers = config.skip_licence_headers
         headers = ("no licence headers",) if self._skips_headers else ()
@@ -149,6 +155,41 @@ class MinHasher:
         minima = signature(words, min(self._n, len(words)), *self._functions)
         row[:] = band_hashes(minima, self.num_bands)
         return True
+
+    def hash_batch(
+        self, documents: Sequence[Document], texts: Sequence[bytes], rows: Rows
+    ) -> NDArray[np.bool_]:
+        """Fill the rows of ordinary prose from its plain ``texts``, as ``hash`` would, and mark them."""
+        if self._skips_headers:
+            return np.zeros(len(documents), np.bool_)
+        data = np.frombuffer(b"".join(texts), np.uint8)
+        ends = np.cumsum(list(map(len, texts)), dtype=np.int64)
+        tables = character_tables()
+        is_hashed = _hash_prose(data, ends, tables.folded, tables.bytes, self._n, self._function_table, rows)
+        for index, document in enumerate(documents):
+            if "language" in document.metadata and lexicon_of(document).segment is not None:
+                is_hashed[index] = False  # its language has other words
+        return is_hashed
+
+
+@compiled
+def _hash_prose(
+    data: Bytes, ends: NDArray[np.int64], folded: Ints, kinds: Bytes, n: int, functions: Rows, rows: Rows
+) -> NDArray[np.bool_]:
+    """Fill the row of each text in ``data`` that needs no rule for other scripts, tables or short texts."""
+    is_hashed = np.zeros(len(ends), np.bool_)
+    start = 0
+    for index in range(len(ends)):
+        text = data[start : ends[index]]
+        start = ends[index]
+        if num_unspaced(text):
+            continue
+        words, is_complete = normals_of(text, folded, kinds)
+        if is_complete and len(words) >= n and _is_prose(words):
+            minima = signature(words, n, functions[0], functions[1])
+            copy_into(rows[index], band_hashes(minima, rows.shape[1]))
+            is_hashed[index] = True
+    return is_hashed
 
 
 @compiled_lean

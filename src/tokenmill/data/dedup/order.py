@@ -83,10 +83,28 @@ def content_hash(data: Bytes) -> tuple[int, int]:
     return _PAIR.unpack(blake2b(data.data, digest_size=16).digest())
 
 
+def hash_contents(texts: Sequence[bytes]) -> Rows:
+    """Return [texts, 2]: the ``content_hash`` of each text."""
+    return _hash_all(texts, 2)
+
+
+def _hash_all(texts: Sequence[bytes], num_words: int) -> Rows:
+    start = blake2b(digest_size=8 * num_words)  # a copy takes half the time of a new one
+    digests = []
+    for text in texts:
+        state = start.copy()
+        state.update(text)
+        digests.append(state.digest())
+    return np.frombuffer(b"".join(digests), "<u8").reshape(-1, num_words)
+
+
+def _encode_name(document: Document) -> bytes:
+    return f"{document.id}\0{document.url}".encode("utf-8", "surrogatepass")
+
+
 def hash_name(document: Document) -> int:
     """Return 64 bits of a document's id and URL."""
-    name = f"{document.id}\0{document.url}".encode("utf-8", "surrogatepass")
-    return int(_WORD.unpack(blake2b(name, digest_size=8).digest())[0])
+    return int(_hash_all([_encode_name(document)], 1)[0, 0])
 
 
 class SortKeys:
@@ -106,10 +124,18 @@ class SortKeys:
 
     def add(self, document: Document, text_hash: int) -> None:
         """Add a document, with the first half of its text's hash."""
-        priority = priority_of(document, self._config)
-        self.without_priority += priority is None
-        rank = _LAST if priority is None else priority
-        self._rows.extend((document.key, rank, text_hash, hash_name(document)))
+        self.extend([document], np.array([text_hash], np.uint64))
+
+    def extend(self, documents: Sequence[Document], text_hashes: Rows) -> None:
+        """As ``add``; after an error none of the documents is added."""
+        priorities = [priority_of(document, self._config) for document in documents]
+        rows = np.empty((len(documents), 4), np.uint64)
+        rows[:, 0] = array("Q", [document.key for document in documents])
+        rows[:, 1] = array("Q", [_LAST if priority is None else priority for priority in priorities])
+        rows[:, 2] = text_hashes
+        rows[:, 3:] = _hash_all(list(map(_encode_name, documents)), 1)
+        self._rows.frombytes(rows.tobytes())
+        self.without_priority += priorities.count(None)
 
     def rows(self) -> Rows:
         """[documents, 4]: key, priority, hash of the text, hash of the name."""

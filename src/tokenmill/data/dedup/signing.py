@@ -1,18 +1,21 @@
 """Computing signatures: the part that MinHash and exact hashing share."""
 
+import itertools
 import zlib
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 
 import numpy as np
+from numpy.typing import NDArray
 
-from tokenmill.data.dedup.order import PriorityConfig, SortKeys, content_hash, runs_of
+from tokenmill.data.batches import Batch
+from tokenmill.data.dedup.order import PriorityConfig, SortKeys, hash_contents, runs_of
 from tokenmill.data.dedup.signatures import Band, Rows, Signatures
 from tokenmill.data.document import Document
 from tokenmill.data.formats.kept_rows import list_empty_cells
 from tokenmill.data.guard import DocumentGuard
-from tokenmill.data.readers import ReaderConfig, account_of, choose_row_mode, read_documents, report_reading
-from tokenmill.data.text.plain import plain_of
+from tokenmill.data.readers import ReaderConfig, account_of, choose_row_mode, read_batches, report_reading
+from tokenmill.data.text.plain import encode_plain_forms
 from tokenmill.run_folder.jobs.job import Piece, Task
 
 __all__: list[str] = []
@@ -21,7 +24,10 @@ _FIRST_ROWS = 1024
 
 
 class Hasher(Protocol):
-    """Hashes documents such that agreement in any band makes a pair."""
+    """Hashes documents such that agreement in any band makes a pair.
+
+    It may also have ``hash_batch``, as ``MinHasher`` does; ``hash`` then gets the documents that this leaves.
+    """
 
     num_bands: int
     has_checks: bool
@@ -43,10 +49,16 @@ class HashTable:
 
     def row(self, index: int) -> Rows:
         """A row to write to."""
-        if index == len(self._rows):
-            self._rows = np.concatenate([self._rows, np.empty_like(self._rows)])
-        row: Rows = self._rows[index]
+        row: Rows = self.reserve(index, 1)[0]
         return row
+
+    def reserve(self, first: int, count: int) -> Rows:
+        """Return consecutive rows to write to."""
+        if first + count > len(self._rows):
+            grown = np.empty((2 * (first + count), self._rows.shape[1]), np.uint64)
+            grown[: len(self._rows)] = self._rows
+            self._rows = grown
+        return self._rows[first : first + count]
 
     def rows(self, count: int) -> Rows:
         """The first rows."""
@@ -69,25 +81,58 @@ def sign_pieces(
             yield piece
             ends.append(len(ordered))  # the reader asks for the next piece once this one has no more
 
-    def sign(document: Document) -> bool:
-        text_hash = content_hash(plain_of(document).data)
-        hashes = table.row(len(ordered))
-        is_hashed = hasher.hash(document, text_hash, hashes)
-        if compares_text and (empty := list_empty_cells(document)):
-            # The rows (x, "") and ("", x) have the same text, but must not have the same hashes.
-            hashes ^= np.uint64(zlib.crc32(str(empty).encode()))
-        if is_hashed:
-            ordered.add(document, text_hash[0])
-        return is_hashed
+    def sign(batch: Batch) -> int:
+        """Add the documents that have something to hash, and return the number of the others."""
+        hashes = table.reserve(len(ordered), len(batch))
+        text_hashes, is_hashed = _hash_batch(hasher, batch, hashes)
+        if compares_text:
+            _tell_empty_cells_apart(batch, hashes)
+        hashed = list(itertools.compress(batch, is_hashed.tolist()))
+        hashes[: len(hashed)] = hashes[is_hashed]
+        ordered.extend(hashed, text_hashes[is_hashed, 0])
+        return len(batch) - len(hashed)
 
-    documents = read_documents(track_pieces(), reader, account)
-    num_skipped = sum(not is_hashed for _, is_hashed in DocumentGuard(task, "hashing").each(documents, sign))
+    batches = read_batches(track_pieces(), reader, account)
+    num_skipped = sum(count for _, count in DocumentGuard(task, "hashing").batches(batches, sign))
     report_reading(task, account)
     task.counters.add("signatures/documents", len(ordered))
     task.counters.add(f"signatures/{hasher.unhashed}", num_skipped)
     if priority.by:
         task.counters.add("signatures/without_priority", ordered.without_priority)
     return sort_signatures(hasher, table.rows(len(ordered)), ordered.rows(), ends)
+
+
+def _hash_batch(hasher: Hasher, batch: Batch, hashes: Rows) -> tuple[Rows, NDArray[np.bool_]]:
+    """Fill the rows of a batch; return the hashes of its texts, and which rows are filled."""
+    texts = encode_plain_forms(batch)
+    text_hashes = hash_contents(texts)
+    is_hashed = np.zeros(len(batch), np.bool_)
+    if hasattr(hasher, "hash_batch"):
+        is_hashed = hasher.hash_batch(batch, texts, hashes)
+    for index in np.flatnonzero(~is_hashed).tolist():
+        first_half, second_half = text_hashes[index].tolist()
+        is_hashed[index] = hasher.hash(batch[index], (first_half, second_half), hashes[index])
+    return text_hashes, is_hashed
+
+
+def _tell_empty_cells_apart(batch: Batch, hashes: Rows) -> None:
+    """Give the rows (x, "") and ("", x) different hashes, although they have the same text."""
+    for index, empty in enumerate(map(list_empty_cells, batch)):
+        if empty:
+            hashes[index] ^= np.uint64(zlib.crc32(str(empty).encode()))
+
+
+def _order_stably(column: Rows) -> NDArray[np.intp]:
+    """Return a stable ``argsort``. NumPy vectorises only the unstable one, so ties are ordered afterwards."""
+    order = np.argsort(column)
+    is_repeat = np.diff(column[order]) == 0
+    is_tied = np.zeros(len(column), np.bool_)
+    is_tied[1:] |= is_repeat
+    is_tied[:-1] |= is_repeat
+    tied = order[is_tied]
+    groups = np.cumsum(np.concatenate([[0], ~is_repeat]))[: len(column)][is_tied]
+    order[is_tied] = np.sort(groups << 32 | tied) & 0xFFFFFFFF
+    return order
 
 
 def sort_signatures(hasher: Hasher, hashes: Rows, documents: Rows, ends: Sequence[int]) -> Signatures:
@@ -108,7 +153,7 @@ def sort_signatures(hasher: Hasher, hashes: Rows, documents: Rows, ends: Sequenc
     bands = []
     for band in range(hasher.num_bands):
         column = np.ascontiguousarray(hashes[:, band])
-        order = np.argsort(column, kind="stable")  # equal hashes in order of keys, on every processor
+        order = _order_stably(column)  # equal hashes in order of keys, on every processor
         column = column[order]
         checks = hashes[order, hasher.num_bands + band] if hasher.has_checks else column
         bands.append(Band(hashes=column, checks=checks, numbers=order.astype(np.uint32)))

@@ -1,9 +1,11 @@
 """Base classes of blocks, which count documents, time themselves and record drops."""
 
+import itertools
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
+from tokenmill.data.batches import Batch
 from tokenmill.data.document import Document
 from tokenmill.data.guard import DocumentGuard
 from tokenmill.errors import FixScope, TokenmillError
@@ -61,6 +63,16 @@ class Block:
         self.document_guard: DocumentGuard | None = None
         """Skips the documents on which the block fails; outside a job, errors are raised instead."""
 
+    @property
+    def takes_batches(self) -> bool:
+        """Whether the block may work on a whole batch before the next block sees any of it."""
+        return False
+
+    def run_batches(self, batches: Iterator[Batch]) -> Iterator[Batch]:
+        """As ``run``. Each result is handed on at once, since a generator may change it afterwards."""
+        for document in self.run(itertools.chain.from_iterable(batches)):
+            yield [document]
+
     def process(self, documents: Iterator[Document]) -> Iterator[Document]:
         """Transform the documents; call ``drop`` for each one that is removed."""
         raise NotImplementedError
@@ -89,8 +101,7 @@ class Block:
             try:
                 document = next(outputs, None)
             except TokenmillError as error:
-                if self.position is not None:  # the block that raised it comes first and fills in N
-                    error.scope_fix(FixScope(block=self.position))
+                self._scope_fix(error)
                 raise
             tally.seconds += time.thread_time() - started
             if document is None:
@@ -98,6 +109,10 @@ class Block:
             tally.documents_out += 1
             tally.bytes_out += document.num_bytes
             yield document
+
+    def _scope_fix(self, error: TokenmillError) -> None:
+        if self.position is not None:  # the block that raised it comes first and fills in N
+            error.scope_fix(FixScope(block=self.position))
 
     def _counted_inputs(self, documents: Iterator[Document]) -> Iterator[Document]:
         tally = self.tally
@@ -118,6 +133,32 @@ class Filter(Block):
     def judge(self, document: Document) -> str | None:
         """None to keep the document, or the reason to drop it; may change its text or metadata."""
         raise NotImplementedError
+
+    @property
+    def takes_batches(self) -> bool:
+        """True for built-in filters. A user's may be slow, or share its state with the next block."""
+        return type(self).__module__.startswith("tokenmill.") and type(self).process is Filter.process
+
+    def run_batches(self, batches: Iterator[Batch]) -> Iterator[Batch]:
+        """Yield what is kept of each batch, even if that is nothing; the clock is read once for a batch."""
+        return map(self._filter_batch, batches) if self.takes_batches else super().run_batches(batches)
+
+    def _filter_batch(self, batch: Batch) -> Batch:
+        if not batch:
+            return batch
+        tally = self.tally
+        started = time.thread_time()
+        tally.documents_in += len(batch)
+        tally.bytes_in += sum(document.num_bytes for document in batch)
+        try:
+            kept = list(self.process(iter(batch)))
+        except TokenmillError as error:
+            self._scope_fix(error)
+            raise
+        tally.documents_out += len(kept)
+        tally.bytes_out += sum(document.num_bytes for document in kept)
+        tally.seconds += time.thread_time() - started
+        return kept
 
     def process(self, documents: Iterator[Document]) -> Iterator[Document]:
         """Keep or drop each document."""

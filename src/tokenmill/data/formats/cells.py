@@ -65,9 +65,11 @@ def _boolean(cell: str) -> Any:
 
 def format_cell(value: Any) -> str:
     """Return a value as a cell of CSV; lists and objects are JSON."""
+    if type(value) is str:
+        return value
     if value is None:
         return ""
-    if isinstance(value, bool | list | dict):
+    if isinstance(value, (bool, list, dict)):
         return json.dumps(value, ensure_ascii=False)
     return str(value)
 

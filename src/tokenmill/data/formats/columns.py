@@ -247,7 +247,8 @@ def _read_batches(
         damage = _damage_of(wanted) if has_text_column else "a missing column"
         num_rows = min(max(batch.num_rows, 1), source.piece.num_bytes) if damage else batch.num_rows
         if is_mine and not damage:
-            yield from _documents(wanted, row, source)
+            for start in range(0, num_rows, _MAX_ROWS):  # a record batch may be the whole file
+                yield from _documents(wanted.slice(start, _MAX_ROWS), row + start, source)
         elif is_mine:
             source.fault("damaged" if has_text_column else "no_text", f"row {row}", damage, count=num_rows)
         row += num_rows
@@ -317,16 +318,21 @@ def _documents(batch: Any, row: int, source: ReadContext) -> Iterator[Document]:
         for index, column in enumerate(batch.columns):
             if re.search("binary|float|double", types[index]):
                 columns[index] = _keep_column_exact(column, columns[index])
-    for number in range(batch.num_rows):
-        value = {name: column[number] for name, column in zip(names, columns, strict=True)}
-        if _BAD in value.values():
+    values: list[dict[str, Any]] = [{} for _ in range(batch.num_rows)]
+    for name, column in zip(names, columns, strict=True):
+        for value, cell in zip(values, column, strict=True):
+            value[name] = cell
+    has_bad_values = any(_BAD in column for column in columns)
+    for number, value in enumerate(values):
+        if has_bad_values and _BAD in value.values():
             bad = [name for name, item in value.items() if item is _BAD]
             source.fault("value", f"row {row + number}", f"an unreadable value in {' '.join(bad)}")
             continue
         metadata = value.get("metadata")
         if isinstance(metadata, str) and (source.form != "rows" or LAYOUT_KEY in metadata):
             value["metadata"] = object_of(metadata)
-        document = source.document(value, row + number, "row", {"metadata": metadata})
+        cells = None if metadata is None else {"metadata": metadata}
+        document = source.document(value, row + number, "row", cells)
         if document is not None:
             yield document
 

@@ -102,9 +102,11 @@ def _check_paths(records: Iterator[Record], source: ReadContext) -> Iterator[Rec
 
 def _count_huge_numbers(records: Iterator[Record], source: ReadContext) -> Iterator[Record]:
     for position, value in records:
-        with contextlib.suppress(RecursionError):  # the record is counted as broken later
+        try:
             if has_huge_number(value):
                 source.account.note("number_beyond_64_bits")
+        except RecursionError:
+            pass  # the record is counted as broken later
         yield position, value
 
 

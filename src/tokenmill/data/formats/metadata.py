@@ -30,7 +30,10 @@ def make_writable(metadata: dict[str, Any]) -> dict[str, Any]:
 def has_huge_number(value: Any) -> bool:
     """Return whether a JSON value has a number that was or will be rounded if it was given as an integer."""
     if isinstance(value, dict):
-        return any(map(has_huge_number, value.values()))
+        for item in value.values():  # noqa: SIM110 - every row passes here, and a generator is slower
+            if type(item) is not str and has_huge_number(item):
+                return True
+        return False
     if isinstance(value, list):
         return any(map(has_huge_number, value))
     if type(value) is float:

@@ -1,6 +1,6 @@
 """The progress of a shard, from the position of its reader in the input."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import BinaryIO, TypeVar
 
 from tokenmill.html.units import counted, size
@@ -20,12 +20,18 @@ class ReadProgress:
         self._meter = task.progress_meter()
         self._num_documents = 0
 
-    def follow(self, documents: Iterator[_Record], piece: Piece, file: BinaryIO) -> Iterator[_Record]:
-        """Pass on the documents that are read from the file of a planned piece."""
+    def follow(
+        self,
+        documents: Iterator[_Record],
+        piece: Piece,
+        file: BinaryIO,
+        count: Callable[[_Record], int] = lambda _: 1,
+    ) -> Iterator[_Record]:
+        """Pass on the documents of a planned piece's file; ``count`` gives the size of a batch."""
         is_due = self._meter.is_due
-        for document in documents:
-            yield document
-            self._num_documents += 1
+        for item in documents:
+            yield item
+            self._num_documents += count(item)
             if is_due():
                 self._report(piece, piece.end if file.closed else file.tell())
 

@@ -34,6 +34,7 @@ if TYPE_CHECKING:  # extractors need the extra `text`, and readers of JSON lines
 __all__ = ["Account", "Format", "ReadContext", "ReaderConfig", "find_text"]
 
 _ABSENT = object()
+_MAX_LAYOUTS = 1024
 _DOCUMENT_KEYS = frozenset(("id", "text", "url", "metadata"))
 Format = Literal[
     "auto",
@@ -195,6 +196,17 @@ class ReadContext:
             return "none"
         return self.account.row_mode()
 
+    @functools.cached_property
+    def _layouts(self) -> dict[tuple[Any, ...], RowLayout]:
+        """The layouts of earlier rows, by all that they depend on."""
+        return {}
+
+    @functools.cached_property
+    def _may_have_layouts(self) -> bool:
+        if self.config.more_text_keys:
+            return bool(self.config.text_key)
+        return self.row_mode != "none" and not self.is_writable
+
     def whole(self) -> "ReadContext":
         """The same file to its end, for formats that cannot be split."""
         return replace(self, piece=replace(self.piece, end=self.piece.num_bytes))
@@ -248,31 +260,49 @@ class ReadContext:
             place: unit of the position, for messages.
             cells: the texts from which values were parsed.
         """
-        stored = read_stored_row(value)
+        is_object = type(value) is dict
+        stored = read_stored_row(value) if is_object and "metadata" in value else None
         if stored and (self.form != "documents" or not self.config.text_key):
             value = restore_row(stored)
             stored = None
-        if self.form != "documents" and (type(value) is dict or self.form != "rows"):
+        if self.form != "documents" and (is_object or self.form != "rows"):
             return self._wrap_row(value, position)
         try:
             if stored:
                 return self._read_again(stored, value, position, place)
-            if self._is_row(value):
-                return self._build_row(value, cells or {}, self.layout, position, place)
+            if is_object and self._may_have_layouts and self._is_row(value):
+                return self._build_like_earlier_rows(value, cells, position, place)
             return self._build_document(value, position, place)
         except (orjson.JSONEncodeError, RecursionError) as error:
             self.fault("value", f"{place} {position}", f"a value that cannot be written as JSON: {error}")
             return None
 
-    def _is_row(self, value: Any) -> bool:
+    def _is_row(self, value: dict[str, Any]) -> bool:
         """Return whether a record's document needs a layout, because the record is not a document already."""
-        if type(value) is not dict or not self.config.text_key:
-            return False
-        if self.config.more_text_keys:
+        if self.row_mode == "whole" or self.layout.source or self.config.more_text_keys:
             return True
-        if self.row_mode == "none" or self.is_writable:
-            return False
-        return self.row_mode == "whole" or bool(self.layout.source) or not value.keys() <= _DOCUMENT_KEYS
+        return not value.keys() <= _DOCUMENT_KEYS
+
+    def _build_like_earlier_rows(
+        self, value: dict[str, Any], cells: Mapping[str, Any] | None, position: int, place: str
+    ) -> Document | None:
+        """As ``_build_row``. A layout costs more than its document, and most rows of a file can share one."""
+        config = self.config
+        if type(value.get(config.text_key)) is not str or "metadata" in value or config.more_text_keys:
+            return self._build_row(value, cells or {}, self.layout, position, place)
+        identity = value.get(config.id_key)
+        spellings = find_spellings(value, cells, self.layout) if cells else ()
+        shape = (type(identity), identity == "", type(value.get(config.url_key)), spellings, *value)
+        if layout := self._layouts.get(shape):
+            document = self._build_document(value, position, place)
+            if document:
+                document.row_layout = layout
+            return document
+        document = self._build_row(value, cells or {}, self.layout, position, place)
+        layout = document.row_layout if document else None
+        if layout and not layout.moved and len(self._layouts) < _MAX_LAYOUTS:
+            self._layouts[shape] = layout
+        return document
 
     def _build_row(
         self, value: dict[str, Any], cells: Mapping[str, Any], known: RowLayout, position: int, place: str
@@ -358,7 +388,7 @@ class ReadContext:
         identity, url = value.pop(config.id_key, None), value.pop(config.url_key, None)
         if identity is None and "." in config.id_key:
             identity = self._find_nested(value, config.id_key)
-        if not url and config.url_key:
+        if not url and value and config.url_key:
             is_dotted = "." in config.url_key
             url = (
                 self._find_nested(value, config.url_key if is_dotted else f"metadata.{config.url_key}") or url

@@ -75,6 +75,21 @@ def plain_of(document: Document) -> Plain:
     return cached
 
 
+def encode_plain_forms(documents: Sequence[Document]) -> list[bytes]:
+    """Return the plain forms of a batch in UTF-8; one call of a kernel shows that most need no change."""
+    texts = [document.text for document in documents]
+    for blank in NO_BREAK_SPACES:
+        texts = [text.replace(blank, " ") for text in texts]
+    encoded = [text.encode("utf-8", "surrogatepass") for text in texts]
+    if not may_change(np.frombuffer(b"\n".join(encoded), np.uint8)):
+        return encoded
+    for index, text in enumerate(encoded):
+        data = np.frombuffer(text, np.uint8)
+        if may_change(data):
+            encoded[index] = make_plain(data).tobytes()
+    return encoded
+
+
 def plain(text: str) -> str:
     """The plain form of a text; the same object if it is already plain."""
     return Plain(text).text

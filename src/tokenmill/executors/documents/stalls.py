@@ -66,7 +66,8 @@ class StallTimer:
             self.reset()
             return None
         self._seconds += passed
-        factor = min(1 + (unchanged.last - unchanged.first) * _FURTHER_DOCUMENT_SHARE, _MAX_BATCH_FACTOR)
+        num_further = 0 if unchanged.is_small_batch else unchanged.last - unchanged.first
+        factor = min(1 + num_further * _FURTHER_DOCUMENT_SHARE, _MAX_BATCH_FACTOR)
         limit = factor * self._limit_seconds
         is_due = self._shown_at is None or self._seconds >= self._shown_at + _REFRESH_SECONDS
         if is_due and self._seconds >= factor * self._shown_seconds:

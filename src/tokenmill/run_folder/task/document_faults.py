@@ -4,7 +4,8 @@ One failure proves nothing, since tasks are also killed from outside and file sy
 
 * A document is skipped once two attempts have failed in the same block while that worked on it alone.
 * A block that works on batches leaves several suspects. The next attempt is then a *trial*, which hands them
-  to the block one at a time and commits nothing. A document that repeats the failure there is skipped.
+  to the block one at a time. A document that repeats the failure there is skipped. The trial of a generator
+  commits nothing, since it has lost the generator's state.
 * A block is *excused* if the documents are evidently not the cause: the trial finds none, or it fails on
   whichever comes first, or on one that has passed before. Its failures then count against the shard, and it
   may take as long as it needs.
@@ -39,6 +40,8 @@ class DocumentFault:
     """Index of the last one."""
     is_alone: bool
     """Whether the block was certainly working on no other document."""
+    is_small_batch: bool = False
+    """Whether its documents together should take no longer than a single long one."""
     kind: FaultKind = "stalled"
     detail: str = ""
     origin: str = ""

@@ -38,6 +38,10 @@ Work = tuple[str, NamedDocument, int, int, bool]
 because every block makes one for every document."""
 
 
+class SmallBatchWork(Work):
+    """Work on a batch that is no larger than one long document, and so gets the time of one."""
+
+
 def document_key(document: NamedDocument) -> str:
     """Return the key of a document in its shard; the id distinguishes the parts of one that was split."""
     digest = hashlib.sha256(ascii(document.id).encode()).hexdigest()[:16]
@@ -57,7 +61,10 @@ def describe_work(work: Work) -> DocumentFault:
     if document.url and document.url != document.id:
         name += f" ({shorten(document.url)})"
     key = document_key(document)
-    return DocumentFault(block=block, key=key, name=name, first=first, last=last, is_alone=is_alone)
+    is_small = isinstance(work, SmallBatchWork)
+    return DocumentFault(
+        block=block, key=key, name=name, first=first, last=last, is_alone=is_alone, is_small_batch=is_small
+    )
 
 
 class SearchStep(BaseException):

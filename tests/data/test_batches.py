@@ -1,0 +1,73 @@
+"""Batches change no byte that a job writes, and stay small."""
+
+import json
+import random
+
+import numpy as np
+import pytest
+
+from tokenmill import storage
+from tokenmill.backends.local import LocalExecutor
+from tokenmill.data import batches
+from tokenmill.data.dedup.minhash import MinHasher
+from tokenmill.data.dedup.signing import _order_stably
+from tokenmill.data.document import Document
+from tokenmill.data.formats import reading
+from tokenmill.executors.control.driver import run_recipe
+from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.reading import folders_of
+
+WORDS = ["red", "fox", "Café", "jumps", "over", "the", "dog,", "and", "runs", "far"] * 8
+ODD_WORDS = ["12", "河流", "\r\n", " \n", "\xa0", "🙂", "--"]
+JOBS = {
+    "tokenmill.data.pipeline.run": {
+        "blocks": [{"kind": "regex", "pattern": pattern} for pattern in ("^red", "fox$", "^the")]
+    },
+    "tokenmill.data.dedup.minhash.run_signatures": {},
+    "tokenmill.data.dedup.exact.run_hashes": {},
+}
+
+
+def write_rows(path):
+    rng = random.Random(0)
+    with path.open("w") as file:
+        for number in range(1500):
+            row = {"text": " ".join(rng.choices(WORDS + ODD_WORDS, k=rng.randrange(16)))}
+            row["id"] = rng.choice([f"a{number}", number, "", None, 0.5])
+            row |= rng.choice([{}, {"url": None}, {"url": ""}, {"url": "http://a.test/"}, {"url": 7}])
+            row |= rng.choice([{}, {"reason": "mine"}, {"language": "de"}, {"metadata": {"a": number}}])
+            file.write(json.dumps(row) + "\n")
+    return str(path)
+
+
+def run_job(entry, rows, run):
+    job = Job(name="job", entry=entry, inputs={"documents": "rows"}, config=JOBS[entry])
+    [status] = run_recipe(Recipe(name="r", inputs={"rows": (rows,)}, jobs=(job,)), str(run), LocalExecutor())
+    folder = folders_of(str(run))["job"]
+    files = {
+        each["name"]: storage.read_bytes(folder.at(each["path"])) for each in folder.manifest()["outputs"]
+    }
+    return files, {name: count for name, count in status.counters.items() if "seconds" not in name}
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("entry", JOBS)
+def test_outputs_and_counters_equal_those_of_single_documents(tmp_path, monkeypatch, entry):
+    rows = write_rows(tmp_path / "rows.jsonl")
+    files, counters = run_job(entry, rows, tmp_path / "batches")
+    assert counters["read/documents"] == 1500
+    monkeypatch.setattr(batches, "MAX_BATCH_BYTES", 0)
+    monkeypatch.setattr(reading, "_MAX_LAYOUTS", 0)
+    monkeypatch.delattr(MinHasher, "hash_batch")
+    assert run_job(entry, rows, tmp_path / "single") == (files, counters)
+
+
+def test_large_metadata_ends_a_batch():
+    documents = [Document("", "A caption.", metadata={"image": "ab" * 100_000})] * 4
+    assert list(map(len, batches.cut_batches(documents))) == [2, 2]
+
+
+@pytest.mark.parametrize("size", [0, 1, 2, 5000])
+def test_equal_hashes_keep_their_order(size):
+    column = np.random.default_rng(0).integers(size // 2 + 1, size=size).astype(np.uint64) << np.uint64(52)
+    assert _order_stably(column).tolist() == np.argsort(column, kind="stable").tolist()
