@@ -1,5 +1,7 @@
 """The time that a run has left includes the plan's estimates of the jobs that wait."""
 
+from dataclasses import replace
+
 import ledgers
 
 from tokenmill.operations.planning.planned_times import save_planned_seconds
@@ -20,3 +22,11 @@ def test_waiting_jobs_count_with_their_estimates_until_they_change(tmp_path, cap
     (tmp_path / "estimates.json").write_text("[")
     assert left().left_seconds is None
     assert "estimates.json cannot be read" in caplog.text
+
+
+def test_jobs_that_wait_for_a_failed_one_do_not_count(tmp_path):
+    ledgers.make_run(tmp_path, {"first": 1, "long": 1, "other": 1}, {"long": ("first",)})
+    save_planned_seconds(str(tmp_path), {"first": 10, "long": 500, "other": 20})
+    first, *others = Watcher(str(tmp_path)).poll()
+    failed = replace(first, status=replace(first.status, state="failed"))
+    assert estimate_run([failed, *others]) == RunEta(20)

@@ -14,6 +14,7 @@ from small_service import make_service
 from tokenmill.errors import ConfigError
 from tokenmill.inference.requests import ScoreRequest
 from tokenmill.serving.app import check_address, make_app
+from tokenmill.serving.text_generation import Parameters
 
 TALK = [{"role": "user", "content": "the cat"}]
 
@@ -243,3 +244,8 @@ def test_one_failed_step_ends_only_the_open_requests(monkeypatch: pytest.MonkeyP
         assert client.get("/health").status_code == 200
         assert post(client, "/v1/completions", **body)["choices"] == wanted
         assert not service.failure.done()
+
+
+@pytest.mark.parametrize("option", [{}, {"do_sample": True}, {"top_k": 5}, {"top_p": 0.5}])
+def test_any_sampling_option_of_generate_turns_sampling_on(option):
+    assert Parameters(**option).sampling(seed=0).temperature == (1.0 if option else 0.0)

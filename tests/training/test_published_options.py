@@ -51,6 +51,11 @@ def test_rates_equal_those_of_transformers(style, num_steps):
         theirs.step()
 
 
+def test_the_rate_stays_at_its_floor_after_the_decay():
+    config = TrainerConfig(num_steps=20, schedule=ScheduleConfig(**SCHEDULE, min_ratio=0.5))
+    assert config.learning_rate_at(10) == config.learning_rate_at(20) == config.learning_rate_at(3) / 2
+
+
 @pytest.mark.parametrize(("init", "divisor"), [("gpt2", 4), ("unscaled", 1)])
 def test_the_initial_deviation(init, divisor):
     model = replace(preset("test", 64), num_layers=8, init=init, init_std=0.04)

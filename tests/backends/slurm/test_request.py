@@ -114,6 +114,8 @@ def test_on_whole_nodes_memory_is_asked_for_by_the_node(job, site, nodes):
 def test_a_gang_asks_only_for_its_need_where_more_memory_has_a_price(whole_nodes):
     whole_nodes["config"] += "MaxMemPerCPU = 2000"
     assert headers(gang(tasks=3, memory_bytes=1000 * MB), SITE)[0]["mem"] == "3000M"
+    on_two_nodes = replace(SITE, flags={"nodes": "2"})
+    assert headers(gang(tasks=3, memory_bytes=1000 * MB), on_two_nodes)[0]["mem"] == "2000M"
 
 
 def test_memory_follows_from_the_cores_where_the_site_allows_no_flag():
