@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 import yaml
 
-from tokenmill.data.filters.base import Block
+from tokenmill.data.document import Document
+from tokenmill.data.filters.base import Filter
 from tokenmill.data.filters.gopher_quality import GopherQuality, GopherQualityConfig
 
 
@@ -78,7 +79,7 @@ def test_half_of_what_is_written_fits_on_a_full_disk(hook: ModuleType, tmp_path:
     assert path.read_bytes() == b"1234"
 
 
-def test_what_the_hook_patches_is_there() -> None:
-    """A block's ``run`` takes its documents as the hook passes them on."""
-    assert Block.run is GopherQuality.run
-    assert list(Block.run(GopherQuality(GopherQualityConfig()), iter(()))) == []
+def test_the_documents_of_a_batch_pass_what_the_hook_patches(monkeypatch: pytest.MonkeyPatch) -> None:
+    batch = [Document("a", "This is too short to be kept.")]
+    monkeypatch.setattr(Filter, "process", lambda block, documents: documents)
+    assert list(GopherQuality(GopherQualityConfig()).run_batches(iter([batch]))) == [batch]

@@ -74,8 +74,8 @@ class Hook:
 
         self._watch_files(storage.OutputFile)
         files: Any = storage
-        block_type: Any = base.Block
-        publish, run = files.publish_once, block_type.run
+        filter_type: Any = base.Filter
+        publish, process = files.publish_once, filter_type.process
 
         def published(url: str, *args: Any, **values: Any) -> bool:
             is_record = "/done/" in url
@@ -93,7 +93,7 @@ class Hook:
                 yield document
 
         files.publish_once = published
-        block_type.run = lambda block, documents: run(block, counted(block, documents))
+        filter_type.process = lambda block, documents: process(block, counted(block, documents))
 
     def _watch_files(self, kind: Any) -> None:
         write, close = kind.write, kind.close
