@@ -276,6 +276,10 @@ def test_a_doubtful_removal_list_is_refused_with_a_fix(save, content, fix):
         "body,kind\nb1,image\nb2,text\nb3,video\n",
         "body,kind\n\nb1,text\n\nb2,image\n",
         "role,kind\nsystem,text\nuser,text\n",
+        "body,channel,kind\nhi,mail,bug\nwhy,chat,question\nbye,mail,bug\n",
+        ",channel,kind\nwhy,chat,question\nbye,mail,bug\n",
+        "body,kind,\nhello,question,x\nbye,other,\n",
+        "body,kind\n\nwhy,question\nbye,bug\n",
     ],
 )
 def test_a_cell_with_a_usual_name_makes_no_title_of_the_header(save, content):
@@ -286,6 +290,20 @@ def test_a_cell_with_a_usual_name_makes_no_title_of_the_header(save, content):
     for read in (of_documents, of_generate, of_removal):  # they need a column of another name
         with pytest.raises(TokenmillError, match="kind"):
             read(piece)
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        b"n;text;Type (mail, chat, phone)\n1;a;x\n",
+        b"Support | Chat | 2024\nn,text\n1,a\n",
+        b"Question\nn,text\n1,a\n",
+        b"Exam,2024\n\nn,text,type\n1,a,text\n",
+    ],
+)
+def test_a_usual_word_elsewhere_does_not_hide_the_text_column(save, content):
+    for read in (of_rows, of_documents, of_tuning, of_items, of_generate, of_removal):
+        assert [row["text"] for row in read(save("a.csv", content))] == ["a"], read.__name__
 
 
 @pytest.mark.parametrize("title", ODD_TITLES)

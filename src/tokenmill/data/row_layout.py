@@ -47,13 +47,15 @@ class RowLayout(NamedTuple):
 
     def open(self) -> "RowLayout":
         """Return the layout for a job that may change cells, without the copy of the column ``metadata``."""
-        return _open_layout(self)
+        if not self.spellings:  # they may hold a large cell, which the cache would keep
+            return _open_layout(self)
+        spellings = tuple(pair for pair in self.spellings if pair[0] != "metadata")
+        return self._replace(is_whole=False, spellings=spellings)
 
 
 @functools.lru_cache(maxsize=1024)
 def _open_layout(layout: RowLayout) -> RowLayout:
-    spellings = tuple(pair for pair in layout.spellings if pair[0] != "metadata")
-    return layout._replace(is_whole=False, spellings=spellings)
+    return layout._replace(is_whole=False)
 
 
 @functools.lru_cache(maxsize=1024)

@@ -40,6 +40,8 @@ class _Candidate(NamedTuple):
     delimiter: str
     number: int
     num_known: int
+    has_given: bool
+    """Whether it has a name that the caller has given, and not only usual ones."""
 
 
 def find_header(head: Sequence[str], delimiters: str, source: ReadContext) -> Header:
@@ -66,8 +68,9 @@ def is_wide(row: Sequence[str]) -> bool:
 
 def _by_names(options: Mapping[str, list[list[str]]], config: ReaderConfig) -> tuple[str, int] | None:
     """Return the delimiter and number of the highest row with known names that can be the header."""
-    keys = (config.text_key, config.text_key.partition(".")[0], *config.known_columns)
-    given = {key.casefold() for key in keys if key}
+    given = {key.casefold() for key in config.known_columns} - _USUAL_NAMES
+    if config.text_key:
+        given |= {config.text_key.casefold(), config.text_key.partition(".")[0].casefold()}
     candidates = [
         candidate
         for delimiter, rows in options.items()
@@ -75,17 +78,25 @@ def _by_names(options: Mapping[str, list[list[str]]], config: ReaderConfig) -> t
     ]
     if not candidates:
         return None
-    candidates.sort(key=lambda candidate: (candidate.number, -candidate.num_known))
+    candidates.sort(key=lambda candidate: (candidate.number, not candidate.has_given, -candidate.num_known))
     first = candidates[0]
     if not is_wide(options[first.delimiter][first.number]):
-        # A title may be a word such as "Question". The real header is then the next row.
-        for delimiter, number, num_known in candidates:
-            rows = options[delimiter]
-            is_next = number > first.number and not any(map(any, rows[first.number + 1 : number]))
-            is_table = is_wide(rows[number]) and _fits_rows_below(rows, number)
-            if is_next and is_table and (num_known > 1 or _follows_gap(rows, number)):
-                return delimiter, number
+        for later in candidates:
+            if _is_title_of(first, later, options[later.delimiter]):
+                return later.delimiter, later.number
     return first.delimiter, first.number
+
+
+def _is_title_of(word: _Candidate, later: _Candidate, rows: Sequence[list[str]]) -> bool:
+    """Return whether a single word such as "Question" is only the title above a later header."""
+    if later.number <= word.number or not is_wide(rows[later.number]):
+        return False
+    if later.has_given and not word.has_given:
+        return True
+    if any(map(any, rows[word.number + 1 : later.number])) or not _fits_rows_below(rows, later.number):
+        return False
+    # A word with empty cells beside it may also be a header whose other columns have no names.
+    return len(rows[word.number]) == 1 or later.num_known > 1 or _follows_gap(rows, later.number)
 
 
 def _list_candidates(delimiter: str, rows: Sequence[list[str]], given: Set[str]) -> Iterator[_Candidate]:
@@ -94,7 +105,7 @@ def _list_candidates(delimiter: str, rows: Sequence[list[str]], given: Set[str])
         if not known:
             continue
         if _may_end_title(rows, number, known, given):
-            yield _Candidate(delimiter, number, len(known))
+            yield _Candidate(delimiter, number, len(known), not known.isdisjoint(given))
         if is_wide(row):
             return
 
@@ -103,27 +114,30 @@ def _may_end_title(rows: Sequence[list[str]], number: int, known: Set[str], give
     """Return whether a row with ``known`` names is a header, and not data that has such a word in a cell."""
     row = rows[number]
     title = [above for above in rows[:number] if any(above)]
-    if not title:
-        return is_wide(row) or not known.isdisjoint({*given, *_LONE_NAMES})
     if any(map(is_wide, title)):
         return _may_end_wide_title(rows, number, known)
     if not known.isdisjoint(given):
         return True
-    if is_wide(row):
-        return _fits_rows_below(rows, number)
-    return _follows_gap(rows, number) and not known.isdisjoint(_LONE_NAMES)
+    if is_wide(row):  # with a wrong delimiter, a title may seem to have a name, but no rows fit it
+        return len(known) > 1 or _fits_rows_below(rows, number)
+    # A single column may be a list of words, so only a title of one row is assumed.
+    if len(title) == 1 and _follows_gap(rows, number):
+        return True
+    return len(title) <= 1 and not known.isdisjoint(_LONE_NAMES)
 
 
 def _may_end_wide_title(rows: Sequence[list[str]], number: int, known: Set[str]) -> bool:
     """As ``_may_end_title``. A title of several cells looks like a header itself, so it takes more signs."""
     row = rows[number]
-    cells_below = {cell.strip().casefold() for below in rows[number + 1 :] for cell in below}
-    if any(map(str.isdigit, row)) or not known.isdisjoint(cells_below) or not _fits_rows_below(rows, number):
+    if any(map(str.isdigit, row)) or not _fits_rows_below(rows, number):
         return False
     title = [above for above in rows[:number] if any(above)]
+    if len(known) > 1:
+        # The first cell does not count, since the index of a data frame has no name.
+        has_fewer_cells = all(sum(map(bool, above[1:])) < sum(map(bool, row[1:])) for above in title)
+        return has_fewer_cells or _follows_gap(rows, number)
     title_width = max(place for above in title for place, cell in enumerate(above, 1) if cell)
-    signs = [_follows_gap(rows, number), any(row[title_width:]), len(title) == 1]
-    return len(known) > 1 or signs.count(True) > 1
+    return _follows_gap(rows, number) and any(row[title_width:])
 
 
 def _follows_gap(rows: Sequence[list[str]], number: int) -> bool:
