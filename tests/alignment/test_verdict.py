@@ -95,6 +95,7 @@ def test_the_interval_is_that_of_a_paired_t_test_and_counts_a_question_once():
     assert compare(losses([*before, None]), losses([*after, 0.0])).interval == pytest.approx(expected)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("after", "swapped", "words"),
     [
@@ -123,6 +124,7 @@ def test_the_words_follow_the_evidence(after, swapped, words):
     assert "began in a release" in describe_outcome(replace(evidence, first=None, measurements={}))[0]
 
 
+@pytest.mark.not_quick
 @pytest.mark.slow_except("6")
 @pytest.mark.parametrize("count", [6, 15, 50])
 def test_answers_of_very_different_lengths_give_a_false_verdict_once_in_twenty_times(count):
@@ -174,6 +176,7 @@ def test_a_share_is_advised_if_no_row_is_held_out(train):
     assert advice.endswith("--validation-share 0.2")
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("last", "word"),
     [
@@ -206,6 +209,7 @@ TEMPLATES = {
 }
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", TEMPLATES)
 def test_the_question_is_found_in_the_prompt_of_any_template(name):
     base = tokenizers.Tokenizer.from_str(train(["hello world"] * 3, vocab_size=280).data.decode())
@@ -226,6 +230,7 @@ def test_the_question_is_found_in_the_prompt_of_any_template(name):
     assert find_question(tokenizer.encode("2 + 2 ="), tokenizer) == "2 + 2 ="
 
 
+@pytest.mark.not_quick
 def test_figures_and_answers_are_those_of_the_plain_models(small, tmp_path, capsys):
     rows = [
         {"system": "Be <b>.", "prompt": f"say <i> {n}", "completion": "yes " * (1 + n % 3)} for n in range(30)
@@ -271,6 +276,7 @@ def test_figures_and_answers_are_those_of_the_plain_models(small, tmp_path, caps
     assert "<i>" not in page
 
 
+@pytest.mark.not_quick
 def test_rows_with_different_system_prompts_name_none_and_no_rows_give_no_verdict(small, tmp_path):
     rows = [{"system": f"Be {n // 3}.", "prompt": f"say {n}", "completion": "yes"} for n in range(4)]
     inputs = prepared(small, tmp_path, rows, heldout_share=0)
@@ -281,6 +287,7 @@ def test_rows_with_different_system_prompts_name_none_and_no_rows_give_no_verdic
         run_job("sft", {"keep_best": True}, tmp_path / "b", **inputs)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("method", "metric"),
     [("dpo", "accuracy"), ("reward model", "accuracy"), ("grpo", "reward"), ("distill", "kl")],
@@ -301,6 +308,7 @@ def test_every_method_has_a_verdict_and_measuring_changes_no_weight(method, metr
     assert all(("prompt_ids" in each) == (method == "dpo") for each in tuning.get("examples", ()))
 
 
+@pytest.mark.not_quick
 @pytest.mark.slow_except("full")
 @pytest.mark.parametrize("options", [{}, {"dtype": "bfloat16", "lora": {"rank": 8}}], ids=["full", "lora"])
 def test_the_best_step_is_the_result_across_a_stop(options, noise, tmp_path):
@@ -375,6 +383,7 @@ def test_the_cpu_decoder_gives_the_same_answers_and_changes_no_weight(options, n
     torch.testing.assert_close(fast.tensors(), plain.tensors(), rtol=0, atol=0)
 
 
+@pytest.mark.not_quick
 def test_rows_learned_by_heart_are_called_overfitting(noise, tmp_path):
     task = task_of(tmp_path / "sft", noise)
     config = CONSTANT | QUIET | {"num_steps": 40, "microbatch_tokens": 1024}
@@ -384,6 +393,7 @@ def test_rows_learned_by_heart_are_called_overfitting(noise, tmp_path):
     assert "--set jobs.sft.config.keep_best=true" in json.dumps(task.report.figures)
 
 
+@pytest.mark.not_quick
 def test_a_failure_of_the_answers_does_not_cost_the_result(noise, tmp_path):
     task = task_of(tmp_path, noise)
     with mock.patch.object(probes, "sample_part", side_effect=torch.OutOfMemoryError):
@@ -392,6 +402,7 @@ def test_a_failure_of_the_answers_does_not_cost_the_result(noise, tmp_path):
     assert "No answers are shown" in json.dumps(task.report.figures)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("model", [models.WordLevel({"+": 0}, "?"), models.BPE({"+": 0}, [])])
 def test_a_tokenizer_without_english_is_not_checked_on_it(model, noise, tmp_path):
     sums = tokenizers.Tokenizer(model)
@@ -401,6 +412,7 @@ def test_a_tokenizer_without_english_is_not_checked_on_it(model, noise, tmp_path
     assert "General ability was not checked" in json.dumps(task.report.figures)
 
 
+@pytest.mark.not_quick
 def test_an_objective_may_read_other_examples_than_its_batch(noise, tmp_path, monkeypatch):
     objective = sft.objective
     monkeypatch.setattr(sft, "objective", lambda model, batch: objective(model, [*batch, *batch]))

@@ -42,6 +42,7 @@ def test_fields_of_a_block() -> None:
     assert "drop: Literal['found', 'not_found'] = 'found'\n      Search result that drops" in reported
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     "kind", [cls.__dataclass_fields__["kind"].default for cls in typing.get_args(BlockConfig)]
 )
@@ -75,6 +76,7 @@ def test_inherited_fields_are_shown_with_their_last_default() -> None:
     assert "1e-6" in by_name["learning_rate"]["meaning"]
 
 
+@pytest.mark.not_quick
 def test_a_name_that_is_none_is_refused() -> None:
     assert "did you mean 'regex'?" in invoke("regexx").stderr
     assert "no function 'rum'" in invoke("tokenmill.data.pipeline.rum").stderr
@@ -95,6 +97,7 @@ def keys_of(*words: str) -> dict[str, dict[str, str]]:
     return {one["name"]: one for one in json.loads(result.stdout)}
 
 
+@pytest.mark.not_quick
 def test_a_job_has_full_keys_with_the_recipes_values_and_the_defaults() -> None:
     key = keys_of("own-model", "clean")["jobs.clean.config.blocks.gopher_repetition.max_duplicate_lines"]
     assert (key["value"], key["default"], key["type"]) == ("0.6", "0.3", "number")
@@ -102,6 +105,7 @@ def test_a_job_has_full_keys_with_the_recipes_values_and_the_defaults() -> None:
     assert "in place of their defaults" in invoke("own-model", "train").stdout
 
 
+@pytest.mark.not_quick
 @pytest.mark.slow_except("web", "sft")
 @pytest.mark.parametrize("name", ["web", "sft", "dpo", "dclm", "own-model"])
 def test_setting_every_key_to_its_shown_value_changes_no_config(name: str) -> None:
@@ -114,6 +118,7 @@ def test_setting_every_key_to_its_shown_value_changes_no_config(name: str) -> No
         assert "size" in old.inputs or new.config == old.config  # a sized training records what was written
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("words", "shown", "left_out"),
     [
@@ -132,6 +137,7 @@ def test_recipes_jobs_and_sections_by_name(words: str, shown: str, left_out: str
     assert keys_of(*words.split()).keys() & {shown, left_out} == {shown}
 
 
+@pytest.mark.not_quick
 def test_a_misspelt_recipe_job_or_key_is_answered_with_the_right_one() -> None:
     assert "did you mean 'own-model'" in invoke("own-modl").stderr
     assert "budget" not in invoke("own-model", "trian").stderr

@@ -19,6 +19,7 @@ def names(text):
     return [file.url.rpartition("/")[2] for file in list_input(str(text))]
 
 
+@pytest.mark.not_quick
 def test_a_dump_by_name_gives_the_files_that_the_disk_gives(web, tmp_path):
     folder = dump(web.root)
     web.refused_share = 0.5
@@ -49,6 +50,7 @@ def test_every_way_to_a_dump_gives_the_same_names_and_sizes(web, tmp_path, monke
     assert found(f"commoncrawl://{DUMP}") == found(folder)
 
 
+@pytest.mark.not_quick
 def test_a_dump_in_a_bucket(s3_base, tmp_path, monkeypatch):
     dump(tmp_path / "mirror")
     for info in storage.list_files(str(tmp_path / "mirror")):
@@ -62,6 +64,7 @@ def test_a_dump_in_a_bucket(s3_base, tmp_path, monkeypatch):
         list_input("commoncrawl://CC-MAIN-2023-50")
 
 
+@pytest.mark.not_quick
 def test_of_many_archives_only_a_sample_is_asked_for(web, tmp_path, monkeypatch):
     monkeypatch.setattr(listing, "_MAX_EXACT_SIZES", 3)
     monkeypatch.setattr(listing, "_NUM_SAMPLED", 2)
@@ -111,6 +114,7 @@ def test_a_bad_paths_file_is_refused(web, data, error, words):
         list_input(f"{web.url}/a.paths")
 
 
+@pytest.mark.not_quick
 def test_a_url_with_a_query_on_a_server_without_ranges(web, tmp_path, caplog):
     (web.root / "a b.jsonl").write_bytes(lines(range(50)))
     web.has_ranges = False
@@ -142,6 +146,7 @@ def test_first_files_and_shares(tmp_path):
     ]
 
 
+@pytest.mark.not_quick
 def test_a_subset_is_another_job_and_may_be_of_a_result(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     dump(tmp_path / "mirror")

@@ -62,6 +62,7 @@ def fields(client: TestClient, path: str) -> list[str]:
     return list(schema["components"]["schemas"].get(name, body)["properties"])
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("path", [CHAT, TEXT, "/v1/responses", "/generate"])
 def test_null_is_the_default(client, path):
     nulls = dict.fromkeys(fields(client, path))
@@ -72,6 +73,7 @@ def test_null_is_the_default(client, path):
     )
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("path", [CHAT, TEXT, "/v1/responses"])
 def test_the_models_sampling_is_the_default_and_a_request_wins(client, path):
     def text(server, **options):
@@ -131,6 +133,7 @@ def test_a_model_by_its_name(client):
     assert (missing.status_code, missing.json()["error"]["code"]) == (404, "model_not_found")
 
 
+@pytest.mark.not_quick
 def test_penalties_and_bias(client):
     def text(**body: Any) -> str:
         return post(client, TEXT, max_tokens=4, temperature=0, **body)["choices"][0]["text"]
@@ -190,6 +193,7 @@ def test_the_final_message_is_continued(trim, end):
     assert prompt(add_generation_prompt=False) == f"<|start|>the cat<|end|><|start|>{end}<|end|>"
 
 
+@pytest.mark.not_quick
 def test_tokens_spell_the_answer():
     reply = "Good ☕ to\u2028you"
     batcher: Any = ScriptedBatcher(family("plain"), lambda _: reply)
@@ -217,6 +221,7 @@ def test_tokenize_answers_inputs_as_tgi_does(client, monkeypatch):
     assert client.post("/tokenize", json={"inputs": text}).status_code == 400
 
 
+@pytest.mark.not_quick
 def test_every_option_of_tgi_has_its_effect_or_is_refused(client):
     def ask(**options: Any) -> Any:
         return client.post(
@@ -239,6 +244,7 @@ def test_every_option_of_tgi_has_its_effect_or_is_refused(client):
         )
 
 
+@pytest.mark.not_quick
 def test_a_batch_file_takes_what_the_server_takes(client):
     reply = {"role": "assistant", "content": "sat", "refusal": None, "annotations": [{"a": 1}]}
     bodies = [
@@ -329,6 +335,7 @@ def odd_value(rng: random.Random, depth: int = 0) -> Any:
     return [odd_value(rng, depth + 1)] if kind == 3 else rng.choice(ODD + WORDS)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("count", [pytest.param(40, id="few"), pytest.param(1200, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("path", BODIES)
 def test_no_request_fails_the_server(client, path, count):

@@ -88,6 +88,23 @@ def pytest_ignore_collect(collection_path, config):
     return None if is_file_chosen(str(collection_path.relative_to(ROOT)), config) else True
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    """Let every second worker import the quick tests from the end, so that two cores compile them."""
+    report = yield
+    worker = getattr(collector.config, "workerinput", {}).get("workerid", "gw0")
+    is_odd = int(worker.removeprefix("gw")) % 2 == 1
+    if is_odd and isinstance(collector, pytest.Directory) and choose_tier(collector.config) == "quick":
+        report.result.reverse()
+    return report
+
+
+def rank_quick_test(item):
+    """Return the key of an order on which all workers agree; the tests of a file keep theirs."""
+    is_long = item.nodeid.startswith(tuple(LISTS["longest_quick"]))
+    return not is_long, item.nodeid.startswith("src/"), item.path.parts, isinstance(item, pytest.Function)
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
     tier = choose_tier(config)
@@ -100,7 +117,7 @@ def pytest_collection_modifyitems(config, items):
     config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
     items[:] = [item for item in items if item in chosen]
     if tier == "quick":
-        items.sort(key=lambda item: not item.nodeid.startswith(tuple(LISTS["longest_quick"])))
+        items.sort(key=rank_quick_test)
     if shutil.which("nvidia-smi") is None:
         for item in items:
             if item.get_closest_marker("gpu") or item.get_closest_marker("multigpu"):

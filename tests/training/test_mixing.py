@@ -75,6 +75,7 @@ def test_a_planted_law_is_recovered_despite_noise_and_an_outlier():
     assert law.slopes == pytest.approx(LAWS["x"].slopes, abs=0.2)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("kl_weight", [0.0, 0.05, 2.0])
 @pytest.mark.parametrize("caps", [[1, 1, 1], [0.2, 1, 1], [0.2, 0.35, 1]])
 def test_the_proposal_is_the_best_point_of_a_grid(caps, kl_weight):
@@ -86,6 +87,7 @@ def test_the_proposal_is_the_best_point_of_a_grid(caps, kl_weight):
     assert found == pytest.approx(grid[costs.argmin()], abs=0.006)
 
 
+@pytest.mark.not_quick
 def test_the_fit_finds_the_laws_and_caps_a_small_source(tmp_path, shards):
     task = fitted(tmp_path, shards, planted, max_epochs=2)
     found, check = read(task, "fit"), read(task, "design")
@@ -99,6 +101,7 @@ def test_the_fit_finds_the_laws_and_caps_a_small_source(tmp_path, shards):
     assert len({(each["name"], each["seed"]) for each in check["runs"] if each["seed"]}) == 9
 
 
+@pytest.mark.not_quick
 def test_noise_and_diverged_runs_are_reported(tmp_path, shards):
     chance = random.Random(0)
 
@@ -176,6 +179,7 @@ def values(tmp_path):
     return [*inputs, "jobs.tokenizer.config.vocab_size=300", "jobs.design.config={flops: 1e8, num_runs: 6}"]
 
 
+@pytest.mark.not_quick
 def test_sources_stay_apart_when_they_are_tokenized(tmp_path, values):
     recipe = recipes.load_recipe("mixture", values)
     run_recipe(replace(recipe, jobs=recipe.jobs[:5]), str(tmp_path / "run"), LocalExecutor())
@@ -191,6 +195,7 @@ def test_a_design_needs_a_target(tmp_path, shards):
         design.run(design.SwarmDesignConfig(flops=1e8), task)
 
 
+@pytest.mark.not_quick
 @pytest.mark.slow_except("both")
 @pytest.mark.parametrize("given", ["both", "items"])
 def test_benchmarks_are_targets_in_bits_per_byte(tmp_path, values, given):

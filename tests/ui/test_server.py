@@ -52,6 +52,7 @@ def words(response):
     return " ".join(html.unescape(re.sub("<[^>]*>", " ", "".join(response.json()["parts"]))).split())
 
 
+@pytest.mark.not_quick
 def test_only_requests_with_the_token_for_the_loopback_are_answered(address):
     origin, _, token = address.partition("?token=")
 
@@ -152,6 +153,7 @@ def test_the_list_has_sizes_and_measures_few_files_at_once(copy, monkeypatch):
     assert [use.describe()[:5] for use in catalog.sizes(urls).values()] == ["over "] * 2
 
 
+@pytest.mark.not_quick
 def test_the_last_heldout_loss_is_found_in_the_end_of_a_long_curve(copy, monkeypatch):
     job = folders_of(str(copy))["train"].url
     expected = tokenmill.open_run(copy).metrics("train")[-1]["heldout_loss"]

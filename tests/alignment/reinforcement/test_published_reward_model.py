@@ -52,6 +52,7 @@ def test_scores_are_those_of_transformers(small, tmp_path, ending, method):
         assert each["reward"] == pytest.approx(score, abs=1e-4)
 
 
+@pytest.mark.not_quick
 def test_a_recipe_imports_it_and_other_uses_are_refused(small, tmp_path):
     write_folder(folder := tmp_path / "hf")
     given = [f"inputs.model={folder}", "jobs.policy.inputs.reward_model=model"]

@@ -115,6 +115,7 @@ def run(recipe, folder, *settings):
     return " ".join(result.output.split())
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("source", ["", "warc.paths.gz", "segments/*/warc/*"])
 def test_the_records_of_a_dump_are_found_and_reach_report_and_card(source, dump, web, tmp_path):
     source = f"{web.root}/crawl-data/{DUMP}/{source}" if source else dump
@@ -137,6 +138,7 @@ def test_the_records_of_a_dump_are_found_and_reach_report_and_card(source, dump,
     assert str(tmp_path.name) not in card.replace("\\", "")
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("has_record", [True, False])
 def test_a_run_that_began_without_records_stays_so_and_says_it(has_record, dump, tmp_path, caplog):
     for more in (["inputs.robots_txt=none"], []):
@@ -149,6 +151,7 @@ def test_a_run_that_began_without_records_stays_so_and_says_it(has_record, dump,
     assert "robots.txt was not consulted" in (tmp_path / "run/report.html").read_text()
 
 
+@pytest.mark.not_quick
 def test_a_job_of_an_earlier_release_records_nothing_and_the_filter_warns(dump, tmp_path, monkeypatch):
     monkeypatch.setattr("tokenmill.run_folder.ledger._REVISION", 2)
     keep = "jobs.consent.config.blocks.consent.unrecorded=keep"
@@ -165,6 +168,7 @@ def test_a_small_sample_of_a_dump_does_not_read_all_its_records(dump, web):
     assert len(recipes.load_recipe("consent", [f"inputs.documents={dump}"]).jobs) == 1
 
 
+@pytest.mark.not_quick
 def test_every_recipe_that_extracts_pages_can_record_robots_txt():
     for name, path in recipes.list_recipes().items():
         text = storage.read_text(path)
@@ -174,6 +178,7 @@ def test_every_recipe_that_extracts_pages_can_record_robots_txt():
                 assert ('"kind": "extract"' in config) == ('"kind": "robots_txt"' in config), (name, job.name)
 
 
+@pytest.mark.not_quick
 def test_the_fix_for_unrecorded_documents_works_behind_the_added_block(dump, tmp_path):
     (tmp_path / "in.jsonl").write_text('{"text": "a", "url": "https://free.test/"}\n')
     given = [f"inputs.documents={tmp_path}/in.jsonl", f"inputs.robots_txt={dump}/robotstxt"]
@@ -190,6 +195,7 @@ def test_version_1_reads_as_it_was_released():
     assert read_signals(page, "utf-8")["opt_outs"] == ["robots_meta"]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("more", "kept"), [("[]", ["amazonbot", "other"]), ("[Amazonbot]", ["other"])], ids=["default", "more"]
 )

@@ -80,6 +80,7 @@ def test_only_the_value_is_replaced(language, frame, value, version):
     assert cleaned(frame.replace("#", value), language=language, version=version) == frame
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("language", ["en", "de", "zh", "pl", "da"])
 @pytest.mark.parametrize(
     "text",
@@ -184,6 +185,7 @@ def lookups(monkeypatch):
     return parse.call_args_list
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("gap", [" ", "\n"])
 def test_a_directory_is_dropped_before_all_its_numbers_are_looked_up(lookups, gap):
     block = Pii(PiiConfig(version=4, phones=True))

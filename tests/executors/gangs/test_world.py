@@ -58,12 +58,14 @@ class Contract:
         assert len(expected) == 3
 
 
+@pytest.mark.not_quick
 class TestProcesses(Contract):
     @pytest.fixture
     def executor(self) -> Executor:
         return ProcessesExecutor(2)
 
 
+@pytest.mark.not_quick
 @pytest.mark.usefixtures("mpi")
 class TestMpi(Contract):
     @pytest.fixture
@@ -71,12 +73,14 @@ class TestMpi(Contract):
         return MpiExecutor(3)
 
 
+@pytest.mark.not_quick
 class TestFakeSlurm(Contract):
     @pytest.fixture
     def executor(self, fake_slurm: Any) -> Executor:
         return SlurmExecutor(lab_site())
 
 
+@pytest.mark.not_quick
 @pytest.mark.slurm
 @pytest.mark.usefixtures("real_slurm")
 class TestRealSlurm(Contract):
@@ -165,6 +169,7 @@ def test_the_world_of_one_needs_nobody() -> None:
     assert world.all_reduce(np.arange(3, dtype=np.int16)).tolist() == [0, 1, 2]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("rank", [0, 1])
 def test_a_gang_that_hangs_is_ended_and_shows_where(rank: int, text_folder: Path, tmp_path: Path) -> None:
     recipe = recipe_of(text_folder, "stuck", tasks=2, hang_seconds=1.0)

@@ -61,6 +61,7 @@ def options(folder, jobs=JOBS, num_documents=6000):
     return [folder / "r.yaml", "--run-dir", folder / "run ü", "--executor", "local"]
 
 
+@pytest.mark.not_quick
 def test_a_pilot_predicts_documents_tokens_and_bytes_and_leaves_the_run_alone(tmp_path, monkeypatch):
     words = options(tmp_path)
     result = invoke("plan", *words, "--pilot-share", 0.2, "--json")
@@ -97,6 +98,7 @@ def test_a_pilot_predicts_documents_tokens_and_bytes_and_leaves_the_run_alone(tm
     assert "too few inodes" in result.stderr
 
 
+@pytest.mark.not_quick
 def test_a_sample_without_a_record_is_refused_with_a_larger_share(tmp_path):
     result = invoke("plan", *options(tmp_path, {"half": JOBS["half"]}, 1), "--pilot-share", 0.05)
     assert result.exit_code != 0
@@ -119,6 +121,7 @@ def terabyte(tmp_path):
     return words
 
 
+@pytest.mark.not_quick
 def test_a_plan_without_a_pilot_names_the_work_and_no_bound(terabyte):
     result = invoke("plan", *terabyte)
     assert "need about 460 core-hours" in result.stdout
@@ -175,6 +178,7 @@ def test_duplicates_that_a_sample_lacks_are_extrapolated(share, exponent):
     assert kept.expected == pytest.approx(distinct, rel=0.2)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("has_clusters", [True, False])
 @pytest.mark.parametrize("share", [0.01, 0.05, 0.2])
 @pytest.mark.parametrize(("suffix", "is_shuffled"), [("jsonl", True), ("jsonl.gz", True), ("jsonl", False)])
@@ -197,6 +201,7 @@ def test_the_range_holds_for_dumps_of_the_same_texts(suffix, is_shuffled, share,
         assert share < 0.05 or kept.low > 20_000 / 5, num_dumps
 
 
+@pytest.mark.not_quick
 @pytest.mark.slow_except("4-0.05-True")
 @pytest.mark.parametrize(("num_dumps", "share", "is_off"), [(4, 0.05, True), (1, 0.2, False)])
 def test_a_warning_says_when_duplicates_may_make_the_estimate_far_too_high(

@@ -89,6 +89,7 @@ def at_terminal(*arguments: str) -> list[str]:
     return [line[start : start + 80] for line in lines for start in range(0, len(line) or 1, 80)]
 
 
+@pytest.mark.not_quick
 def test_a_terminal_gets_the_summary_alone() -> None:
     rows = at_terminal("plan", *OWN)
     assert len(rows) <= 15
@@ -97,6 +98,7 @@ def test_a_terminal_gets_the_summary_alone() -> None:
     assert not Path("run").exists()
 
 
+@pytest.mark.not_quick
 @pytest.mark.slow_except("command0")
 @pytest.mark.parametrize("command", [("plan", "--details"), ("run", "--dry-run", "--details")])
 def test_scripts_follow_at_a_terminal_on_request(command: tuple[str, ...]) -> None:
@@ -104,6 +106,7 @@ def test_scripts_follow_at_a_terminal_on_request(command: tuple[str, ...]) -> No
     assert text.index("stops    nothing found") < text.index("#SBATCH") < text.index("nothing was written")
 
 
+@pytest.mark.not_quick
 def test_a_dry_run_at_a_terminal_shows_one_script_and_names_the_others() -> None:
     write_recipe(["clean", "second", "third"])
     rows = at_terminal("run", "--dry-run", *DATA, *SLURM)
@@ -113,6 +116,7 @@ def test_a_dry_run_at_a_terminal_shows_one_script_and_names_the_others() -> None
     assert piped("run", "--dry-run", *DATA, *SLURM).count("\n#!") == 3
 
 
+@pytest.mark.not_quick
 def test_a_file_gets_the_tables_and_then_one_script_of_each_job() -> None:
     write_recipe(["clean", "second"])
     Path("site.yaml").write_text("{name: mine, max_array_size: 1}")
@@ -123,6 +127,7 @@ def test_a_file_gets_the_tables_and_then_one_script_of_each_job() -> None:
     assert piped("plan", *DATA, *SLURM, "--details").count("\n#!") == 8
 
 
+@pytest.mark.not_quick
 def test_a_run_at_a_terminal_ends_with_its_last_results() -> None:
     write_recipe(["clean"], sharding={"mode": "whole"})
     recipe = json.loads(Path("data.yaml").read_text())
@@ -136,6 +141,7 @@ def test_a_run_at_a_terminal_ends_with_its_last_results() -> None:
     assert "clean/documents" not in ending
 
 
+@pytest.mark.not_quick
 def test_warnings_of_twenty_jobs_fit_and_are_not_lost() -> None:
     names = [f"clean-{index}" for index in range(20)]
     write_recipe(names, sharding={"mode": "whole"})
@@ -175,6 +181,7 @@ def test_pipes_keep_their_tables_and_keys() -> None:
     assert json.loads(piped("plan", *DATA, "--json")).keys() == keys
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("options", "seconds"), [(("--workers=1",), 3000), ((), 1500), (("--workers=4",), 1500), (SLURM, 250)]
 )
@@ -187,10 +194,12 @@ def test_jobs_take_turns_here_but_not_on_a_cluster(options: tuple[str, ...], sec
     assert found["disk_bytes"] == pytest.approx(150e6 + code_bytes, rel=0.02)
 
 
+@pytest.mark.not_quick
 def test_a_sweep_takes_the_budget_of_each_member() -> None:
     assert summary(*OWN, "--sweep=jobs.train.config.seed=1,2,3")["seconds"] == pytest.approx(1800, rel=0.1)
 
 
+@pytest.mark.not_quick
 def test_steps_of_the_user_replace_the_budget() -> None:
     found = summary(*OWN, "--set=jobs.train.config.num_steps=100000")
     assert (found["basis"], found["seconds"] > 3600) == ("typical", True)
@@ -232,6 +241,7 @@ def test_a_full_disk_would_stop_it() -> None:
     assert "the disk may fill up" in summary(*DATA)["stops"][0]
 
 
+@pytest.mark.not_quick
 def test_only_the_rest_of_a_run_counts(monkeypatch: pytest.MonkeyPatch) -> None:
     piped("run", *DATA, "--executor=local", "--quiet")
     assert "nothing is left to do" in piped("plan", *DATA)
@@ -256,6 +266,7 @@ def bytes_in(folder: str) -> int:
     return sum(path.stat().st_size for path in Path(folder).rglob("*") if path.is_file())
 
 
+@pytest.mark.not_quick
 @pytest.mark.usefixtures("fake_slurm")
 @pytest.mark.parametrize("minutes", [5, 10])
 def test_no_end_is_promised_beyond_the_time_limit(minutes: int, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -271,6 +282,7 @@ def test_no_end_is_promised_beyond_the_time_limit(minutes: int, monkeypatch: pyt
     assert ("tokenmill status" in said.splitlines()[-1]) == (minutes > 5)
 
 
+@pytest.mark.not_quick
 @pytest.mark.usefixtures("fake_slurm")
 def test_a_time_beyond_the_partition_would_stop_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ClusterFacts, "partitions", {"short": {"Default": "YES", "MaxTime": "00:05:00"}})
@@ -289,6 +301,7 @@ def test_a_time_beyond_the_partition_would_stop_it(monkeypatch: pytest.MonkeyPat
     assert not summary(*DATA, *SLURM)["stops"]
 
 
+@pytest.mark.not_quick
 def test_minutes_hold_only_on_the_gpus_that_they_are_measured_for() -> None:
     command = ("plan", *OWN, *SLURM, "--set=jobs.train.resources+={tasks: 4, gpus: 1}")
     before = json.loads(piped(*command, "--json"))
@@ -302,6 +315,7 @@ def test_minutes_hold_only_on_the_gpus_that_they_are_measured_for() -> None:
     assert not after["summary"]["warnings"]
 
 
+@pytest.mark.not_quick
 def test_frozen_code_is_counted_once() -> None:
     before = summary(*DATA, *SLURM)["disk_bytes"]
     Snapshot([], Site(name="mine")).store(storage.absolute("run"))
@@ -342,6 +356,7 @@ def test_an_import_keeps_16_bits_on_disk(stated: dict[str, str], weight_bytes: i
     assert 4 * estimate.disk_bytes == weight_bytes * estimate.model_bytes
 
 
+@pytest.mark.not_quick
 @pytest.mark.usefixtures("fake_slurm")
 def test_a_shard_beyond_the_time_limit_stops_plan_and_run_until_it_is_split() -> None:
     Path("site.yaml").write_text("max_time_seconds: 3600")
@@ -361,6 +376,7 @@ def test_the_table_of_checkpoints_has_the_disk_that_the_summary_counts() -> None
     assert ("disk, counted in the summary", "100 B") in estimate.tables[0].rows
 
 
+@pytest.mark.not_quick
 def test_the_files_of_a_run_include_its_checkpoints() -> None:
     command = (*OWN, "--steps=1000", "--save-steps=10", "--set=jobs.train.resources.tasks=2")
     few = summary(*command)["file_load"]["num_files"]
@@ -368,6 +384,7 @@ def test_the_files_of_a_run_include_its_checkpoints() -> None:
     assert many["num_files"] - few == 100 * (2 + 1 + 5)
 
 
+@pytest.mark.not_quick
 @pytest.mark.usefixtures("fake_slurm")
 @pytest.mark.parametrize("hours", [1, 24])
 def test_a_short_time_limit_of_a_long_job_is_named(hours: int, monkeypatch: pytest.MonkeyPatch) -> None:

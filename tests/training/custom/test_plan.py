@@ -89,6 +89,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("message", REFUSED)
 def test_a_plan_refuses(message, tmp_path, inputs):
     result = plan(tmp_path, inputs, REFUSED[message], tasks=2)
@@ -96,12 +97,14 @@ def test_a_plan_refuses(message, tmp_path, inputs):
     assert re.search(message, " ".join(result.output.split())), result.output
 
 
+@pytest.mark.not_quick
 def test_a_plan_warns_of_options_of_adamw(tmp_path, inputs):
     result = plan(tmp_path, inputs, optimizer("torch.optim.Adam", beta2=0.99) | loss("positions"))
     assert result.exit_code == 0, result.output
     assert "optimizer.beta2 has no effect on torch.optim.Adam" in " ".join(result.output.split())
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     "values",
     [
@@ -124,6 +127,7 @@ def test_the_planned_state_is_the_allocated_one(values):
     assert stage.memory.optimizer == 8 * sum(tensor.numel() for tensor in tensors)
 
 
+@pytest.mark.not_quick
 def test_a_loss_may_declare_that_it_combines_rows(tmp_path, inputs):
     result = plan(tmp_path, inputs, {"losses": [{"kind": "custom_training.CombinesRows", "fault": "rows"}]})
     assert result.exit_code == 0, result.output
@@ -168,6 +172,7 @@ def test_their_modules_are_frozen_and_watched_for_changes(values):
     assert "training.py" in [Path(path).name for path in UserModules().files([job])]
 
 
+@pytest.mark.not_quick
 def test_the_plan_warns_of_options_of_attention_in_a_model_without_it(tmp_path, inputs):
     model = plain(MODEL) | {"mixer": {"kind": "own_ideas.layers.ShortConvolution"}, "sliding_window": 4}
     result = plan(tmp_path, inputs, {"model": model})
@@ -175,12 +180,14 @@ def test_the_plan_warns_of_options_of_attention_in_a_model_without_it(tmp_path, 
     assert "have no effect: sliding_window;" in " ".join(result.output.split())
 
 
+@pytest.mark.not_quick
 def test_the_plan_warns_of_a_vocabulary_size_beside_a_model(tmp_path, inputs):
     result = plan(tmp_path, inputs, {"model": plain(MODEL), "vocab_size": 512})
     assert result.exit_code == 0, result.output
     assert "--set jobs.train.config.model.vocab_size=512" in " ".join(result.output.split())
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(("family", "warns"), [("mistral", False), ("qwen3", True)])
 def test_the_plan_warns_of_a_family_that_cannot_express_the_model(family, warns, tmp_path, inputs):
     result = plan(tmp_path, inputs, {"model_changes": {"model_type": family}})

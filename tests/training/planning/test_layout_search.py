@@ -109,6 +109,7 @@ def assert_near(model: str, parallel: ParallelConfig, mesh: Mesh, dtype: str = "
         assert estimated == pytest.approx(measured, rel=0.1)
 
 
+@pytest.mark.not_quick
 @pytest.mark.slow_except("moe-float32-full")
 @pytest.mark.parametrize(("model", "dtype", "recompute"), ONE_RANK)
 def test_one_rank_holds_what_is_estimated(model: str, dtype: str, recompute: Recompute) -> None:
@@ -116,6 +117,7 @@ def test_one_rank_holds_what_is_estimated(model: str, dtype: str, recompute: Rec
     assert_near(model, ParallelConfig(recompute=recompute), Mesh(), dtype)
 
 
+@pytest.mark.not_quick
 @pytest.mark.slow_except("llama tied-zero2", "moe-ep")
 @pytest.mark.parametrize(
     ("model", "layout"),
@@ -147,6 +149,7 @@ def test_microbatches_under_way_are_those_of_the_simulator(pipeline: Pipeline, c
     assert tuple(stage.peak_microbatches for stage in stages) == peaks
 
 
+@pytest.mark.not_quick
 def test_llama_8b_on_eight_gpus_needs_recomputation_or_tensor_parallelism() -> None:
     hardware = load_hardware("h100")
     judged = estimate_layout(ASKED, hardware)
@@ -308,6 +311,7 @@ def test_checkpoints_and_their_files_by_hand(shape: Shape, num_permanent: int) -
     assert estimate.num_files == (num_checkpoints + 1) * 8 + 2 + 5
 
 
+@pytest.mark.not_quick
 def test_sharded_parameters_are_proposed_and_cost_time_on_a_slow_network() -> None:
     hardware = load_hardware("h100")
     large = replace(ASKED, model=preset("llama-32b", 128_256), world_size=64, seq_len=2048, batch_size=64)
