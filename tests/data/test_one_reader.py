@@ -278,6 +278,7 @@ def test_a_doubtful_removal_list_is_refused_with_a_fix(save, content, fix):
         "role,kind\nsystem,text\nuser,text\n",
         "body,channel,kind\nhi,mail,bug\nwhy,chat,question\nbye,mail,bug\n",
         ",channel,kind\nwhy,chat,question\nbye,mail,bug\n",
+        "body,kind,form\nho,mail,html\nha,mail,html\n\nhu,chat,text\nx,chat,text\n",
         "body,kind,\nhello,question,x\nbye,other,\n",
         "body,kind\n\nwhy,question\nbye,bug\n",
     ],
@@ -311,6 +312,12 @@ def test_batch_finds_its_prompts_below_a_title(save, title):
     piece = save("a.csv", as_csv([*ODD_TITLES[title], ["Prompt", "output", "code"], *CELLS[1:]]))
     assert _find_column(piece.url, ("prompt", "question"), "", "") == "Prompt"
     assert len(of_items(piece)) == len(of_tuning(piece)) == len(ROWS)
+
+
+def test_a_single_named_column_has_the_same_rows_for_all(save):
+    for read in (of_rows, of_tuning, of_items, of_generate):
+        assert len(read(save("a.csv", b"prompt,\nhi,\nho,\nhu,text\nx,text\n"))) == 4, read.__name__
+        assert len(read(save("b.csv", b"Exam\nMay\n\nquestion\nWhy?\nHow?\n"))) == 2, read.__name__
 
 
 def test_a_list_of_names_without_a_header_is_still_read(save):

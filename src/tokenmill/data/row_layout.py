@@ -18,6 +18,7 @@ import orjson
 __all__: list[str] = []
 
 LAYOUT_KEY = "tokenmill_row"
+_MAX_CACHED = 64  # the spellings of a layout may hold a whole cell
 Pairs = tuple[tuple[str, str], ...]
 
 
@@ -53,18 +54,18 @@ class RowLayout(NamedTuple):
         return self._replace(is_whole=False, spellings=spellings)
 
 
-@functools.lru_cache(maxsize=1024)
+@functools.lru_cache(maxsize=_MAX_CACHED)
 def _open_layout(layout: RowLayout) -> RowLayout:
     return layout._replace(is_whole=False)
 
 
-@functools.lru_cache(maxsize=1024)
+@functools.lru_cache(maxsize=_MAX_CACHED)
 def dump_layout(layout: RowLayout) -> str:
     """Return the stored form of a layout."""
     return orjson.dumps({name: value for name, value in layout._asdict().items() if value}).decode()
 
 
-@functools.lru_cache(maxsize=1024)
+@functools.lru_cache(maxsize=_MAX_CACHED)
 def load_layout(text: str) -> RowLayout | None:
     """Return the layout of a stored form; None if the text is something else."""
     try:
@@ -86,7 +87,7 @@ def find_layout(metadata: object) -> RowLayout | None:
     return load_layout(text) if isinstance(text, str) else None
 
 
-@functools.lru_cache(maxsize=1024)
+@functools.lru_cache(maxsize=_MAX_CACHED)
 def find_owners(layout: RowLayout) -> dict[str, str]:
     """Return the column, or ``metadata.KEY``, to which each of the user's keys in the metadata belongs."""
     places = dict(layout.places)
@@ -96,7 +97,7 @@ def find_owners(layout: RowLayout) -> dict[str, str]:
     return {key: name for name, key in keys.items()}
 
 
-@functools.lru_cache(maxsize=1024)
+@functools.lru_cache(maxsize=_MAX_CACHED)
 def list_text_cells(layout: RowLayout) -> frozenset[str]:
     """Return the columns whose file has only texts, and no types."""
     return frozenset(layout.columns if layout.source else ()).difference(dict(layout.types))

@@ -91,10 +91,10 @@ def _is_title_of(word: _Candidate, later: _Candidate, rows: Sequence[list[str]])
     """Return whether a single word such as "Question" is only the title above a later header."""
     if later.number <= word.number or not is_wide(rows[later.number]):
         return False
-    if later.has_given and not word.has_given:
-        return True
     if any(map(any, rows[word.number + 1 : later.number])) or not _fits_rows_below(rows, later.number):
         return False
+    if later.has_given and not word.has_given:
+        return True
     # A word with empty cells beside it may also be a header whose other columns have no names.
     return len(rows[word.number]) == 1 or later.num_known > 1 or _follows_gap(rows, later.number)
 
@@ -120,10 +120,10 @@ def _may_end_title(rows: Sequence[list[str]], number: int, known: Set[str], give
         return True
     if is_wide(row):  # with a wrong delimiter, a title may seem to have a name, but no rows fit it
         return len(known) > 1 or _fits_rows_below(rows, number)
-    # A single column may be a list of words, so only a title of one row is assumed.
+    # A single column may be a list of words, so a longer title must end with a blank row.
     if len(title) == 1 and _follows_gap(rows, number):
         return True
-    return len(title) <= 1 and not known.isdisjoint(_LONE_NAMES)
+    return (len(title) <= 1 or _follows_gap(rows, number)) and not known.isdisjoint(_LONE_NAMES)
 
 
 def _may_end_wide_title(rows: Sequence[list[str]], number: int, known: Set[str]) -> bool:
@@ -135,7 +135,7 @@ def _may_end_wide_title(rows: Sequence[list[str]], number: int, known: Set[str])
     if len(known) > 1:
         # The first cell does not count, since the index of a data frame has no name.
         has_fewer_cells = all(sum(map(bool, above[1:])) < sum(map(bool, row[1:])) for above in title)
-        return has_fewer_cells or _follows_gap(rows, number)
+        return has_fewer_cells or (len(title) == 1 and _follows_gap(rows, number))
     title_width = max(place for above in title for place, cell in enumerate(above, 1) if cell)
     return _follows_gap(rows, number) and any(row[title_width:])
 
