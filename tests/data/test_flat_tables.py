@@ -146,7 +146,6 @@ def write_recipe(entry, **config):
     )
 
 
-@pytest.mark.slow_except("found")
 @pytest.mark.parametrize("flag", ["", "--text-column messages.content"], ids=["found", "named"])
 def test_conversations_stay_whole_until_a_block_changes_their_text(flag):
     system = {"role": "system", "content": " ".join(a + b for a in "abcdefghijklm" for b in "nopqrstuvwxyz")}

@@ -33,13 +33,17 @@ def join_cells(row: Mapping[str, Any], keys: Sequence[str]) -> str:
     >>> chat = [{"role": "system", "content": "Be brief."}, {"role": "user", "content": "Why?"}]
     >>> join_cells({"year": 1999, "note": None, "chat": chat}, ["year", "note", "chat"])
     '1999\nWhy?'
+    >>> join_cells({"role": "developer", "chat": chat}, ["chat.content"])
+    'Why?'
     """
     return "\n".join(filter(None, (_join_value(row, key) for key in keys)))
 
 
 def _join_value(value: Any, path: str) -> str:
     if isinstance(value, list):
-        return "\n".join(filter(None, (_join_value(item, path) for item in value)))
+        # A long system prompt that all conversations share would make them near-duplicates.
+        items = (item for item in value if not _is_system_message(item))
+        return "\n".join(filter(None, (_join_value(item, path) for item in items)))
     if path and isinstance(value, str):  # CSV holds a conversation as JSON
         with contextlib.suppress(orjson.JSONDecodeError):
             return _join_value(orjson.loads(value), path)
@@ -48,11 +52,16 @@ def _join_value(value: Any, path: str) -> str:
     if path:
         head, _, rest = (path, "", "") if path in value else path.partition(".")
         return _join_value(value.get(head), rest)
-    # A long system prompt that all conversations share would make them near-duplicates.
-    if value.get("role", value.get("from")) in ("system", "developer"):
-        return ""
-    is_message = "content" in value or "value" in value
+    is_message = _is_message(value)
     return join_cells(value, [key for key in sorted(value) if key and not (is_message and key in _SPEAKERS)])
+
+
+def _is_message(value: Any) -> bool:
+    return isinstance(value, dict) and ("content" in value or "value" in value)
+
+
+def _is_system_message(value: Any) -> bool:
+    return _is_message(value) and value.get("role", value.get("from")) in ("system", "developer")
 
 
 def find_spellings(row: Mapping[str, Any], cells: Mapping[str, Any], layout: RowLayout) -> Pairs:
