@@ -267,7 +267,11 @@ def run_import(config: TokenizerImportConfig, task: Task) -> None:
         ConfigError: its end token is unknown.
         FormatError: a file is damaged.
     """
-    tokenizer = load_tokenizer(task, "tokenizer", config.end_token)
+    end_token = "" if config.end_token == END_TOKEN else config.end_token
+    # It encodes no text, so it needs no fast encoder.
+    tokenizer = files.load_tokenizer(
+        task.inputs("tokenizer"), where="tokenizer", end_token=end_token, is_lazy=True
+    )
     for name, data in {FILE_NAME: tokenizer.data, **tokenizer.companions()}.items():
         with task.output(f"tokenizer/{name}") as file:
             file.write(data)
@@ -293,7 +297,7 @@ def _tokenizing_workload(config: TokenizeConfig) -> Workload:
     lambda config: Ports(needs=(config.documents_input, config.tokenizer_input), gives=("train", "heldout"))
 )
 @workload(_tokenizing_workload)
-@Preloads(("tokenizers", "gigatoken", "pyarrow.parquet"))
+@Preloads(("tokenizers", "gigatoken", "awkward", "pyarrow.parquet"))
 def run(config: TokenizeConfig, task: Task) -> None:
     """Tokenize the documents of a shard.
 

@@ -35,8 +35,8 @@ from tokenmill.data.document import Document
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.words import lexicon_of
-from tokenmill.data.words.characters import character_tables
-from tokenmill.data.words.hashes import Bytes, Hashes, Ints
+from tokenmill.data.words.characters import folding_table
+from tokenmill.data.words.hashes import BLANKS, Bytes, Hashes, Ints
 from tokenmill.data.words.table import normals_of
 from tokenmill.native import compiled, compiled_lean, optional
 from tokenmill.native.arrays import copy_into
@@ -164,8 +164,7 @@ class MinHasher:
             return np.zeros(len(documents), np.bool_)
         data = np.frombuffer(b"".join(texts), np.uint8)
         ends = np.cumsum(list(map(len, texts)), dtype=np.int64)
-        tables = character_tables()
-        is_hashed = _hash_prose(data, ends, tables.folded, tables.bytes, self._n, self._function_table, rows)
+        is_hashed = _hash_prose(data, ends, folding_table(), BLANKS, self._n, self._function_table, rows)
         for index, document in enumerate(documents):
             if "language" in document.metadata and lexicon_of(document).segment is not None:
                 is_hashed[index] = False  # its language has other words

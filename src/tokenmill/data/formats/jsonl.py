@@ -40,7 +40,8 @@ def read_jsonl(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
     records = records_of(file, source)
     if source.row_mode == "whole" or source.config.more_text_keys:
         records, source = _check_columns(records, source)
-        records = _check_paths(records, source)
+        if any("." in key for key in (source.config.text_key, *source.config.more_text_keys)):
+            records = _check_paths(records, source)
     if source.row_mode == "whole":
         records = _count_huge_numbers(records, source)
     for position, value in records:

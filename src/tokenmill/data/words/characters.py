@@ -93,8 +93,7 @@ def character_tables() -> Characters:
     classes = np.zeros(NUM_CODE_POINTS, np.int32)
     for bit, pattern in _CLASSES.items():
         classes[codes_of("".join(sorted(set(re.findall(f"(?:{pattern})", letters)))))] |= bit
-    for code, letter in enumerate(letters):
-        classes[code] |= flags_of(letter)
+    classes |= np.array(list(map(flags_of, letters)), np.int32)
     units = SPACY["units"].split("|")
     joined = {"".join(words): words for words in rules().joined}
     ends_of_forms = np.zeros(4096, np.uint8)
@@ -102,12 +101,18 @@ def character_tables() -> Characters:
     return Characters(
         BLANKS,
         classes,
-        np.array([_fold(letter) for letter in letters], np.int32),
+        folding_table(),
         *_forms(EXCEPTIONS),
         *_forms(joined),
         ends_of_forms,
         _hash_set(units)[0],
     )
+
+
+@functools.lru_cache(maxsize=1)
+def folding_table() -> npt.NDArray[np.int32]:
+    """Return ``Characters.folded``, which is all that MinHash of prose needs, and a fraction of the work."""
+    return np.array([_fold(chr(code)) for code in range(NUM_CODE_POINTS)], np.int32)
 
 
 def with_numbers(facts: Characters) -> Characters:
