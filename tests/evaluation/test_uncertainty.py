@@ -81,6 +81,11 @@ def test_a_bootstrap_of_a_mean_is_as_sure_as_the_formula() -> None:
     assert other.stderr != found.stderr
 
 
+def test_a_bootstrap_draws_every_unit() -> None:
+    found = bootstrap(lambda units: float(units.mean()), 2, num_draws=4000)
+    assert found.stderr == pytest.approx(0.5 / 2**0.5, rel=0.06)
+
+
 @pytest.mark.not_quick
 def test_a_bootstrap_of_a_median_is_that_of_scipy() -> None:
     scores = np.array(SCORES)

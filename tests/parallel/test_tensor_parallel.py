@@ -162,3 +162,11 @@ def test_columns_of_frozen_layers() -> None:
     assert frozen.weight.grad is None
     assert learning.weight.grad is not None
     assert learning.weight.grad.tolist() == [[1.0, 1.0], [1.0, 1.0]]
+
+
+def test_the_bias_of_a_row_parallel_layer_is_added_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Both ranks get zeros, so the sum of their products is twice that of one.
+    monkeypatch.setattr("tokenmill.parallel.tensor_parallel.leave", lambda product, _: 2 * product)
+    row = RowLinear(DimSlice(size=8, start=0, end=4), 3, layout(0, 2), bias=True)
+    row.load_state_dict({"weight": torch.ones(3, 4), "bias": torch.ones(3)})
+    assert row(torch.zeros(1, 1, 4)).flatten().tolist() == [1, 1, 1]
