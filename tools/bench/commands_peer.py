@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Iterator
 from itertools import compress, pairwise
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import numpy as np
 import orjson
@@ -84,10 +84,16 @@ def dedup(out: str, *paths: str) -> None:
         return
     is_kept = iter((firsts == 14).tolist())
     with zstandard.open(f"{out}/kept.jsonl.zst", "wb") as sink:
-        for path in paths:
-            with open(path, "rb", buffering=1 << 20) as file:
-                while lines := file.readlines(1 << 20):
-                    sink.write(b"".join(compress(lines, is_kept)))
+        for file in open_each(paths):
+            while lines := file.readlines(1 << 20):
+                sink.write(b"".join(compress(lines, is_kept)))
+
+
+def open_each(paths: tuple[str, ...]) -> Iterator[BinaryIO]:
+    """Yield the files, each of which is open until the next."""
+    for path in paths:
+        with open(path, "rb", buffering=1 << 20) as file:
+            yield file
 
 
 def extract_pages(paths: tuple[str, ...]) -> Iterator[tuple[str, str]]:
@@ -96,16 +102,15 @@ def extract_pages(paths: tuple[str, ...]) -> Iterator[tuple[str, str]]:
     from resiliparse.extract.html2text import extract_plain_text
     from resiliparse.parse.encoding import bytes_to_str, detect_encoding
 
-    for path in paths:
-        with open(path, "rb") as file:
-            for record in ArchiveIterator(file, record_types=WarcRecordType.response):
-                body = record.reader.read()
-                try:
-                    html = body.decode()
-                except UnicodeDecodeError:
-                    html = bytes_to_str(body, record.http_charset or detect_encoding(body))
-                text = extract_plain_text(html, main_content=True, alt_texts=False)
-                yield record.headers["WARC-Target-URI"], text
+    for file in open_each(paths):
+        for record in ArchiveIterator(file, record_types=WarcRecordType.response):
+            body = record.reader.read()
+            try:
+                html = body.decode()
+            except UnicodeDecodeError:
+                html = bytes_to_str(body, record.http_charset or detect_encoding(body))
+            text = extract_plain_text(html, main_content=True, alt_texts=False)
+            yield record.headers["WARC-Target-URI"], text
 
 
 def is_good(text: str, lines: list[str], words: list[str], grams: list[str]) -> bool:

@@ -9,7 +9,7 @@ from typing import Any, BinaryIO
 from tokenmill.data.document import Document
 from tokenmill.data.formats.cells import cell_parser
 from tokenmill.data.formats.columns import has_text, number_names, object_of
-from tokenmill.data.formats.csv_header import Header, find_header, is_wide, match_names
+from tokenmill.data.formats.csv_header import TableHeader, find_header, is_wide, match_names
 from tokenmill.data.formats.lines import Line, read_lines_of
 from tokenmill.data.formats.reading import ReadContext
 from tokenmill.data.row_layout import RowLayout
@@ -61,7 +61,7 @@ def _preview_lines(file: BinaryIO, source: ReadContext) -> Iterator[str]:
     return _decode_lines(read_lines_of(file, source.uncounted()), [])
 
 
-def _is_unquoted(file: BinaryIO, header: Header, source: ReadContext) -> bool:
+def _is_unquoted(file: BinaryIO, header: TableHeader, source: ReadContext) -> bool:
     """Return whether the quotation marks of a TSV file are text, because it loses fewer lines that way.
 
     Spreadsheets quote TSV like CSV, but IANA's text/tab-separated-values, which data sets use, does not.
@@ -101,7 +101,7 @@ def _decode_lines(lines: Iterator[tuple[int, Line]], invalid: list[int]) -> Iter
             yield str(line, "utf-8", "surrogateescape") + "\n"
 
 
-def _name_columns(header: Header, source: ReadContext) -> list[str]:
+def _name_columns(header: TableHeader, source: ReadContext) -> list[str]:
     """Return the keys of the cells, with empty and repeated names numbered as in pandas."""
     names = header.names
     if source.account.reads_whole_files():
@@ -126,7 +126,7 @@ def _rows(rows: Any, source: ReadContext) -> Iterator[tuple[int, list[str]]]:
 
 
 def _documents(
-    rows: Iterator[tuple[int, list[str]]], header: Header, source: ReadContext, invalid: Sequence[int]
+    rows: Iterator[tuple[int, list[str]]], header: TableHeader, source: ReadContext, invalid: Sequence[int]
 ) -> Iterator[Document]:
     names = _name_columns(header, source)
     if source.row_mode != "none":
@@ -175,7 +175,7 @@ def _with_number_formats(source: ReadContext, names: Sequence[str], number: int)
     return replace(source, layout=source.layout._replace(number_formats=formats))
 
 
-def _keep_names(keys: list[str], header: Header, source: ReadContext) -> tuple[list[str], ReadContext]:
+def _keep_names(keys: list[str], header: TableHeader, source: ReadContext) -> tuple[list[str], ReadContext]:
     """Return the names in the file's own case, and a context that reads these names."""
     names = _name_columns(header, replace(source, form="rows"))
     own = dict(zip(keys, names, strict=True))

@@ -22,7 +22,7 @@ _LONE_NAMES = ("text", "prompt", "question")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Header:
+class TableHeader:
     """Layout of a table."""
 
     delimiter: str
@@ -44,7 +44,7 @@ class _Candidate(NamedTuple):
     """Whether it has a name that the caller has given, and not only usual ones."""
 
 
-def find_header(head: Sequence[str], delimiters: str, source: ReadContext) -> Header:
+def find_header(head: Sequence[str], delimiters: str, source: ReadContext) -> TableHeader:
     """Infer the layout from the first lines; the first delimiter is preferred, and the fallback."""
     options = {delimiter: _parse_head(head, delimiter) for delimiter in delimiters}
     if source.account.reads_whole_files():
@@ -53,7 +53,7 @@ def find_header(head: Sequence[str], delimiters: str, source: ReadContext) -> He
         found = _as_earlier_releases(options, source.config)
     delimiter, index = found or _by_shape(options)
     row = options[delimiter][index] if options[delimiter] else []
-    return Header(
+    return TableHeader(
         delimiter=delimiter,
         names=[cell.strip() for cell in row],
         num_above=index,
