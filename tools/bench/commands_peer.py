@@ -143,8 +143,9 @@ def web(out: str, tokenizer_path: str, model_path: str, *paths: str) -> None:
         open(f"{out}/tokens.bin", "wb") as ids,
     ):
         for url, page in extract_pages(paths):
-            labels, scores = language.predict(page.replace("\n", " "))
-            if not labels or labels[0] != "__label__en" or scores[0] < 0.65:
+            # The method of the model itself fails with NumPy 2 in fastText 0.9.3.
+            likely = language.f.predict(page.replace("\n", " ") + "\n", 1, 0.65, "strict")
+            if not likely or likely[0][1] != "__label__en":
                 continue
             lines = [
                 line for line in page.split("\n") if line.count(" ") > 1 and "javascript" not in line.lower()
