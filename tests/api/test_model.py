@@ -43,6 +43,7 @@ def model(folder):
         yield loaded
 
 
+@pytest.mark.not_quick
 def test_texts_are_those_of_the_command(folder, model):
     words = ["--max-new-tokens", 6, "--temperature", 0.8, "--seed", 3, "--device", "cpu", "--json"]
     printed = [row["text"] for row in json.loads(invoke("generate", folder, *PROMPTS, *words))]

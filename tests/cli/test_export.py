@@ -73,6 +73,7 @@ def test_the_default_keeps_every_bit_and_the_template(made, tmp_path):
     assert "Assistant" in json.loads((tmp_path / "a/tokenizer_config.json").read_text())["chat_template"]
 
 
+@pytest.mark.not_quick
 def test_a_model_in_bfloat16_stays_so(made, tmp_path):
     found = exported(made / "published", tmp_path)
     assert (found["dtype"], found["note"]) == ("bfloat16", "")

@@ -35,6 +35,7 @@ from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
 from tokenmill.testing.executors import ExecutorContract
 
 
+@pytest.mark.not_quick
 class TestLocal(ExecutorContract):
     @pytest.fixture
     def executor(self) -> Executor:

@@ -31,6 +31,7 @@ def random_model(**options: object) -> Transformer:
 
 
 @pytest.mark.parametrize("options", [{"tied_embeddings": False, "qkv_bias": True}, LATENT])
+@pytest.mark.not_quick
 def test_a_packed_model_is_that_of_its_rounded_weights(options: dict[str, object]) -> None:
     packed = Engine(random_model(**options), EngineConfig(weights="int4")).model
     rounded = random_model(**options).eval()

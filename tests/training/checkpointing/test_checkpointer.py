@@ -76,6 +76,7 @@ def test_a_gang_stops_when_one_rank_is_signalled_and_resumes_bitwise(tmp_path: P
     assert files(tmp_path / "straight", 6) == files(tmp_path / "resumed", 6)
 
 
+@pytest.mark.not_quick
 def test_a_gang_of_two_continues_as_one(tmp_path: Path, inputs: Inputs) -> None:
     one(tmp_path / "straight", inputs)
     two(tmp_path / "resumed", inputs, rank0=3)
