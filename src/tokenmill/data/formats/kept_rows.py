@@ -35,6 +35,8 @@ def join_cells(row: Mapping[str, Any], keys: Sequence[str]) -> str:
     '1999\nWhy?'
     >>> join_cells({"role": "developer", "chat": chat}, ["chat.content"])
     'Why?'
+    >>> join_cells({"chat": [{"role": "system", "text": "Be brief."}, chat[1]]}, ["chat"])
+    'Why?'
     """
     return "\n".join(filter(None, (_join_value(row, key) for key in keys)))
 
@@ -52,16 +54,14 @@ def _join_value(value: Any, path: str) -> str:
     if path:
         head, _, rest = (path, "", "") if path in value else path.partition(".")
         return _join_value(value.get(head), rest)
-    is_message = _is_message(value)
+    is_message = "content" in value or "value" in value
     return join_cells(value, [key for key in sorted(value) if key and not (is_message and key in _SPEAKERS)])
 
 
-def _is_message(value: Any) -> bool:
-    return isinstance(value, dict) and ("content" in value or "value" in value)
-
-
 def _is_system_message(value: Any) -> bool:
-    return _is_message(value) and value.get("role", value.get("from")) in ("system", "developer")
+    if not isinstance(value, dict) or value.keys().isdisjoint(("content", "value", "text", "parts")):
+        return False
+    return value.get("role", value.get("from")) in ("system", "developer")
 
 
 def find_spellings(row: Mapping[str, Any], cells: Mapping[str, Any], layout: RowLayout) -> Pairs:
