@@ -15,7 +15,7 @@ import tokenmill
 from tokenmill.cli.generate import GenerateOptions, _read_rows, _take_prompts
 from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.decontaminate_jobs import TaskConfig, _items_of
-from tokenmill.data.readers import Account, ReaderConfig
+from tokenmill.data.readers import Account, ReaderConfig, read_documents
 from tokenmill.data.removal.request import Request
 from tokenmill.data.rows import find_whole_piece, read_row_batches, read_rows
 from tokenmill.errors import ConfigError, TokenmillError
@@ -318,6 +318,30 @@ def test_a_single_named_column_has_the_same_rows_for_all(save):
     for read in (of_rows, of_tuning, of_items, of_generate):
         assert len(read(save("a.csv", b"prompt,\nhi,\nho,\nhu,text\nx,text\n"))) == 4, read.__name__
         assert len(read(save("b.csv", b"Exam\nMay\n\nquestion\nWhy?\nHow?\n"))) == 2, read.__name__
+
+
+@pytest.mark.parametrize("words", ["question apple", "apple pear  question plum", "apple text pear"])
+def test_a_list_of_words_keeps_those_above_a_usual_name(save, words):
+    piece = save("a.csv", "\n".join(["word", *words.split(" ")]).encode())
+    for read in (of_rows, of_tuning, of_items):
+        assert [row["word"] for row in read(piece)] == words.split(), read.__name__
+    for read in (of_documents, of_generate):
+        with pytest.raises(TokenmillError, match="word"):
+            read(piece)
+
+
+def test_a_named_column_is_found_below_a_title_that_begins_with_a_usual_name(save):
+    piece = save("a.csv", b"Question\nMay 2024\nid,body\n1,x\n")
+    assert [row.values for row in read_rows([piece], ReaderConfig(text_key="body"))] == [
+        {"id": "1", "body": "x"}
+    ]
+
+
+def test_the_title_of_a_single_column_is_counted(save):
+    account = Account()
+    piece = save("a.csv", b"My notes\nMay 2024\n\ntext\nCall Ann.\n")
+    assert [each.text for each in read_documents([piece], ReaderConfig(), account)] == ["Call Ann."]
+    assert account.noted == {"title_rows": 2}
 
 
 def test_a_list_of_names_without_a_header_is_still_read(save):

@@ -19,6 +19,7 @@ __all__: list[str] = []
 _USUAL_NAMES = frozenset(name for names in NAMES.values() for name in names)
 _LONE_NAMES = ("text", "prompt", "question")
 """Alone in a line, these name the column of a table that has only one."""
+_MIN_WORD_SHARE = 0.75  # a list of words also has a few entries such as "ice cream"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,6 +31,8 @@ class TableHeader:
     """As in the file, but stripped."""
     num_above: int
     """Rows above the column names; -1 if the file has no header."""
+    num_title_rows: int
+    """Those of them that are not blank."""
     has_spaces: bool
     """Whether a space follows each delimiter."""
 
@@ -42,6 +45,8 @@ class _Candidate(NamedTuple):
     num_known: int
     has_given: bool
     """Whether it has a name that the caller has given, and not only usual ones."""
+    has_unusual: bool
+    """Whether such a name is none of the usual ones, so that the user must have typed it."""
 
 
 def find_header(head: Sequence[str], delimiters: str, source: ReadContext) -> TableHeader:
@@ -57,6 +62,7 @@ def find_header(head: Sequence[str], delimiters: str, source: ReadContext) -> Ta
         delimiter=delimiter,
         names=[cell.strip() for cell in row],
         num_above=index,
+        num_title_rows=sum(map(any, options[delimiter][:index])),
         has_spaces=len(row) > 1 and all(cell.startswith(" ") for cell in row[1:]),
     )
 
@@ -91,10 +97,14 @@ def _is_title_of(word: _Candidate, later: _Candidate, rows: Sequence[list[str]])
     """Return whether a single word such as "Question" is only the title above a later header."""
     if later.number <= word.number or not is_wide(rows[later.number]):
         return False
-    if any(map(any, rows[word.number + 1 : later.number])) or not _fits_rows_below(rows, later.number):
+    if not _fits_rows_below(rows, later.number):
         return False
+    has_rows_between = any(map(any, rows[word.number + 1 : later.number]))
     if later.has_given and not word.has_given:
-        return True
+        # A usual name such as "text" may also be a cell far down in the table.
+        return not has_rows_between or later.has_unusual
+    if has_rows_between:
+        return False
     # A word with empty cells beside it may also be a header whose other columns have no names.
     return len(rows[word.number]) == 1 or later.num_known > 1 or _follows_gap(rows, later.number)
 
@@ -105,7 +115,8 @@ def _list_candidates(delimiter: str, rows: Sequence[list[str]], given: Set[str])
         if not known:
             continue
         if _may_end_title(rows, number, known, given):
-            yield _Candidate(delimiter, number, len(known), not known.isdisjoint(given))
+            has_given = not known.isdisjoint(given)
+            yield _Candidate(delimiter, number, len(known), has_given, not known <= _USUAL_NAMES)
         if is_wide(row):
             return
 
@@ -116,14 +127,25 @@ def _may_end_title(rows: Sequence[list[str]], number: int, known: Set[str], give
     title = [above for above in rows[:number] if any(above)]
     if any(map(is_wide, title)):
         return _may_end_wide_title(rows, number, known)
+    has_plain_title = len(title) == 1 and _follows_gap(rows, number)
+    if title and not has_plain_title and known <= _USUAL_NAMES and _is_word_list(rows):
+        return False
     if not known.isdisjoint(given):
         return True
     if is_wide(row):  # with a wrong delimiter, a title may seem to have a name, but no rows fit it
         return len(known) > 1 or _fits_rows_below(rows, number)
     # A single column may be a list of words, so a longer title must end with a blank row.
-    if len(title) == 1 and _follows_gap(rows, number):
+    if has_plain_title:
         return True
     return (len(title) <= 1 or _follows_gap(rows, number)) and not known.isdisjoint(_LONE_NAMES)
+
+
+def _is_word_list(rows: Sequence[list[str]]) -> bool:
+    """Return whether a table is one column of mostly single words, of which "question" is just one."""
+    if any(map(is_wide, rows)):
+        return False
+    cells = ["".join(row).strip() for row in rows if any(row)]
+    return sum(map(str.isalpha, cells)) > _MIN_WORD_SHARE * len(cells)
 
 
 def _may_end_wide_title(rows: Sequence[list[str]], number: int, known: Set[str]) -> bool:

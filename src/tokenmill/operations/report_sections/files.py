@@ -19,6 +19,8 @@ _TEXT_WARNINGS = {
     "format .doc, from which the job read {}. To leave it out, save such files as .docx.",
     "read/noted/guessed_": "The encoding of {} was guessed, which can garble a short text. To be sure, save "
     "text files as UTF-8, or name their encoding: --encoding NAME.",
+    "read/noted/title_rows": "In a table of one column, the rows above the column's name were skipped as its "
+    "title: {}. If they are data, name the column in the first row, and pass that name to --text-column.",
     "read/noted/number_beyond_64_bits": "Numbers beyond 64 bits are kept as floats of about 16 digits, in "
     "{}. To keep every digit, put such numbers in quotation marks.",
     "dedup/rows_without_text": "There was nothing to compare in {}, and such rows are all kept. To compare "
