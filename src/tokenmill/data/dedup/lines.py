@@ -179,7 +179,7 @@ def domain_of(url: str) -> str:
     """
     if not url:
         return ""
-    if usual := _USUAL_HOST.match(url):  # ten times as fast as urlsplit
+    if usual := _USUAL_HOST.match(url):  # urlsplit is slow, and every document passes here
         return usual[1].removeprefix("www.")
     try:
         host = urlsplit(url).hostname or ""

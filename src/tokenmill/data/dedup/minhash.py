@@ -61,8 +61,6 @@ __all__ = [
 _MASK = (1 << 64) - 1
 NUMBER = np.uint64(0xB89E6875B980C644)
 """Hash of any normalised number: ``hash_codes`` of 0, precomputed so that importing compiles nothing."""
-_UNROLL = 4
-"""Hash functions per pass over the n-grams: their minima stay in registers."""
 _BLOCK = 2048
 """N-grams per pass: they stay in the fastest cache."""
 
@@ -252,46 +250,48 @@ def hash_functions(config: SignaturesConfig) -> tuple[Hashes, Hashes]:
 def ngram_hashes(words: Hashes, n: int, first: int, values: Hashes) -> None:
     """Fill ``values`` with the hashes of consecutive word n-grams, starting at word ``first``."""
     for index in range(len(values)):
-        value = np.uint64(n)
-        for position in range(first + index, first + index + n):
-            value = (value ^ words[position]) * np.uint64(0x9FB21C651E98DF25)
-            value ^= value >> np.uint64(32)
+        values[index] = n
+    for offset in range(n):  # the inner loop goes over the n-grams, so that it is vectorised
+        shifted = words[first + offset :]
+        for index in range(len(values)):
+            value = (values[index] ^ shifted[index]) * np.uint64(0x9FB21C651E98DF25)
+            values[index] = value ^ (value >> np.uint64(32))
+    for index in range(len(values)):
+        value = values[index]
         value = (value ^ (value >> np.uint64(29))) * np.uint64(0xBF58476D1CE4E5B9)
         values[index] = value ^ (value >> np.uint64(32))
 
 
 @compiled_lean
-def lower(minima: Hashes, values: Hashes, multipliers: Hashes, offsets: Hashes, at: int) -> None:
-    """Update ``minima[at : at + 4]`` with the smallest ``a x + b`` over ``values``, vectorised."""
-    low0, low1, low2, low3 = minima[at], minima[at + 1], minima[at + 2], minima[at + 3]
-    a0, a1, a2, a3 = multipliers[at], multipliers[at + 1], multipliers[at + 2], multipliers[at + 3]
-    b0, b1, b2, b3 = offsets[at], offsets[at + 1], offsets[at + 2], offsets[at + 3]
-    for index in range(len(values)):  # iterating over the values directly prevents vectorisation
-        value = values[index]
-        hash0, hash1, hash2, hash3 = a0 * value + b0, a1 * value + b1, a2 * value + b2, a3 * value + b3
-        low0 = hash0 if hash0 < low0 else low0
-        low1 = hash1 if hash1 < low1 else low1
-        low2 = hash2 if hash2 < low2 else low2
-        low3 = hash3 if hash3 < low3 else low3
-    minima[at], minima[at + 1], minima[at + 2], minima[at + 3] = low0, low1, low2, low3
+def lower_minima(minima: Hashes, values: Hashes, multipliers: Hashes, offsets: Hashes) -> None:
+    """Lower the minimum of each hash function ``a x + b`` to its smallest result for ``values``.
+
+    The inner loop goes over the functions, so that it is vectorised however short the text is. It takes four
+    values at a time, which share the loads and the store. A repeated last value changes no minimum.
+    """
+    last = len(values) - 1
+    for start in range(0, len(values), 4):
+        x0 = values[start]
+        x1 = values[min(start + 1, last)]
+        x2 = values[min(start + 2, last)]
+        x3 = values[min(start + 3, last)]
+        for function in range(len(minima)):
+            a = multipliers[function]
+            b = offsets[function]
+            minima[function] = min(minima[function], a * x0 + b, a * x1 + b, a * x2 + b, a * x3 + b)
 
 
 @compiled
 def signature(words: Hashes, n: int, multipliers: Hashes, offsets: Hashes) -> Hashes:
     """Smallest n-gram hash under each of the ``hash_functions``; ``words`` has at least n word hashes."""
-    size = -(-len(multipliers) // _UNROLL) * _UNROLL
-    factors, shifts = np.ones(size, np.uint64), np.zeros(size, np.uint64)
-    copy_into(factors, multipliers)
-    copy_into(shifts, offsets)
-    minima = np.full(size, np.uint64(0xFFFFFFFFFFFFFFFF), np.uint64)
+    minima = np.full(len(multipliers), np.uint64(0xFFFFFFFFFFFFFFFF), np.uint64)
     total = len(words) - n + 1
     values = np.empty(min(total, _BLOCK), np.uint64)
     for first in range(0, total, _BLOCK):
         block = values[: min(_BLOCK, total - first)]
         ngram_hashes(words, n, first, block)
-        for at in range(0, size, _UNROLL):
-            lower(minima, block, factors, shifts, at)
-    return minima[: len(multipliers)]
+        lower_minima(minima, block, multipliers, offsets)
+    return minima
 
 
 @compiled

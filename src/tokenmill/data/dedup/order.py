@@ -89,7 +89,7 @@ def hash_contents(texts: Sequence[bytes]) -> Rows:
 
 
 def _hash_all(texts: Sequence[bytes], num_words: int) -> Rows:
-    start = blake2b(digest_size=8 * num_words)  # a copy takes half the time of a new one
+    start = blake2b(digest_size=8 * num_words)  # a copy spares parsing the arguments for each text
     digests = []
     for text in texts:
         state = start.copy()
