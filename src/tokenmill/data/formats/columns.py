@@ -19,6 +19,7 @@ from tokenmill import storage
 from tokenmill.data.document import Document
 from tokenmill.data.formats.cells import HEXADECIMAL
 from tokenmill.data.formats.reading import ReadContext
+from tokenmill.data.formats.record_batches import build_uniform, is_uniform, list_records
 from tokenmill.data.row_layout import LAYOUT_KEY, RowLayout, find_layout
 from tokenmill.errors import FOR_ONE_JOB, InputError
 from tokenmill.native import optional
@@ -193,7 +194,8 @@ def _row_group(table: Any, index: int, row: int, source: ReadContext, file: _Wat
     end = row + group.num_rows
     columns = _columns_to_read(table.schema_arrow.names, source)
     try:
-        for batch in table.iter_batches(batch_size=rows, row_groups=[index], columns=columns):
+        # A task has one CPU, on which threads would only take turns.
+        for batch in table.iter_batches(rows, row_groups=[index], columns=columns, use_threads=False):
             yield from _documents(batch, row, source)
             row += batch.num_rows
     except _arrow_errors() as error:
@@ -318,12 +320,12 @@ def _documents(batch: Any, row: int, source: ReadContext) -> Iterator[Document]:
         for index, column in enumerate(batch.columns):
             if re.search("binary|float|double", types[index]):
                 columns[index] = _keep_column_exact(column, columns[index])
-    values: list[dict[str, Any]] = [{} for _ in range(batch.num_rows)]
-    for name, column in zip(names, columns, strict=True):
-        for value, cell in zip(values, column, strict=True):
-            value[name] = cell
+    named = dict(zip(names, columns, strict=True))
+    if is_uniform(named, source):
+        yield from build_uniform(named, range(row, row + batch.num_rows), source)
+        return
     has_bad_values = any(_BAD in column for column in columns)
-    for number, value in enumerate(values):
+    for number, value in enumerate(list_records(named, batch.num_rows)):
         if has_bad_values and _BAD in value.values():
             bad = [name for name, item in value.items() if item is _BAD]
             source.fault("value", f"row {row + number}", f"an unreadable value in {' '.join(bad)}")
@@ -395,7 +397,7 @@ def _values(column: Any, text: Repair | None, repair: Repair) -> list[Any]:
     if arrow.types.is_timestamp(kind):
         values = [_ZERO_FRACTION.sub("", value) if isinstance(value, str) else value for value in values]
     types = arrow.types
-    is_plain = types.is_string(column.type) or types.is_primitive(kind)
+    is_plain = types.is_string(column.type) or types.is_large_string(kind) or types.is_primitive(kind)
     return values if is_plain else [_json_value(value, text) for value in values]
 
 

@@ -13,9 +13,16 @@ from tokenmill.data.document import Document, is_documents_file
 from tokenmill.data.formats.columns import find_missing_key, has_text, list_columns
 from tokenmill.data.formats.json_text import is_one_value, values_in, values_of
 from tokenmill.data.formats.kept_rows import join_cells
-from tokenmill.data.formats.lines import Line, lines_of, read_lines_of, stored_text
+from tokenmill.data.formats.lines import Line, LineBatch, read_frame_lines, read_line_batches, stored_text
 from tokenmill.data.formats.metadata import has_huge_number
 from tokenmill.data.formats.reading import ReadContext
+from tokenmill.data.formats.record_batches import (
+    RecordBatch,
+    build_uniform,
+    find_columns,
+    has_only,
+    is_uniform,
+)
 from tokenmill.errors import InputError
 
 __all__ = ["Record", "read_jsonl", "records_of"]
@@ -34,62 +41,77 @@ def read_jsonl(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
     """
     if is_documents_file(file):
         source = replace(source, is_writable=True)
-    names: list[str] = []
-    columns: dict[str, None] = {}
-    no_text_yet = True
-    records = records_of(file, source)
+    batches = _read_record_batches(file, source)
     if source.row_mode == "whole" or source.config.more_text_keys:
-        records, source = _check_columns(records, source)
+        batches, source = _check_columns(batches, source)
         if any("." in key for key in (source.config.text_key, *source.config.more_text_keys)):
-            records = _check_paths(records, source)
-    if source.row_mode == "whole":
-        records = _count_huge_numbers(records, source)
-    for position, value in records:
-        if no_text_yet:  # its fields are consumed below
-            names = list_columns(value) if type(value) is dict and len(columns) < _MAX_COLUMNS else []
-        document = source.document(value, position, "text byte")
-        if document is not None:
-            no_text_yet = False
-            yield document
-        elif no_text_yet:
-            columns |= dict.fromkeys(names)
-    if columns and no_text_yet:
+            batches = _check_paths(batches, source)
+    # Until there is a document, the keys are noted for an error. Building a document consumes them.
+    names: dict[str, None] = {}
+    for batch in batches:
+        for value in batch.values:
+            if type(value) is dict and len(names) < _MAX_COLUMNS:
+                names |= dict.fromkeys(list_columns(value))
+        documents = _build_documents(batch, source)
+        if first := next(documents, None):
+            names.clear()
+            yield first
+            yield from documents
+            break
+    for batch in batches:
+        yield from _build_documents(batch, source)
+    if names:
         try:
-            has_text(list(columns), source)
+            has_text(list(names), source)
         except InputError as error:
             if source.is_first:
                 raise
             source.account.why_no_text = error
 
 
-def _check_columns(records: Iterator[Record], source: ReadContext) -> tuple[Iterator[Record], ReadContext]:
+def _build_documents(batch: RecordBatch, source: ReadContext) -> Iterator[Document]:
+    columns = find_columns(batch.values)
+    if source.row_mode == "whole" and not has_only(str, itertools.chain(*columns.values())):
+        _count_huge_numbers(batch, source)
+    if is_uniform(columns, source):
+        return build_uniform(columns, batch.positions, source)
+    return filter(None, map(source.document, batch.values, batch.positions, itertools.repeat("text byte")))
+
+
+def _check_columns(
+    batches: Iterator[RecordBatch], source: ReadContext
+) -> tuple[Iterator[RecordBatch], ReadContext]:
     """Search the first records for the keys of the text, since rows without them would be kept in silence."""
-    peeked = []
+    peeked: list[RecordBatch] = []
     names: dict[str, None] = {}
-    for position, value in records:
-        peeked.append((position, value))
-        names |= dict.fromkeys(list_columns(value) if type(value) is dict else ())
-        if not find_missing_key(names, source) or position - peeked[0][0] > _MAX_PEEKED_BYTES:
+    for batch in batches:
+        peeked.append(batch)
+        for value in batch.values:
+            names |= dict.fromkeys(list_columns(value) if type(value) is dict else ())
+        num_bytes = batch.positions[-1] - peeked[0].positions[0]
+        if not find_missing_key(names, source) or num_bytes > _MAX_PEEKED_BYTES:
             break
     if names and source.is_first:
         has_text(list(names), source)
     if find_missing_key(names, source) == source.config.text_key:
         source = replace(source, has_text_column=False)
-    return itertools.chain(peeked, records), source
+    return itertools.chain(peeked, batches), source
 
 
-def _check_paths(records: Iterator[Record], source: ReadContext) -> Iterator[Record]:
+def _check_paths(batches: Iterator[RecordBatch], source: ReadContext) -> Iterator[RecordBatch]:
     """Pass records on, and raise InputError if a dotted path gives no text in all of a file's first piece."""
     config = source.config
     is_checked = source.is_first and config.missing_column == "stop"
     unseen = [key for key in (config.text_key, *config.more_text_keys) if is_checked and "." in key]
     columns: set[str] = set()
-    for position, value in records:
-        if unseen and type(value) is dict:
+    for batch in batches:
+        for value in batch.values:
+            if not unseen or type(value) is not dict:
+                continue
             columns.update(value)
             with contextlib.suppress(RecursionError):  # the record is counted as broken later
                 unseen = [key for key in unseen if key not in value and not join_cells(value, [key])]
-        yield position, value
+        yield batch
     for key in unseen:
         if (column := key.partition(".")[0]) in columns:
             raise InputError(
@@ -101,46 +123,62 @@ def _check_paths(records: Iterator[Record], source: ReadContext) -> Iterator[Rec
             )
 
 
-def _count_huge_numbers(records: Iterator[Record], source: ReadContext) -> Iterator[Record]:
-    for position, value in records:
+def _count_huge_numbers(batch: RecordBatch, source: ReadContext) -> None:
+    for value in batch.values:
         try:
             if has_huge_number(value):
                 source.account.note("number_beyond_64_bits")
         except RecursionError:
             pass  # the record is counted as broken later
-        yield position, value
 
 
 def records_of(file: BinaryIO, source: ReadContext) -> Iterator[Record]:
     """Values of the lines, or of the array, that begin in a piece; what is broken is counted."""
+    for positions, values in _read_record_batches(file, source):
+        yield from zip(positions, values, strict=True)
+
+
+def _read_record_batches(file: BinaryIO, source: ReadContext) -> Iterator[RecordBatch]:
     if is_documents_file(file):
-        yield from parse_lines(read_lines_of(file, source), source)
+        yield from parse_lines(read_frame_lines(file, source), source)
         return
     text = stored_text(file, source)
     if not is_one_value(text.head):
-        yield from parse_lines(lines_of(text, file, source), source)
+        yield from parse_lines(read_line_batches(text, file, source), source)
     elif source.is_first:
         whole = text.blocks(file)
         for position, value in values_in(whole, source.config.max_line_bytes, source.fault):
             try:
-                yield position, source.repair(value)
+                yield RecordBatch([position], [source.repair(value)])
             except RecursionError:
                 source.fault("json", position, "nested too deeply")
 
 
-def parse_lines(lines: Iterator[tuple[int, Line]], source: ReadContext) -> Iterator[Record]:
-    """Values of lines; what is broken is counted."""
-    loads = orjson.loads
-    for position, line in lines:
-        try:
-            value = loads(line)
-        except orjson.JSONDecodeError as error:
-            yield from _parse_leniently(bytes(line), position, source, str(error))
-            continue
-        yield position, value
+def parse_lines(batches: Iterator[LineBatch], source: ReadContext) -> Iterator[RecordBatch]:
+    """Yield the values of lines. A batch ends before a broken line, so that faults are counted in order."""
+    for positions, lines in batches:
+        unread = iter(lines)
+        start = 0
+        while start < len(lines):
+            values = _parse_until_error(unread)
+            end = start + len(values)
+            if values:
+                yield RecordBatch(positions[start:end], values)
+            if end < len(lines):
+                yield from _parse_leniently(lines[end].removesuffix(b"\n"), positions[end], source)
+            start = end + 1
 
 
-def _parse_leniently(line: bytes, position: int, source: ReadContext, error: str) -> Iterator[Record]:
+def _parse_until_error(lines: Iterator[bytes]) -> list[Any]:
+    """Return the values of the next lines. The first one that is no strict JSON is consumed too."""
+    values = []
+    with contextlib.suppress(orjson.JSONDecodeError):
+        for line in lines:
+            values.append(orjson.loads(line))  # noqa: PERF401 - what came before an error counts
+    return values
+
+
+def _parse_leniently(line: bytes, position: int, source: ReadContext) -> Iterator[RecordBatch]:
     """Objects of a line that is not one strictly valid JSON value."""
     if not line.strip(b" \t\r"):
         return
@@ -148,9 +186,12 @@ def _parse_leniently(line: bytes, position: int, source: ReadContext, error: str
         for offset, value in values_of(line.decode("utf-8", "surrogateescape")):
             if not isinstance(value, dict):
                 raise ValueError("no object")  # the end of a line that was cut, for example
-            yield position + offset, source.repair(value)
+            yield RecordBatch([position + offset], [source.repair(value)])
     except (ValueError, RecursionError):
-        source.fault(why_not_json(line), f"text byte {position}", error)
+        try:
+            orjson.loads(line)  # for its message, which names the column
+        except orjson.JSONDecodeError as error:
+            source.fault(why_not_json(line), f"text byte {position}", str(error))
 
 
 def why_not_json(line: Line) -> str:

@@ -5,11 +5,12 @@
 A None block marks a gap: the partial line before it is discarded.
 """
 
+import bisect
 import io
 import itertools
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import BinaryIO
+from typing import BinaryIO, NamedTuple
 
 from tokenmill import storage
 from tokenmill.data.document import FRAME_BYTES, is_documents_file, read_frame, read_frames
@@ -24,10 +25,29 @@ __all__ = ["Line", "read_lines_of", "text_lines"]
 Line = bytes | memoryview
 
 
+class LineBatch(NamedTuple):
+    """The lines of a block, each perhaps with its line feed, and the offsets at which they begin."""
+
+    positions: list[int]
+    lines: list[bytes]
+
+
+def _unbatch(batches: Iterator[LineBatch]) -> Iterator[tuple[int, Line]]:
+    for positions, lines in batches:
+        yield from zip(positions, [line.removesuffix(b"\n") for line in lines], strict=True)
+
+
 def split_lines(
     blocks: Blocks, position: int, max_bytes: int, on_long: Callable[[int], None], *, inside: bool = False
 ) -> Iterator[tuple[int, Line]]:
-    """Lines without their ends, with the byte offsets at which they begin.
+    """Yield the lines of ``split_line_batches`` without their ends, each with its offset."""
+    return _unbatch(split_line_batches(blocks, position, max_bytes, on_long, inside=inside))
+
+
+def split_line_batches(
+    blocks: Blocks, position: int, max_bytes: int, on_long: Callable[[int], None], *, inside: bool = False
+) -> Iterator[LineBatch]:
+    """Yield the lines of a text in batches, none of which is empty.
 
     Args:
         blocks: the text, cut anywhere.
@@ -41,27 +61,43 @@ def split_lines(
         if block is None:
             partial.discard()
             continue
-        start = 0
-        if partial.num_bytes or partial.is_skipped:
-            end = block.find(b"\n")
-            partial.add(block if end < 0 else block[:end])
-            if end < 0:
-                continue
-            yield from partial.line()
-            start = end + 1
-        view = memoryview(block)
-        base = partial.position - start
-        while (end := block.find(b"\n", start)) >= 0:
-            if end - start <= max_bytes:
-                yield base + start, view[start:end]
-            else:
-                on_long(base + start)
-            start = end + 1
-        partial.position = base + start
-        if start < len(block):
-            partial.add(block[start:])
+        for batch in _split_block(block, partial):
+            yield from _skip_long_lines(batch, max_bytes, on_long)
     if partial.num_bytes:
         yield from partial.line()
+
+
+def _split_block(block: bytes, partial: "_PartialLine") -> Iterator[LineBatch]:
+    """Yield the lines that end in a block, and leave its rest in ``partial``."""
+    first = 0
+    if partial.num_bytes or partial.is_skipped:
+        end = block.find(b"\n")
+        partial.add(block if end < 0 else block[:end])
+        if end < 0:
+            return
+        yield from partial.line()
+        first = end + 1
+    text = io.BytesIO(block)
+    text.seek(first)
+    while lines := text.readlines(BLOCK_BYTES):
+        unfinished = b"" if lines[-1].endswith(b"\n") else lines.pop()
+        positions = list(itertools.accumulate(map(len, lines), initial=partial.position))
+        partial.position = positions.pop()
+        if lines:
+            yield LineBatch(positions, lines)
+        if unfinished:
+            partial.add(unfinished)
+
+
+def _skip_long_lines(batch: LineBatch, max_bytes: int, on_long: Callable[[int], None]) -> Iterator[LineBatch]:
+    if max(map(len, batch.lines)) <= max_bytes:
+        yield batch
+        return
+    for position, line in zip(batch.positions, batch.lines, strict=True):
+        if len(line.removesuffix(b"\n")) <= max_bytes:
+            yield LineBatch([position], [line])
+        else:
+            on_long(position)
 
 
 class _PartialLine:
@@ -86,13 +122,13 @@ class _PartialLine:
         if not self.is_skipped:
             self._parts.append(part)
 
-    def line(self) -> Iterator[tuple[int, Line]]:
+    def line(self) -> Iterator[LineBatch]:
         """Yield the complete line unless it is skipped, and advance past it."""
         position, parts, is_skipped = self.position, self._parts, self.is_skipped
         self.discard()
         self.position += 1
         if not is_skipped:
-            yield position, b"".join(parts)
+            yield LineBatch([position], [b"".join(parts)])
 
     def discard(self) -> None:
         """Discard the buffered bytes."""
@@ -168,12 +204,12 @@ def read_lines_of(file: BinaryIO, source: ReadContext) -> Iterator[tuple[int, Li
     their first piece.
     """
     if is_documents_file(file):
-        yield from _documents_lines(file, source)
+        yield from _unbatch(read_frame_lines(file, source))
     else:
-        yield from lines_of(stored_text(file, source), file, source)
+        yield from _unbatch(read_line_batches(stored_text(file, source), file, source))
 
 
-def lines_of(text: StoredText, file: BinaryIO, source: ReadContext) -> Iterator[tuple[int, Line]]:
+def read_line_batches(text: StoredText, file: BinaryIO, source: ReadContext) -> Iterator[LineBatch]:
     """Lines of a stored text that begin in a piece."""
     piece = source.piece
     if text.whole is not None:
@@ -183,15 +219,17 @@ def lines_of(text: StoredText, file: BinaryIO, source: ReadContext) -> Iterator[
     file.seek(start)
     blocks = with_lf(_plain_blocks(file)) if text.form.ends_with_cr else _plain_blocks(file)
     inside = piece.start > text.form.mark_bytes
-    for position, line in _split(blocks, start, source, inside=inside, end=piece.end):
-        if position >= piece.end:
+    for positions, lines in _split(blocks, start, source, inside=inside, end=piece.end):
+        num_own = bisect.bisect_left(positions, piece.end)
+        if num_own:
+            yield LineBatch(positions[:num_own], lines[:num_own])
+        if num_own < len(lines):
             return
-        yield position, line
 
 
 def _split(
     blocks: Blocks, position: int, source: ReadContext, *, inside: bool = False, end: int | None = None
-) -> Iterator[tuple[int, Line]]:
+) -> Iterator[LineBatch]:
     """Lines of blocks; too long ones from ``end`` on are counted by the piece in which they begin."""
     max_bytes = source.config.max_line_bytes
 
@@ -199,7 +237,7 @@ def _split(
         if end is None or at < end:
             source.fault("too_long", f"text byte {at}", f"more than {max_bytes} bytes")
 
-    return split_lines(blocks, position, max_bytes, on_long, inside=inside)
+    return split_line_batches(blocks, position, max_bytes, on_long, inside=inside)
 
 
 def _plain_blocks(file: BinaryIO) -> Blocks:
@@ -207,7 +245,8 @@ def _plain_blocks(file: BinaryIO) -> Blocks:
         yield block
 
 
-def _documents_lines(file: BinaryIO, source: ReadContext) -> Iterator[tuple[int, Line]]:
+def read_frame_lines(file: BinaryIO, source: ReadContext) -> Iterator[LineBatch]:
+    """Yield the lines of a documents file's frames that begin in a piece."""
     try:
         frames = read_frames(file) or []
     except FormatError as error:
@@ -230,7 +269,7 @@ def _documents_lines(file: BinaryIO, source: ReadContext) -> Iterator[tuple[int,
         yield from _split(iter((lines,)), frame.position + len(raw) - len(lines), source)
 
 
-def _recover_lines(file: BinaryIO, source: ReadContext, what: str) -> Iterator[tuple[int, Line]]:
+def _recover_lines(file: BinaryIO, source: ReadContext, what: str) -> Iterator[LineBatch]:
     """Lines of a documents file without its seek table, which counts as one fault whatever the cause."""
     if not source.is_first:
         return

@@ -270,15 +270,17 @@ class ReadContext:
         try:
             if stored:
                 return self._read_again(stored, value, position, place)
-            if is_object and self._may_have_layouts and self._is_row(value):
+            if is_object and self.needs_layout(value):
                 return self._build_like_earlier_rows(value, cells, position, place)
             return self._build_document(value, position, place)
         except (orjson.JSONEncodeError, RecursionError) as error:
             self.fault("value", f"{place} {position}", f"a value that cannot be written as JSON: {error}")
             return None
 
-    def _is_row(self, value: dict[str, Any]) -> bool:
+    def needs_layout(self, value: Mapping[str, Any]) -> bool:
         """Return whether a record's document needs a layout, because the record is not a document already."""
+        if not self._may_have_layouts:
+            return False
         if self.row_mode == "whole" or self.layout.source or self.config.more_text_keys:
             return True
         return not value.keys() <= _DOCUMENT_KEYS

@@ -15,7 +15,7 @@ from typing import Any, BinaryIO
 
 from tokenmill.data.formats.containers import BLOCK_BYTES, Blocks, decompress_blocks, read_whole
 from tokenmill.data.formats.jsonl import parse_lines, records_of
-from tokenmill.data.formats.lines import StoredText, lines_of
+from tokenmill.data.formats.lines import StoredText, read_line_batches
 from tokenmill.data.formats.reading import Account, ReadContext
 from tokenmill.data.wiki.pages import WikiPage
 from tokenmill.data.wiki.site import WikiSite
@@ -77,7 +77,8 @@ def _read_member(
     content = archive.extractfile(member) if is_json else None
     if content:
         text = StoredText(head=b"", whole=iter(functools.partial(content.read, BLOCK_BYTES), b""))
-        yield from (record for _, record in parse_lines(lines_of(text, file, source), source))
+        for batch in parse_lines(read_line_batches(text, file, source), source):
+            yield from batch.values
     elif not member.isdir():
         source.account.pass_over("wiki_other_file", f"{source.piece.url} at {member.name!r}", "(no .ndjson)")
 

@@ -1,0 +1,128 @@
+"""The documents of a batch of records.
+
+Most batches are uniform: their records have the same keys, and a text and an id of the same type. Then
+``ReadContext.document`` builds the first document, and the others are made like it, a column at a time. Any
+other batch goes through ``ReadContext.document`` record by record, which also counts what is broken.
+"""
+
+import itertools
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import orjson
+
+from tokenmill.data.document import Document
+from tokenmill.data.formats.reading import ReadContext
+from tokenmill.data.row_layout import LAYOUT_KEY
+
+__all__: list[str] = []
+
+Columns = Mapping[str, Sequence[Any]]
+_MIN_RECORDS = 8
+"""Fewer records are built faster than they are checked."""
+
+
+class RecordBatch(NamedTuple):
+    """Consecutive values of a JSON file, and the offsets at which they begin."""
+
+    positions: Sequence[int]
+    values: list[Any]
+
+
+def find_columns(values: Sequence[Any]) -> Columns:
+    """Return the columns of objects that all have the same keys in the same order; else no columns."""
+    if len(values) < _MIN_RECORDS or not has_only(dict, values) or len(set(map(tuple, values))) > 1:
+        return {}
+    return {name: [value[name] for value in values] for name in values[0]}
+
+
+def list_records(columns: Columns, num_records: int) -> list[dict[str, Any]]:
+    """Return an object for each row of some columns."""
+    records: list[dict[str, Any]] = [{} for _ in range(num_records)]
+    for name, column in columns.items():
+        for record, cell in zip(records, column, strict=True):
+            record[name] = cell
+    return records
+
+
+def has_only(kind: type, values: Iterable[Any]) -> bool:
+    """Return whether there are values, and all have exactly this type."""
+    return set(map(type, values)) == {kind}
+
+
+def is_uniform(columns: Columns, source: ReadContext) -> bool:
+    """Return whether every record gives a document, and all by the same rules."""
+    config = source.config
+    if source.form != "documents" or not config.text_key or config.text_key not in columns:
+        return False
+    keys = {config.text_key, config.id_key, config.url_key, "metadata"}
+    is_used_twice = len(keys) < 4
+    if is_used_twice or config.more_text_keys or any("." in key for key in keys):
+        return False
+    texts = columns[config.text_key]
+    if not has_only(str, texts) or 4 * max(map(len, texts)) > config.max_line_bytes:
+        return False
+    ids = columns.get(config.id_key)
+    if ids and not ((has_only(str, ids) and all(ids)) or has_only(int, ids)):
+        return False
+    if config.url_key in columns and not has_only(str, columns[config.url_key]):
+        return False
+    return _has_plain_metadata(columns, source)
+
+
+def _has_plain_metadata(columns: Columns, source: ReadContext) -> bool:
+    """Return whether the cells besides text, id and URL become the metadata just as they are."""
+    others = _find_other_columns(columns, source)
+    if "metadata" in others:
+        # The keys of these objects could collide with other columns, and a row's layout names them.
+        if len(others) > 1 or not has_only(dict, others["metadata"]) or source.needs_layout(columns):
+            return False
+        keys = set().union(*others["metadata"])
+        if LAYOUT_KEY in keys or source.config.url_key in keys:
+            return False
+    try:
+        if not source.is_writable:
+            orjson.dumps(others)  # its cells are nested at least as deeply as in a document's line
+    except orjson.JSONEncodeError:
+        return False
+    return True
+
+
+def _find_other_columns(columns: Columns, source: ReadContext) -> Columns:
+    config = source.config
+    taken = (config.text_key, config.id_key, config.url_key)
+    return {name: column for name, column in columns.items() if name not in taken}
+
+
+def build_uniform(columns: Columns, positions: Sequence[int], source: ReadContext) -> Iterator[Document]:
+    """Yield the documents of columns for which ``is_uniform`` holds."""
+    config = source.config
+    first = source.document({name: column[0] for name, column in columns.items()}, positions[0], "record")
+    assert first is not None
+    layout = first.row_layout  # before a block can change it
+    yield first
+
+    ids = columns.get(config.id_key) or [f"{source.piece.name}/{position}" for position in positions]
+    documents = map(
+        Document,
+        map(str, ids),
+        columns[config.text_key],
+        columns.get(config.url_key) or itertools.repeat(""),
+        _build_metadata(columns, len(positions), source),
+        itertools.repeat(source.piece.file_index),
+        positions,
+    )
+    account = source.account
+    for document in itertools.islice(documents, 1, None):
+        document.row_layout = layout
+        account.documents += 1  # one at a time, since the caller may stop early
+        yield document
+
+
+def _build_metadata(columns: Columns, num_records: int, source: ReadContext) -> Sequence[dict[str, Any]]:
+    others = _find_other_columns(columns, source)
+    objects = others.get("metadata") or list_records(others, num_records)
+    wanted = source.config.metadata_keys
+    if wanted is None or not others:
+        return objects
+    return [{key: metadata[key] for key in wanted if key in metadata} for metadata in objects]

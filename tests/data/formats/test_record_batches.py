@@ -1,0 +1,65 @@
+"""A batch that is built column by column gives the documents that its records give one by one."""
+
+import json
+import random
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from tokenmill.data.document import to_line
+from tokenmill.data.formats import columns, jsonl
+from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.rows import find_whole_piece
+
+CELLS = {
+    "text": ["é", "", "a" * 40, None, 5],
+    "id": ["x", 0, 7, "", None, 1.5, True],
+    "url": ["http://a.org", "", None, 3],
+    "metadata": [{"a": 1}, {"url": "http://b.org"}, {"n": 2}, None, '{"a": 1}'],
+    "n": [1, None, [1.5], 1e30],
+}
+CONFIGS = [{}, {}, {"metadata_keys": ("n", "a")}, {"id_key": "n"}, {"id_key": "url"}, {"url_key": ""}]
+
+
+def draw_rows(draw):
+    names = ["text", *(name for name in list(CELLS)[1:] if draw.random() < 0.5)]
+    draw.shuffle(names)
+    usual = {name: draw.choice(CELLS[name][:3]) for name in names}
+    rows = [{**usual, "text": usual["text"] * number} for number in range(12)]
+    if draw.random() < 0.5:
+        name = draw.choice(list(CELLS))
+        draw.choice(rows)[name] = draw.choice(CELLS[name])
+    return rows
+
+
+def read(path, config, mode):
+    account = Account(row_mode=lambda: mode)
+    found = []
+    for document in read_documents([find_whole_piece(str(path))], config, account):
+        document.annotate({"n": len(found)})  # which must not reach the next document
+        found.append((to_line(document), document.key, account.documents))
+    return found, account.broken, account.skipped, account.noted
+
+
+@pytest.mark.parametrize(("module", "name"), [(jsonl, "a.jsonl"), (columns, "a.parquet")])
+def test_uniform_batches_equal_single_records(tmp_path, monkeypatch, module, name):
+    draw = random.Random(0)
+    path = tmp_path / name
+    is_uniform = module.is_uniform
+    verdicts = []
+    for _ in range(150):
+        rows = draw_rows(draw)
+        if module is jsonl:
+            path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+        else:
+            try:
+                pq.write_table(pa.Table.from_pylist(rows), path)
+            except pa.ArrowException:  # a column of two types
+                continue
+        options = ReaderConfig(**draw.choice(CONFIGS)), draw.choice(["none", "columns", "whole"])
+        with monkeypatch.context() as patch:
+            patch.setattr(module, "is_uniform", lambda *given: verdicts.append(is_uniform(*given)))
+            one_by_one = read(path, *options)
+        assert read(path, *options) == one_by_one, (rows, options)
+    assert min(verdicts.count(True), verdicts.count(False)) > 30
