@@ -4,6 +4,7 @@ import json
 import re
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import small_tokenizers
@@ -12,12 +13,15 @@ from typer.testing import CliRunner
 
 from tokenmill import recipes
 from tokenmill.api.estimates import fit_recipe
+from tokenmill.backends.pool.preload import preload_inputs
 from tokenmill.checkpoint_index import FORMAT_VERSION, index_digest
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError, InputError, TokenmillError
 from tokenmill.models.presets import preset
 from tokenmill.recipes.given_tokenizer import IMPORTER, TRAINER
 from tokenmill.run_folder.graph import lay_out
+from tokenmill.run_folder.reading import folders_of
+from tokenmill.tokens.engine import FastEngine
 from tokenmill.tokens.shards import ShardWriter, TokenShard
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.values import plain
@@ -97,6 +101,20 @@ def test_shards_are_of_the_given_tokenizer(files: Path, tmp_path: Path) -> None:
     ]
     again = [f"inputs.documents={files}/text.jsonl", f"inputs.tokenizer={tmp_path}:tokenizer.tokenizer"]
     fit_recipe(recipes.load_recipe("tokens", again), "tokens", str(tmp_path / "again"))
+
+
+@pytest.mark.not_quick
+def test_a_pool_loads_the_tokenizer_once_for_all_jobs(files, tmp_path, monkeypatch):
+    flags = [f"--data={files}/text.jsonl", f"--tokenizer={files}/model", f"--run-dir={tmp_path}"]
+    assert CliRunner().invoke(app, ["run", "tokens", "--executor=local", *flags]).exit_code == 0
+    load = mock.Mock(wraps=FastEngine.load)
+    monkeypatch.setattr(FastEngine, "load", load)
+    monkeypatch.setattr("gc.freeze", lambda: None)
+    for folder in folders_of(str(tmp_path)).values():
+        preload_inputs(folder)
+        assert load.call_count == 1
+    Tokenizer.load(str(files / "model/tokenizer.json"), end_token="<|stop|>")
+    assert load.call_count == 1
 
 
 @pytest.mark.parametrize(

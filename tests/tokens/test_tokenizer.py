@@ -140,30 +140,16 @@ def test_without_gigatoken_the_ids_are_the_same(
     assert slow.encode_batch(ODD) == tokenizer.encode_batch(ODD)
 
 
-@pytest.mark.parametrize(("num_copies", "unused"), [(1, "encode_batch"), (10, "encode_batch_list")])
-def test_small_and_large_batches_take_their_own_way_to_the_same_ids(
-    tokenizer, monkeypatch, num_copies, unused
-):
-    fresh = Tokenizer(tokenizer.data)
-    monkeypatch.setattr(f"gigatoken.Tokenizer.{unused}", None)
-    batch = ODD * num_copies
-    assert fresh.encode_batch(batch) == fresh._encode_exact(batch)
-    assert fresh.encoder == "gigatoken"
-
-
-def test_a_small_sample_checks_the_way_of_large_batches(tokenizer, monkeypatch):
-    fresh = Tokenizer(tokenizer.data)
-    monkeypatch.setattr("gigatoken.Tokenizer.encode_batch_list", None)
-    assert fresh.check(ODD) == 0
+@pytest.mark.parametrize("batch", [[], [""], ODD, ["Grüße", "a"], ["a", "\u0c5c.a '\u0c5c x"]])
+def test_texts_with_their_bytes_get_the_same_ids(batch):
+    tokenizer = seeing()
+    encoded = tokenizer.encode_flat(batch, utf8=[text.encode() for text in batch])
+    assert [encoded.text(index).tolist() for index in range(len(encoded))] == tokenizer._encode_exact(batch)
+    assert tokenizer.encoder == "gigatoken"
 
 
 def test_an_encoder_that_disagrees_is_not_used(tokenizer: Tokenizer, monkeypatch: pytest.MonkeyPatch) -> None:
-    import gigatoken
-
-    def wrong(self: object, inputs: list[str], *, parallel: bool) -> object:
-        return [[1] for _ in inputs]
-
-    monkeypatch.setattr(gigatoken.Tokenizer, "encode_batch_list", wrong)
+    monkeypatch.setattr(FastEngine, "encode", lambda self, inputs, utf8=(): Encoded.of([[1]] * len(inputs)))
     slow = Tokenizer(tokenizer.data)
     assert slow.encoder == "tokenizers"
     assert "other ids than tokenizers for 7 of 7 texts" in slow.encoder_note
@@ -178,7 +164,7 @@ def test_a_sample_on_which_it_disagrees_ends_the_use_of_the_fast_encoder(
     assert fresh.encoder == "gigatoken"
     fast = FastEngine.encode
 
-    def wrong_on_numbers(self: FastEngine, inputs: Sequence[str]) -> Encoded:
+    def wrong_on_numbers(self: FastEngine, inputs: Sequence[str], utf8: Sequence[bytes] = ()) -> Encoded:
         return fast(self, [text.replace("37", "38") for text in inputs])
 
     monkeypatch.setattr(FastEngine, "encode", wrong_on_numbers)

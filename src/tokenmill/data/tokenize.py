@@ -257,6 +257,7 @@ def _check_tokenizer(config: TokenizeConfig | TokenizerImportConfig, request: Es
 @checker(_check_tokenizer)
 @ports(lambda _: Ports(needs=("tokenizer",), gives=("tokenizer",)))
 @workload(lambda _: Workload(seconds_per_gb=300, max_read_bytes=50_000_000, outputs={"tokenizer": 0}))
+@Preloads(load_inputs=files.preload_tokenizer_input)
 def run_import(config: TokenizerImportConfig, task: Task) -> None:
     """Copy a tokenizer into the run, with the names of its special tokens.
 
@@ -297,7 +298,7 @@ def _tokenizing_workload(config: TokenizeConfig) -> Workload:
     lambda config: Ports(needs=(config.documents_input, config.tokenizer_input), gives=("train", "heldout"))
 )
 @workload(_tokenizing_workload)
-@Preloads(("tokenizers", "gigatoken", "awkward", "pyarrow.parquet"))
+@Preloads(("tokenizers", "gigatoken", "pyarrow.parquet"), load_inputs=files.preload_tokenizer_input)
 def run(config: TokenizeConfig, task: Task) -> None:
     """Tokenize the documents of a shard.
 

@@ -1,6 +1,6 @@
 """Report on a tokenizer: its longest, last and most frequent tokens, and its fertility."""
 
-import contextlib
+import heapq
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -65,9 +65,10 @@ def display_token(tokenizer: Tokenizer, token_id: int) -> str:
 
 
 def _name_of(tokenizer: Tokenizer, token_id: int) -> str:
-    with contextlib.suppress(ConfigError):  # some tokenizers leave ids unused
+    try:
         return display_token(tokenizer, token_id)
-    return ""
+    except ConfigError:  # some tokenizers leave ids unused
+        return ""
 
 
 def add_to_report(
@@ -80,7 +81,7 @@ def add_to_report(
     rows = [
         ["token ids", tokenizer.vocab_size],
         *seen,
-        ["longest tokens", " ".join(sorted(names, key=lambda name: (-len(name), name))[:_SHOWN])],
+        ["longest tokens", " ".join(heapq.nsmallest(_SHOWN, names, key=lambda name: (-len(name), name)))],
         ["last tokens", " ".join(names[-_SHOWN:])],
     ]
     if counts.any():

@@ -3,7 +3,7 @@
 import json
 import logging
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 from tokenmill import storage
@@ -21,10 +21,12 @@ from tokenmill.tokens.special import (
     TOKENIZER_NAME,
     parse_companion,
 )
-from tokenmill.tokens.tokenizer import Tokenizer
+from tokenmill.tokens.tokenizer import Tokenizer, preload_tokenizer
 
 __all__ = ["File", "load_gguf_tokenizer", "load_tokenizer"]
 
+_MAX_PRELOADED_BYTES = 12_000_000
+"""A loaded tokenizer is many times larger than its file, and counts as memory of a pool's other jobs too."""
 _log = logging.getLogger("tokenmill.tokenizer")
 
 
@@ -58,9 +60,7 @@ def load_tokenizer(
         FormatError: a file is damaged.
     """
     urls = {plain_name(piece.name): piece.url for piece in pieces}
-    url = next((url for name, url in urls.items() if name.endswith(TOKENIZER_NAME)), "")
-    if not url and len(pieces) == 1 and pieces[0].name.endswith(".json"):
-        url = pieces[0].url
+    url = _find_json(pieces)
     if not url and PIECES_NAME in urls:
         contents = {
             name: storage.read_bytes(urls[name]) for name in (PIECES_NAME, ADDED_NAME) if name in urls
@@ -77,6 +77,22 @@ def load_tokenizer(
         )
     data = storage.read_bytes(url)
     return Tokenizer(data, where=url, end_token=end_token, files=read_companions(urls), is_lazy=is_lazy)
+
+
+def _find_json(pieces: Sequence[File]) -> str:
+    """Return the URL of an input's tokenizer.json, or of its only file if that is JSON; else it is empty."""
+    if len(pieces) == 1 and pieces[0].name.endswith(".json"):
+        return pieces[0].url
+    urls = {plain_name(piece.name): piece.url for piece in pieces}
+    return next((url for name, url in urls.items() if name.endswith(TOKENIZER_NAME)), "")
+
+
+def preload_tokenizer_input(config: Mapping[str, Any], list_input: Callable[[str], Sequence[File]]) -> None:
+    """Load a job's tokenizer in a pool, as ``Preloads.load_inputs``."""
+    if url := _find_json(list_input(config.get("tokenizer_input", "tokenizer"))):
+        data = storage.read_bytes(url)
+        if len(data) <= _MAX_PRELOADED_BYTES:
+            preload_tokenizer(data)
 
 
 def load_gguf_tokenizer(metadata: Mapping[str, Any], beside: Mapping[str, str], *, where: str) -> Tokenizer:

@@ -24,7 +24,7 @@ from tokenmill.errors import ConfigError, FormatError, InputError, MissingExtraE
 from tokenmill.internals import require_internal
 from tokenmill.object_store.git_lfs import refuse_pointer
 from tokenmill.tokens.chat.defaults import PromptDefaults
-from tokenmill.tokens.engine import Encoded, FastEngine, has_huge_word, is_fast_safe
+from tokenmill.tokens.engine import Encoded, FastEngine, has_huge_word, is_fast_safe, strip_ascii
 from tokenmill.tokens.engine.added_tokens import AddedTokens
 from tokenmill.tokens.engine.windows import encode_in_windows, encode_texts
 from tokenmill.tokens.interruptible import interruptible
@@ -93,6 +93,21 @@ def _parse(kind: Any, data: bytes) -> tuple[Any, str]:
     return backend, ignored
 
 
+_preloaded: dict[bytes, FastEngine | None] = {}
+"""The fast encoder of the last ``preload_tokenizer``, until a tokenizer of this process takes it."""
+
+
+def preload_tokenizer(data: bytes) -> None:
+    """Do the slow part of loading a ``tokenizer.json``, for all later forks of this process.
+
+    Each fork runs the probes itself, since they start threads.
+    """
+    _parse(tokenizers_package().Tokenizer, data)
+    if data not in _preloaded:
+        _preloaded.clear()
+        _preloaded[data] = FastEngine.load(data)
+
+
 class Tokenizer:
     """Text to ids and back.
 
@@ -156,14 +171,14 @@ class Tokenizer:
             self._load_fast()
 
     def _load_fast(self) -> None:
-        self._fast = FastEngine.load(self.data)
+        self._fast = _preloaded.pop(self.data, None) or FastEngine.load(self.data)
         self.encoder, self.encoder_note = "gigatoken", ""
         if self._fast is None:
             self._disable_fast("gigatoken is missing or does not know this kind of tokenizer")
         elif self._added.num_words > _MAX_ADDED_WORDS:
             self._disable_fast("gigatoken lacks added tokens, and this tokenizer has many")
         else:
-            self._compare(_PROBES)
+            self.check(_PROBES)
 
     @classmethod
     def load(cls, url: str, *, end_token: str = "") -> "Tokenizer":
@@ -183,7 +198,7 @@ class Tokenizer:
         """One more than the largest id."""
         return int(max(self._tokenizer.get_vocab(with_added_tokens=True).values())) + 1
 
-    @property
+    @functools.cached_property
     def sha256(self) -> str:
         """Identity of the tokenizer: SHA-256 of its file, in hexadecimal."""
         return hashlib.sha256(self.data).hexdigest()
@@ -212,10 +227,6 @@ class Tokenizer:
         """Count the texts that the two packages encode differently; if any, disable the fast one."""
         if self._fast is None:
             return 0
-        self._fast.may_use_lists = False  # a small sample must take the way of the batches that follow it
-        return self._compare(texts)
-
-    def _compare(self, texts: Sequence[str]) -> int:
         exact = Encoded.of(self._encode_exact(texts))
         fast = self._encode_fast(texts)
         different = sum(
@@ -239,13 +250,16 @@ class Tokenizer:
         encoded = self.encode_flat(texts)
         return [encoded.text(index).tolist() for index in range(len(encoded))]
 
-    def encode_flat(self, texts: Sequence[str]) -> Encoded:
-        """Ids of several texts end to end, without end tokens; the same ids from either package."""
+    def encode_flat(self, texts: Sequence[str], *, utf8: Sequence[bytes] = ()) -> Encoded:
+        """Ids of several texts end to end, without end tokens; the same ids from either package.
+
+        A caller that has the bytes of the texts saves time by passing them as ``utf8``.
+        """
         if self._lazy_characters > 0:
             self._count_lazy(texts)
         if self._fast is None:
             return Encoded.of(encode_texts(self._tokenizer, texts))
-        return self._encode_fast(texts)
+        return self._encode_fast(texts, utf8)
 
     def _count_lazy(self, texts: Sequence[str]) -> None:
         self._lazy_characters -= sum(map(len, texts))
@@ -255,12 +269,13 @@ class Tokenizer:
             checked._load_fast()
             vars(self).update(vars(checked))
 
-    def _encode_fast(self, texts: Sequence[str]) -> Encoded:
+    def _encode_fast(self, texts: Sequence[str], utf8: Sequence[bytes] = ()) -> Encoded:
         assert self._fast is not None
-        joined = "\n".join(texts)  # one check of a batch costs less than one of each short text
-        is_safe = is_fast_safe(joined) and not any(map(has_huge_word, texts))
-        if is_safe and not self._added.occur_in(joined):
-            return self._fast.encode(texts)
+        # One check of a batch costs less than one of each short text.
+        characters = strip_ascii(b"".join(utf8)) if utf8 else "".join(texts)
+        is_safe = is_fast_safe(characters) and not any(map(has_huge_word, texts))
+        if is_safe and not self._added.occur_in(*texts):
+            return self._fast.encode(texts, utf8)
         cuts = [self._cut_for_fast_encoder(text, is_safe) for text in texts]
         slow_texts = [text for text, parts in zip(texts, cuts, strict=True) if parts is None]
         slow = iter(encode_texts(self._tokenizer, slow_texts))

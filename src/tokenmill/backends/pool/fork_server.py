@@ -19,7 +19,14 @@ from multiprocessing.process import BaseProcess
 from typing import Any
 
 from tokenmill import storage, system
-from tokenmill.backends.pool.preload import choose_family, find_fork_hazard, fork, preload, preload_torch
+from tokenmill.backends.pool.preload import (
+    choose_family,
+    find_fork_hazard,
+    fork,
+    preload,
+    preload_inputs,
+    preload_torch,
+)
 from tokenmill.environment import set_defaults, variables
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.main_module import names_in_main, start_process
@@ -289,7 +296,9 @@ def _end_launch() -> None:
 
 def _preload(job_url: str, has_gpus: bool) -> bool:
     with contextlib.suppress(TokenmillError):  # an outage must not end the tasks of other jobs
-        preload(JobFolder(job_url).job, has_gpus=has_gpus)
+        folder = JobFolder(job_url)
+        preload(folder.job, has_gpus=has_gpus)
+        preload_inputs(folder)
     return not find_fork_hazard()
 
 

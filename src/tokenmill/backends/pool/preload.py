@@ -17,12 +17,14 @@ import warnings
 from collections.abc import Iterable, Iterator
 from typing import NoReturn
 
-from tokenmill import system, values
+from tokenmill import storage, system, values
 from tokenmill.environment import variables
 from tokenmill.executors.frozen.modules import list_code_names
+from tokenmill.listing.input_files import InputFile
 from tokenmill.native.cache import preload_kernels
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.jobs.preloads import Preloads
+from tokenmill.run_folder.ledger import JobFolder
 
 __all__: list[str] = []
 
@@ -139,6 +141,23 @@ def preload(job: Job, *, has_gpus: bool, with_tables: bool = False) -> None:
             preload_kernels()
         if with_tables:
             declared.load_tables(job.config)
+
+
+def preload_inputs(folder: JobFolder) -> None:
+    """Load the inputs that a built-in data job declares by ``Preloads``, such as its tokenizer."""
+    job = folder.job
+    if choose_family(job, has_gpus=False) != "data":
+        return
+
+    def list_input(name: str) -> list[InputFile]:
+        source = folder.sources.get(name)
+        if source is None or not all(map(storage.is_local, [folder.url, *source.urls])):
+            return []  # a store's client has threads
+        return folder.list_input(name)
+
+    with _keeping_objects(), contextlib.suppress(BaseException):  # a panic in Rust is no Exception
+        function, _ = values.load_entry(job.entry)
+        getattr(function, "preloads", Preloads()).load_inputs(job.config, list_input)
 
 
 def preload_torch() -> None:

@@ -31,6 +31,7 @@ from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.run_folder.ledger import open_job_folder
+from tokenmill.tokens.files import preload_tokenizer_input
 from tokenmill.tokens.tokenizer import END_TOKEN
 from tokenmill.values import added, changed, check_range
 
@@ -106,7 +107,7 @@ def _workload(config: StatisticsConfig) -> Workload:
     )
 )
 @workload(_workload)
-@Preloads(("tokenizers", "gigatoken", "pyarrow.parquet"))
+@Preloads(("tokenizers", "gigatoken", "pyarrow.parquet"), load_inputs=preload_tokenizer_input)
 def run(config: StatisticsConfig, task: Task) -> None:
     """Measure the documents of a shard.
 

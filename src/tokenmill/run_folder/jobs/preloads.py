@@ -4,10 +4,11 @@ A missing declaration costs time and calls to the file system, and never changes
 the job's options as plain values, since building the config would import a user's code.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from tokenmill.listing.input_files import InputFile
 from tokenmill.run_folder.jobs.ports import Function
 
 __all__: list[str] = []
@@ -22,6 +23,9 @@ class Preloads:
     """Returns the modules that depend on the options."""
     load_tables: Callable[[Mapping[str, Any]], None] = lambda config: None
     """Fills caches of this process; it must start no thread."""
+    load_inputs: Callable[[Mapping[str, Any], Callable[[str], Sequence[InputFile]]], None] = lambda *_: None
+    """The same, with a function that lists an input if it is on disk. A pool that serves several jobs calls
+    it too, so it must replace what it has loaded for an earlier job."""
 
     def __call__(self, function: Function) -> Function:
         """Attach the declaration to an entry."""

@@ -34,10 +34,6 @@ _MAX_CACHE_BYTES = 256 << 20
 _MIN_CACHE_BYTES = 64 << 20
 _MAX_CACHE_BYTES_PER_CHARACTER = 2
 """A cache that grows faster holds words that do not repeat, so it gets only the smaller budget."""
-_MAX_LIST_CHARACTERS = 1 << 14
-"""Smaller batches come as lists. Arrays cost 0.2 ms a call, and 0.2 s for importing ``awkward``."""
-_CHARACTERS_PER_TEXT = 64
-"""The cost of converting one more list."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -108,9 +104,19 @@ def is_fast_safe(text: str) -> bool:
     for start in range(0, len(text), _BLOCK_CHARACTERS):
         part = text[start : start + _BLOCK_CHARACTERS]
         codes = np.frombuffer(part.encode("utf-32-le", "surrogatepass"), np.uint32)
-        if _unsure()[codes[codes > 0x7F]].any():
+        if _unsure().take(codes[codes > 0x7F]).any():
             return False
     return True
+
+
+def strip_ascii(utf8: bytes) -> str:
+    """Return the characters outside ASCII, which are all that ``is_fast_safe`` needs of a text.
+
+    >>> strip_ascii("Grüße".encode())
+    'üß'
+    """
+    data = np.frombuffer(utf8, np.uint8)
+    return data[data > 0x7F].tobytes().decode()
 
 
 def has_huge_word(text: str) -> bool:
@@ -132,15 +138,11 @@ class FastEngine:
 
     The package keeps every distinct word, and can neither report nor clear that cache. So the encoder is
     replaced by the result of ``renew`` when the process has grown by a budget. That changes no id.
-
-    Attributes:
-        may_use_lists: small batches take the package's call for lists, and not that for arrays.
     """
 
     def __init__(self, encoder: Any, renew: Callable[[], Any] | None = None) -> None:
         self._encoder = encoder
         self._renew = renew
-        self.may_use_lists = True
         self._start_budget()
 
     def _start_budget(self) -> None:
@@ -169,21 +171,16 @@ class FastEngine:
 
             # Without its added tokens the encoder cannot match them in a text.
             plain = orjson.loads(tokenizer_json) | {"added_tokens": [], "truncation": None, "padding": None}
-            make = functools.partial(gigatoken.Tokenizer.from_json, orjson.dumps(plain).decode())
+            make = functools.partial(gigatoken.Tokenizer.from_json, orjson.dumps(plain))
             return cls(make(), make)
         return None
 
-    def encode(self, texts: Sequence[str]) -> Encoded:
-        """Ids of texts, on the calling thread."""
-        if not texts:
-            return Encoded.of([])
+    def encode(self, texts: Sequence[str], utf8: Sequence[bytes] = ()) -> Encoded:
+        """Ids of texts, on the calling thread; ``utf8`` are their bytes, if the caller has them."""
         self._limit_cache()
-        num_characters = sum(map(len, texts))
-        self._num_characters += num_characters
-        is_small = num_characters + len(texts) * _CHARACTERS_PER_TEXT <= _MAX_LIST_CHARACTERS
-        if is_small and self.may_use_lists:
-            return Encoded.of(self._encoder.encode_batch_list(list(texts), parallel=False))
-        layout = self._encoder.encode_batch(list(texts), parallel=False).layout
-        offsets = np.asarray(layout.offsets, dtype=np.int64)
-        ids = np.asarray(layout.content.data)[offsets[0] : offsets[-1]]
-        return Encoded(ids=ids, ends=offsets[1:] - offsets[0])
+        self._num_characters += sum(map(len, texts))
+        # The package's calls for batches save a microsecond a text. But they import ``awkward``, which takes
+        # 0.4 s, and they are three times as slow with SentencePiece's models.
+        parts = list(map(self._encoder.backend.encode, utf8 or texts))
+        lengths = np.fromiter(map(len, parts), np.int64, len(parts))
+        return Encoded(ids=np.frombuffer(bytearray().join(parts), np.uint32), ends=lengths.cumsum())

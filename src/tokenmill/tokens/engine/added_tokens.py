@@ -34,9 +34,9 @@ class AddedTokens:
         self._any = _join_choices(known).replace("\u2581", "[ \u2581]")  # U+2581 represents a space
         self.num_words = sum(not content.startswith(("<", "[")) for content in known)
 
-    def occur_in(self, text: str) -> bool:
-        """Return whether a text may contain an added token that is not special."""
-        return bool(self._any) and re.search(self._any, text) is not None
+    def occur_in(self, *texts: str) -> bool:
+        """Return whether some texts may contain an added token that is not special."""
+        return bool(self._any) and re.search(self._any, "\n".join(texts)) is not None
 
     def cut(self, text: str) -> list[str | int] | None:
         """Return the parts of a text, with ids for its added tokens; None if only ``tokenizers`` knows."""

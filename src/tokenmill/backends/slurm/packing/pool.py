@@ -9,7 +9,7 @@ import time
 from collections.abc import Sequence
 
 from tokenmill.backends.pool.memory import MemoryWatch
-from tokenmill.backends.pool.preload import find_fork_hazard, preload, preload_libraries
+from tokenmill.backends.pool.preload import find_fork_hazard, preload, preload_inputs, preload_libraries
 from tokenmill.backends.pool.workers import WorkerPool
 from tokenmill.backends.slurm.scripts.arithmetic import read_packing
 from tokenmill.child_python import python_command
@@ -21,7 +21,7 @@ from tokenmill.executors.entry_process import limit_threads, show_share
 from tokenmill.executors.machine_gpus import GpuIds, share, visible_gpus
 from tokenmill.executors.stop import Stop
 from tokenmill.native.folders import use_node_caches
-from tokenmill.run_folder.jobs.job import Job
+from tokenmill.run_folder.ledger import JobFolder
 
 __all__: list[str] = []
 
@@ -53,7 +53,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         set_defaults(limit_threads(num_cores) | {"NUMBA_NUM_THREADS": str(num_cores)})
         gpus = _divide_gpus(folder.job.resources.gpus, num_workers)
         if len(gpus) > 1 and not options.no_preload:
-            _preload_or_restart(folder.job, stop, has_gpus=any(gpus))
+            _preload_or_restart(folder, stop, has_gpus=any(gpus))
         intent = folder.intent(first.launch)
         packing = read_packing(intent)
         memory = MemoryWatch(options.memory_bytes or read_allocated_bytes(), intent["memory_bytes"])
@@ -77,12 +77,13 @@ def _divide_gpus(num_gpus: int, num_workers: int) -> list[GpuIds]:
     return [gpus for gpus in shares if gpus] or [ids]
 
 
-def _preload_or_restart(job: Job, stop: Stop, *, has_gpus: bool) -> None:
+def _preload_or_restart(folder: JobFolder, stop: Stop, *, has_gpus: bool) -> None:
     """Import the job's code for all workers; if that leaves threads behind, begin again without it."""
     use_node_caches()
-    preload(job, has_gpus=has_gpus, with_tables=True)
+    preload(folder.job, has_gpus=has_gpus, with_tables=True)
+    preload_inputs(folder)
     if not has_gpus and not find_fork_hazard():
-        preload_libraries(job)
+        preload_libraries(folder.job)
     hazard = find_fork_hazard()
     if stop.requested():
         sys.exit(worker.EXIT_STOPPED)
