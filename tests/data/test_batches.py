@@ -12,6 +12,7 @@ from tokenmill.data import batches
 from tokenmill.data.dedup.minhash import MinHasher
 from tokenmill.data.dedup.signing import _order_stably
 from tokenmill.data.document import Document
+from tokenmill.data.filters.regex import Regex
 from tokenmill.data.formats import reading
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.run_folder.jobs.job import Job, Recipe
@@ -71,3 +72,13 @@ def test_large_metadata_ends_a_batch():
 def test_equal_hashes_keep_their_order(size):
     column = np.random.default_rng(0).integers(size // 2 + 1, size=size).astype(np.uint64) << np.uint64(52)
     assert _order_stably(column).tolist() == np.argsort(column, kind="stable").tolist()
+
+
+def test_a_subclass_takes_batches_only_if_it_declares_so():
+    class Silent(Regex):
+        __module__ = "tokenmill.mine"
+
+    class Declared(Regex, takes_batches=True):
+        pass
+
+    assert [kind.takes_batches for kind in (Regex, Silent, Declared)] == [True, False, True]

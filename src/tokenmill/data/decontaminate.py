@@ -171,7 +171,7 @@ class DecontaminateConfig:
     """Replacement for masked text."""
 
 
-class Decontaminate(Filter):
+class Decontaminate(Filter, takes_batches=True):
     """Drops or masks documents that contain items of evaluation sets.
 
     Raises:

@@ -108,7 +108,7 @@ def _glotlid(place: Place) -> str:
         ) from error
 
 
-class _Likeliest(Language):
+class _Likeliest(Language, takes_batches=True):
     """Keeps a document only if the language is its likeliest, and names it by FineWeb2's code."""
 
     def __init__(self, config: LanguageConfig, code: str) -> None:

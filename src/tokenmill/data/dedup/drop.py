@@ -51,7 +51,7 @@ def run_filter(config: DuplicateFilterConfig, task: Task) -> None:
     block.show(task.report)
 
 
-class DropDuplicates(Filter):
+class DropDuplicates(Filter, takes_batches=True):
     """Keeps one document per cluster, and none if the cluster matches the index of earlier documents.
 
     Args:

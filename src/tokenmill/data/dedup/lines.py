@@ -247,7 +247,7 @@ def run_filter(config: LineFilterConfig, task: Task) -> None:
         task.report.table("Repeated lines", columns=["line", "taken out"], rows=rows)
 
 
-class DropLines(Filter):
+class DropLines(Filter, takes_batches=True):
     """Removes the lines listed in sorted ``rows`` of (document key, line hash)."""
 
     def __init__(self, config: LineFilterConfig, rows: Rows) -> None:

@@ -223,7 +223,7 @@ def run_filter(config: SentenceFilterConfig, task: Task) -> None:
         task.report.texts("Removed sentences", items=block.shown)
 
 
-class RemoveSpans(Filter):
+class RemoveSpans(Filter, takes_batches=True):
     """Removes spans of sentences from documents.
 
     Args:

@@ -397,7 +397,7 @@ def run_filter(config: SubstringFilterConfig, task: Task) -> None:
         task.report.texts("Removed substrings", items=block.shown)
 
 
-class RemoveSubstrings(Filter):
+class RemoveSubstrings(Filter, takes_batches=True):
     """Cuts ranges of units out of documents, never through a character.
 
     Args:

@@ -54,6 +54,14 @@ class Tally:
 class Block:
     """A transformation of a document stream, called ``name`` in reports. Subclasses implement ``process``."""
 
+    takes_batches = False
+    """Whether the block may work on a whole batch before the next block sees any of it."""
+
+    def __init_subclass__(cls, *, takes_batches: bool = False, **options: object) -> None:
+        """Let each class declare it: a user's subclass may be slow, or share state with the next block."""
+        super().__init_subclass__(**options)
+        cls.takes_batches = vars(cls).get("takes_batches", takes_batches)
+
     def __init__(self, name: str) -> None:
         self.name = name
         self.tally = Tally()
@@ -62,11 +70,6 @@ class Block:
         """Index in the config's list of blocks; errors name it in their fix."""
         self.document_guard: DocumentGuard | None = None
         """Skips the documents on which the block fails; outside a job, errors are raised instead."""
-
-    @property
-    def takes_batches(self) -> bool:
-        """Whether the block may work on a whole batch before the next block sees any of it."""
-        return False
 
     def run_batches(self, batches: Iterator[Batch]) -> Iterator[Batch]:
         """As ``run``. Each result is handed on at once, since a generator may change it afterwards."""
@@ -133,11 +136,6 @@ class Filter(Block):
     def judge(self, document: Document) -> str | None:
         """None to keep the document, or the reason to drop it; may change its text or metadata."""
         raise NotImplementedError
-
-    @property
-    def takes_batches(self) -> bool:
-        """True for built-in filters. A user's may be slow, or share its state with the next block."""
-        return type(self).__module__.startswith("tokenmill.") and type(self).process is Filter.process
 
     def run_batches(self, batches: Iterator[Batch]) -> Iterator[Batch]:
         """Yield what is kept of each batch, even if that is nothing; the clock is read once for a batch."""

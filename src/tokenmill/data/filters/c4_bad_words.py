@@ -59,7 +59,7 @@ class C4BadWordsConfig:
                 raise _missing(code, str(place.at("lists", code)), path)
 
 
-class C4BadWords(Filter):
+class C4BadWords(Filter, takes_batches=True):
     """Drops documents that contain a bad word. Raises ConfigError if no list is configured."""
 
     def __init__(self, config: C4BadWordsConfig) -> None:

@@ -26,7 +26,7 @@ class C4ParagraphsConfig:
     """Minimum number of characters of a long line."""
 
 
-class C4Paragraphs(Filter):
+class C4Paragraphs(Filter, takes_batches=True):
     """Drops documents with few long lines."""
 
     def __init__(self, config: C4ParagraphsConfig) -> None:

@@ -59,7 +59,7 @@ _ATTACHED_CITATION = re.compile(
 """A mark that stands free is part of its sentence, as in "shown in [3]" or "Smith v Jones [2019]"."""
 
 
-class ProseC4(StructuredC4):
+class ProseC4(StructuredC4, takes_batches=True):
     """Leaves the text as it is, but for buttons, counters, notices and citation marks."""
 
     citation = _ATTACHED_CITATION

@@ -84,7 +84,7 @@ class C4QualityConfig:
         check_code(self.language, f"{self.kind}.language")
 
 
-class C4Quality(Filter):
+class C4Quality(Filter, takes_batches=True):
     """Removes lines that are not sentences, and drops documents with too few remaining sentences."""
 
     def __init__(self, config: C4QualityConfig) -> None:

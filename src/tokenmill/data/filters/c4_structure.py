@@ -42,7 +42,7 @@ _SCRIPT_NOTICE = re.compile(
 _CITATION_NOT_INDEX = re.compile(rf"\[edit]|(?<=[.,;:!?\"”])(?:{CITATION.pattern})+")
 
 
-class StructuredC4(C4Quality):
+class StructuredC4(C4Quality, takes_batches=True):
     """Decides as ``C4Quality`` on a document without structure."""
 
     citation = CITATION

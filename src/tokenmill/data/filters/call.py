@@ -40,8 +40,6 @@ class CallConfig:
 class Call(Filter):
     """Keeps the documents that a custom function keeps; named after the function in reports."""
 
-    takes_batches = False
-
     def __init__(self, config: CallConfig) -> None:
         super().__init__(config.function)
         self._name, self._function = config.function, find_function(config.function)

@@ -31,7 +31,7 @@ class CitationsConfig:
     """Remove further marks of Wikipedia's editors, such as [note 2] and [who?]; C4 leaves them."""
 
 
-class Citations(Filter):
+class Citations(Filter, takes_batches=True):
     """Removes citation markers; counts them as ``marks``."""
 
     def __init__(self, config: CitationsConfig) -> None:

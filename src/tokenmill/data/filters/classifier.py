@@ -71,7 +71,7 @@ class ClassifierConfig:
             check_labels("label", self.labels, read_labels(self.model_path), place)
 
 
-class Classifier(Filter):
+class Classifier(Filter, takes_batches=True):
     """Annotates and filters by labels."""
 
     def __init__(self, config: ClassifierConfig) -> None:

@@ -42,7 +42,7 @@ class CodeSourceConfig:
     """Keep the output of programs, such as lock files."""
 
 
-class CodeSource(Filter):
+class CodeSource(Filter, takes_batches=True):
     """Drops the files that have no text, and those that the repository's authors did not write."""
 
     def __init__(self, config: CodeSourceConfig) -> None:
@@ -88,7 +88,7 @@ class CodeLanguageConfig:
                 )
 
 
-class CodeLanguage(Filter):
+class CodeLanguage(Filter, takes_batches=True):
     """Annotates the language and drops unwanted ones."""
 
     def __init__(self, config: CodeLanguageConfig) -> None:

@@ -79,7 +79,7 @@ class CodeQualityConfig:
     """Metadata key of the language; it is detected from the file name if absent."""
 
 
-class CodeQuality(Filter):
+class CodeQuality(Filter, takes_batches=True):
     """Drops source files that are unsuitable for training."""
 
     def __init__(self, config: CodeQualityConfig) -> None:

@@ -1,6 +1,6 @@
 """Blocks that record what robots.txt says of a document, and that filter by opt-outs and licences."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Literal, get_args
 
@@ -10,7 +10,7 @@ from tokenmill.data.consent.robots_txt import FIRST_CRAWLERS, list_crawlers
 from tokenmill.data.consent.signals import DIRECTIVES, Signal
 from tokenmill.data.consent.stated_licences import read_licences
 from tokenmill.data.document import Document
-from tokenmill.data.filters.base import Block, Filter
+from tokenmill.data.filters.base import Filter
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.values import added, unknown
 
@@ -36,7 +36,7 @@ class RobotsTxtConfig:
             raise ConfigError("an index without files", where="index_files", expected="[input:NAME]")
 
 
-class RobotsTxt(Block):
+class RobotsTxt(Filter, takes_batches=True):
     """Records the AI crawlers that may not fetch a document's URL; it drops nothing."""
 
     def __init__(self, config: RobotsTxtConfig) -> None:
@@ -44,14 +44,12 @@ class RobotsTxt(Block):
         self._index = RobotsIndex(config.index_files)
         self._crawlers = list_crawlers(config.version, config.more_crawlers)
 
-    def process(self, documents: Iterator[Document]) -> Iterator[Document]:
+    def judge(self, document: Document) -> None:
         """Set ``robots_txt_disallows`` where the index has the site."""
-        for document in documents:
-            crawlers = self._index.find_disallowed(document.url, self._crawlers)
-            if crawlers is not None:
-                document.annotate({"robots_txt_disallows": crawlers})
-            self.tally.event("no_record" if crawlers is None else "disallowed" if crawlers else "allowed")
-            yield document
+        crawlers = self._index.find_disallowed(document.url, self._crawlers)
+        if crawlers is not None:
+            document.annotate({"robots_txt_disallows": crawlers})
+        self.tally.event("no_record" if crawlers is None else "disallowed" if crawlers else "allowed")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -93,7 +91,7 @@ def recorded_names(document: Document, key: str) -> list[str] | None:
     return value if isinstance(value, list) and all(isinstance(item, str) for item in value) else None
 
 
-class Consent(Filter):
+class Consent(Filter, takes_batches=True):
     """Drops documents whose owner has opted out, or that lack a wanted licence."""
 
     def __init__(self, config: ConsentConfig) -> None:

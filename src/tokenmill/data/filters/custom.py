@@ -124,8 +124,6 @@ def block_of(custom: Any) -> Block:
 class CustomFilter(Filter):
     """Keeps the documents that a custom ``judge`` keeps."""
 
-    takes_batches = False
-
     def __init__(self, custom: Judge, name: str) -> None:
         super().__init__(name)
         self._custom, self._class = custom, name

@@ -47,7 +47,7 @@ class FineWebQualityConfig:
         check_code(self.language, f"{self.kind}.language")
 
 
-class FineWebQuality(Filter):
+class FineWebQuality(Filter, takes_batches=True):
     """Drops lists, menus and pages that repeat their lines."""
 
     def __init__(self, config: FineWebQualityConfig) -> None:

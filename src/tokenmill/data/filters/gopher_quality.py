@@ -64,7 +64,7 @@ class GopherQualityConfig:
         check_code(self.language, f"{self.kind}.language")
 
 
-class GopherQuality(Filter):
+class GopherQuality(Filter, takes_batches=True):
     """Drops documents whose word and line statistics are unlike prose."""
 
     def __init__(self, config: GopherQualityConfig) -> None:

@@ -59,7 +59,7 @@ class GopherRepetitionConfig:
         check_code(self.language, f"{self.kind}.language")
 
 
-class GopherRepetition(Filter):
+class GopherRepetition(Filter, takes_batches=True):
     """Drops documents that repeat their paragraphs, lines or n-grams of words."""
 
     def __init__(self, config: GopherRepetitionConfig) -> None:

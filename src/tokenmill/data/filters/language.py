@@ -79,7 +79,7 @@ class _NoModel:
         return {}
 
 
-class Language(Filter):
+class Language(Filter, takes_batches=True):
     """Annotates ``language`` and ``language_score``, and drops other languages and low scores."""
 
     def __init__(self, config: LanguageConfig) -> None:

@@ -54,7 +54,7 @@ class MendTextConfig:
     """Unicode normal form; null: no normalisation."""
 
 
-class MendText(Filter):
+class MendText(Filter, takes_batches=True):
     """Fixes texts; counts those that changed as ``mended``."""
 
     def __init__(self, config: MendTextConfig) -> None:

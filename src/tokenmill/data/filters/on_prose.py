@@ -59,6 +59,7 @@ class _OnProse(Filter):
     def __init__(self, rules: Filter, structured_rules: Filter | None = None) -> None:
         super().__init__(rules.name)
         self.tally = rules.tally
+        self.takes_batches = rules.takes_batches
         self._rules = rules
         self._structured_rules = structured_rules or rules
 
@@ -84,7 +85,7 @@ class _OnBody(_OnProse):
         return reason if body is None or self._rules.judge(body) else None
 
 
-class _WordsOnlyGopherQuality(GopherQuality):
+class _WordsOnlyGopherQuality(GopherQuality, takes_batches=True):
     """Does not count punctuation as words without letters: dialogue and prose on code are full of it."""
 
     def __init__(self, config: GopherQualityConfig) -> None:

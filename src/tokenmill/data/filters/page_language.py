@@ -51,7 +51,7 @@ class PageLanguageConfig:
         return LanguageConfig(model_path=self.model_path, languages=self.languages, threshold=self.threshold)
 
 
-class PageLanguage(Filter):
+class PageLanguage(Filter, takes_batches=True):
     """Drops a page if none of its longest paragraphs is in a wanted language; in doubt, keeps it."""
 
     def __init__(self, config: PageLanguageConfig) -> None:

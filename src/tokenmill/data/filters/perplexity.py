@@ -57,7 +57,7 @@ class PerplexityConfig:
     """Largest perplexity to keep; 0: no limit."""
 
 
-class Perplexity(Filter):
+class Perplexity(Filter, takes_batches=True):
     """Annotates ``perplexity`` and ``perplexity_bucket``, and filters by both."""
 
     def __init__(self, config: PerplexityConfig) -> None:

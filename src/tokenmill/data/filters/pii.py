@@ -142,7 +142,7 @@ class PiiConfig:
                 )
 
 
-class Pii(Filter):
+class Pii(Filter, takes_batches=True):
     """Replaces personal data; counts ``emails``, ``addresses``, ``ibans``, ``cards`` and ``phones``.
 
     Of these, ``in_code`` were in code; ``kept_in_code`` counts the matches that stay there.

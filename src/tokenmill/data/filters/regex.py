@@ -38,7 +38,7 @@ class RegexConfig:
         check_range(self, "min_matches", at_least=1)
 
 
-class Regex(Filter):
+class Regex(Filter, takes_batches=True):
     """Keeps or drops by a regular expression."""
 
     def __init__(self, config: RegexConfig) -> None:

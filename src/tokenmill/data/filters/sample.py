@@ -23,7 +23,7 @@ class SampleConfig:
     """Random seed. With the same seed, a larger sample contains every smaller one."""
 
 
-class Sample(Filter):
+class Sample(Filter, takes_batches=True):
     """Keeps the same documents regardless of order and sharding."""
 
     def __init__(self, config: SampleConfig) -> None:

@@ -89,7 +89,7 @@ class SecretsConfig:
             )
 
 
-class Secrets(Filter):
+class Secrets(Filter, takes_batches=True):
     """Finds secrets and counts them by type."""
 
     def __init__(self, config: SecretsConfig) -> None:

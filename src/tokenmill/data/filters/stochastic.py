@@ -37,7 +37,7 @@ class StochasticConfig:
     """Random seed."""
 
 
-class Stochastic(Filter):
+class Stochastic(Filter, takes_batches=True):
     """Samples documents by their scores."""
 
     def __init__(self, config: StochasticConfig) -> None:

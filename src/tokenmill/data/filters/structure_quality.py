@@ -40,7 +40,7 @@ class StructureQualityConfig:
         check_range(self, "max_line_length", at_least=1)
 
 
-class StructureQuality(Filter):
+class StructureQuality(Filter, takes_batches=True):
     """Drops logs, dumps of numbers, minified and encoded files that come with a paragraph of prose."""
 
     def __init__(self, config: StructureQualityConfig) -> None:

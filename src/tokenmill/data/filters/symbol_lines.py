@@ -41,7 +41,7 @@ class SymbolLinesConfig:
         check_range(self, "min_symbol_share", above=0, at_most=1)
 
 
-class SymbolLines(Filter):
+class SymbolLines(Filter, takes_batches=True):
     """Removes lines without words; drops documents that become empty."""
 
     def __init__(self, config: SymbolLinesConfig) -> None:

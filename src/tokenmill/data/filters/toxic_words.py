@@ -49,7 +49,7 @@ class ToxicWordsConfig:
     """Metadata key of the score; empty: do not store it."""
 
 
-class ToxicWords(Filter):
+class ToxicWords(Filter, takes_batches=True):
     """Annotates and drops by weighted words."""
 
     def __init__(self, config: ToxicWordsConfig) -> None:

@@ -39,7 +39,7 @@ class UnigramConfig:
     """Metadata key of the mean; empty: do not store it."""
 
 
-class Unigram(Filter):
+class Unigram(Filter, takes_batches=True):
     """Annotates and drops by the frequency of words."""
 
     def __init__(self, config: UnigramConfig) -> None:

@@ -55,7 +55,7 @@ class UrlConfig:
                 normalize_entry(kind, text, str(place.at(kind, index)))
 
 
-class Url(Filter):
+class Url(Filter, takes_batches=True):
     """Drops documents with a banned URL."""
 
     def __init__(self, config: UrlConfig) -> None:

@@ -50,7 +50,7 @@ class WebLinesConfig:
     nothing but digits, and only words that begin with a letter or digit count as lost."""
 
 
-class WebLines(Filter):
+class WebLines(Filter, takes_batches=True):
     """Removes boilerplate lines, and drops pages with too much boilerplate."""
 
     def __init__(self, config: WebLinesConfig) -> None:

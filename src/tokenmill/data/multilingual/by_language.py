@@ -37,7 +37,7 @@ class ByLanguageConfig:
     Documents of other languages pass, and are counted."""
 
 
-class ByLanguage(Filter):
+class ByLanguage(Filter, takes_batches=True):
     """Drops a document for the first reason that a filter of its language gives."""
 
     def __init__(self, config: ByLanguageConfig, adapt: Adapter | None = None) -> None:

@@ -283,7 +283,7 @@ class ScorerConfig:
     """Output ports and format."""
 
 
-class _FastTextScorer(Filter):
+class _FastTextScorer(Filter, takes_batches=True):
     def __init__(self, config: ScorerConfig, url: str, languages: Sequence[str]) -> None:
         super().__init__("scorer")
         self._config, self._model = config, load_text_model(url)
