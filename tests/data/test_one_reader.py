@@ -320,7 +320,7 @@ def test_a_single_named_column_has_the_same_rows_for_all(save):
         assert len(read(save("b.csv", b"Exam\nMay\n\nquestion\nWhy?\nHow?\n"))) == 2, read.__name__
 
 
-@pytest.mark.parametrize("words", ["question apple", "apple pear  question plum", "apple text pear"])
+@pytest.mark.parametrize("words", ["question apple", "apple pear  question plum", "well-being text e-mail"])
 def test_a_list_of_words_keeps_those_above_a_usual_name(save, words):
     piece = save("a.csv", "\n".join(["word", *words.split(" ")]).encode())
     for read in (of_rows, of_tuning, of_items):
@@ -337,11 +337,15 @@ def test_a_named_column_is_found_below_a_title_that_begins_with_a_usual_name(sav
     ]
 
 
-def test_the_title_of_a_single_column_is_counted(save):
+def test_the_title_of_a_single_column_is_counted(save, caplog):
     account = Account()
     piece = save("a.csv", b"My notes\nMay 2024\n\ntext\nCall Ann.\n")
     assert [each.text for each in read_documents([piece], ReaderConfig(), account)] == ["Call Ann."]
     assert account.noted == {"title_rows": 2}
+    assert len(list(read_rows([piece], None, account))) == 1
+    assert account.noted == {"title_rows": 4}
+    assert len(of_generate(save("b.csv", "Exam\nquestion\n你叫什么\n天气好吗\n".encode()))) == 2
+    assert "skipped as a title: 1" in caplog.text
 
 
 def test_a_list_of_names_without_a_header_is_still_read(save):

@@ -72,6 +72,8 @@ def _read(pieces: Sequence[Piece], options: readers.ReaderConfig) -> Iterator[Do
                 f"texts that are not UTF-8: {count:,} ({reason}); to be sure, pass encoding=NAME",
                 stacklevel=2,
             )
+    if num_skipped := account.noted.get("title_rows"):
+        warnings.warn(f"rows skipped as the title above a table's only column: {num_skipped}", stacklevel=2)
     if problems:
         warnings.warn(
             f"records that were not read: {num_problems:,}; the first is {problems[0]}", stacklevel=2

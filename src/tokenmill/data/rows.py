@@ -9,6 +9,7 @@ prompts or a removal list must not lose a single row.
 """
 
 import io
+import logging
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Any, NamedTuple, cast
@@ -26,6 +27,11 @@ from tokenmill.run_folder.jobs.job import Piece
 __all__: list[str] = []
 
 REPAIR_FIX = "repair the file, or obtain it again; leave out a folder's other files, as in folder/*.jsonl"
+_TITLE_WARNING = (
+    "%s: rows above the name of its only column were skipped as a title: %d. If they are data, put the "
+    "column's name in the first row."
+)
+_log = logging.getLogger(__name__)
 
 
 class Row(NamedTuple):
@@ -117,12 +123,14 @@ def read_strictly(
     account = Account(on_broken=refuse_broken)
     try:
         for document in read_as("entries" if is_list else "records", [piece], config, account):
+            if num_skipped := account.noted.pop("title_rows", 0):
+                _log.warning(_TITLE_WARNING, piece.url, num_skipped)
             if not account.noted:  # else the rest is read only to guess the encoding
                 yield document.position, document.metadata
     except InputError as error:
         error.fill(SHEET_FIX, option.format("sheet", "NAME") or "hide the other sheets, or save one as CSV")
         raise
-    if account.noted:
+    if account.noted.keys() - {"title_rows"}:
         raise build_encoding_error(piece, account, option)
 
 

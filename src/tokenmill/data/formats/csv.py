@@ -40,9 +40,8 @@ def read_csv(file: BinaryIO, source: ReadContext, delimiters: str = "") -> Itera
     header = find_header(head, delimiters or first + _DELIMITERS, source)
     if source.form == "entries" and not is_wide(header.names):
         header = replace(header, names=["" for _ in header.names], num_above=-1)
-    if source.form == "documents" and header.num_title_rows and not is_wide(header.names):
-        # In a single column, nothing proves that these rows are no data.
-        source.account.note("title_rows", header.num_title_rows)
+    elif header.num_doubtful_rows:
+        source.account.note("title_rows", header.num_doubtful_rows)
     is_unquoted = header.delimiter == "\t" and _is_unquoted(file, header, source)
     invalid: list[int] = []
     reader = csv.reader(

@@ -31,8 +31,8 @@ class TableHeader:
     """As in the file, but stripped."""
     num_above: int
     """Rows above the column names; -1 if the file has no header."""
-    num_title_rows: int
-    """Those of them that are not blank."""
+    num_doubtful_rows: int
+    """The rows of a title above a single column, where nothing proves that they are no data."""
     has_spaces: bool
     """Whether a space follows each delimiter."""
 
@@ -58,11 +58,12 @@ def find_header(head: Sequence[str], delimiters: str, source: ReadContext) -> Ta
         found = _as_earlier_releases(options, source.config)
     delimiter, index = found or _by_shape(options)
     row = options[delimiter][index] if options[delimiter] else []
+    title = [above for above in options[delimiter][:index] if any(above) and not above[0].startswith("sep=")]
     return TableHeader(
         delimiter=delimiter,
         names=[cell.strip() for cell in row],
         num_above=index,
-        num_title_rows=sum(map(any, options[delimiter][:index])),
+        num_doubtful_rows=0 if _may_be_header(row) else len(title),
         has_spaces=len(row) > 1 and all(cell.startswith(" ") for cell in row[1:]),
     )
 
@@ -145,7 +146,12 @@ def _is_word_list(rows: Sequence[list[str]]) -> bool:
     if any(map(is_wide, rows)):
         return False
     cells = ["".join(row).strip() for row in rows if any(row)]
-    return sum(map(str.isalpha, cells)) > _MIN_WORD_SHARE * len(cells)
+    return len(list(filter(_is_word, cells))) > _MIN_WORD_SHARE * len(cells)
+
+
+def _is_word(cell: str) -> bool:
+    """Return whether a cell is one word. A script without case, such as Chinese, may also lack spaces."""
+    return cell.replace("-", "").isalpha() and cell.lower() != cell.upper()
 
 
 def _may_end_wide_title(rows: Sequence[list[str]], number: int, known: Set[str]) -> bool:

@@ -37,6 +37,8 @@ def join_cells(row: Mapping[str, Any], keys: Sequence[str]) -> str:
     'Why?'
     >>> join_cells({"chat": [{"role": "system", "text": "Be brief."}, chat[1]]}, ["chat"])
     'Why?'
+    >>> join_cells({"thread": [{"role": "developer", "text": "Fixed."}]}, ["thread.text"])
+    'Fixed.'
     """
     return "\n".join(filter(None, (_join_value(row, key) for key in keys)))
 
@@ -59,9 +61,13 @@ def _join_value(value: Any, path: str) -> str:
 
 
 def _is_system_message(value: Any) -> bool:
-    if not isinstance(value, dict) or value.keys().isdisjoint(("content", "value", "text", "parts")):
+    if not isinstance(value, dict):
         return False
-    return value.get("role", value.get("from")) in ("system", "developer")
+    speaker = value.get("role", value.get("from"))
+    if "content" in value or "value" in value:
+        return speaker in ("system", "developer")
+    # Only OpenAI's format has that second name. With other keys, a developer is a person.
+    return speaker == "system" and ("text" in value or "parts" in value)
 
 
 def find_spellings(row: Mapping[str, Any], cells: Mapping[str, Any], layout: RowLayout) -> Pairs:

@@ -19,8 +19,6 @@ _TEXT_WARNINGS = {
     "format .doc, from which the job read {}. To leave it out, save such files as .docx.",
     "read/noted/guessed_": "The encoding of {} was guessed, which can garble a short text. To be sure, save "
     "text files as UTF-8, or name their encoding: --encoding NAME.",
-    "read/noted/title_rows": "In a table of one column, the rows above the column's name were skipped as its "
-    "title: {}. If they are data, name the column in the first row, and pass that name to --text-column.",
     "read/noted/number_beyond_64_bits": "Numbers beyond 64 bits are kept as floats of about 16 digits, in "
     "{}. To keep every digit, put such numbers in quotation marks.",
     "dedup/rows_without_text": "There was nothing to compare in {}, and such rows are all kept. To compare "
@@ -38,6 +36,11 @@ def build_text_warnings(job: str, counters: Mapping[str, float]) -> list[dict[st
     for prefix, text in _TEXT_WARNINGS.items():
         if count := sum(int(value) for name, value in counters.items() if name.startswith(prefix)):
             warnings.append(text.format(counted(count, "document")))
+    if num_title_rows := int(counters.get("read/noted/title_rows", 0)):
+        warnings.append(
+            f"Skipped as the title above a table's only column: {counted(num_title_rows, 'row')}. If they "
+            "are data, put the column's name in the first row."
+        )
     num_duplicates = int(counters.get("dedup/dropped/duplicate", 0))
     num_rows = int(counters.get("dedup/documents_in", 0))
     if counters.get("dedup/rows") and num_duplicates:
