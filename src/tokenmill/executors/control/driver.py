@@ -298,6 +298,8 @@ class Driver:
             if not running:
                 node.folder.tidy()
             return False
+        if not progress.launches and not self._parents_allow(node, live):
+            return False  # nothing to start or cancel, so the files of its ancestors need not be read
         if node.folder.is_cancelled() or any(map(self._has_failed, self._shared.list_needed(name))):
             self._cancel(own)
             return False

@@ -22,6 +22,8 @@ _MAX_PAUSE_SECONDS = 30.0
 _PAUSE_FACTOR = 3.0
 """Ratio of the pause to the duration of a poll, which is a hundred requests on an object store."""
 _LISTED_PER_SECOND = 3000
+_REPORTED_JOBS_PER_SECOND = 25
+_MAX_JOBS_PAUSE_SECONDS = 0.5
 _LAUNCH_PAUSE_SECONDS = 0.02
 """Pause after a launch on this machine, where small jobs end at once. It grows by as much each second."""
 _STORE_PAUSE_SECONDS = 2.0
@@ -89,9 +91,11 @@ def poll_until_done(
 
 
 def _choose_report_pause(statuses: Sequence[JobStatus]) -> float:
-    """Return the least time until the next report, which lists the records of all running jobs."""
+    """Return the least time until the next report, which checks each open job and lists the running ones."""
     num_shards = sum(each.num_shards or 0 for each in statuses if each.state == "running")
-    return min(_MAX_PAUSE_SECONDS, num_shards // _LISTED_PER_SECOND)
+    num_open_jobs = sum(each.state != "complete" for each in statuses)
+    pause_for_jobs = min(_MAX_JOBS_PAUSE_SECONDS, num_open_jobs / _REPORTED_JOBS_PER_SECOND)
+    return min(_MAX_PAUSE_SECONDS, max(pause_for_jobs, num_shards // _LISTED_PER_SECOND))
 
 
 def _poll(
