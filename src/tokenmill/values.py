@@ -31,7 +31,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar, cast
 
-from tokenmill.environment import variable
+from tokenmill.environment import use_variable, variable
 from tokenmill.errors import ConfigError, FixScope, MissingExtraError
 from tokenmill.installer import install_hint
 from tokenmill.quantities import Quantity, classify_field, parse_duration, parse_size
@@ -587,7 +587,19 @@ def _path_hint(module: str) -> str:
     return f"export PYTHONPATH=FOLDER{rest}, where FOLDER holds {file}"
 
 
+_BLAS_SPIN_VARIABLE = "OPENBLAS_THREAD_TIMEOUT"
 _MAX_PACKAGE_DEPTH = 50  # Python imports the parents of a module by recursion
+
+
+def _import_entry(module: str) -> types.ModuleType:
+    """Import the module of an entry, which is where most processes first load NumPy.
+
+    Its OpenBLAS starts a thread for each core, and by default each spins for 2**28 cycles before it sleeps.
+    """
+    if "numpy" in sys.modules or variable(_BLAS_SPIN_VARIABLE) or not module.startswith("tokenmill."):
+        return importlib.import_module(module)
+    with use_variable(_BLAS_SPIN_VARIABLE, "20"):  # the exponent: about half a millisecond
+        return importlib.import_module(module)
 
 
 def load_entry(
@@ -610,7 +622,7 @@ def load_entry(
             "not an entry", where=where, expected="a dotted name package.module.function", got=entry
         )
     try:
-        module = importlib.import_module(module_name)
+        module = _import_entry(module_name)
     except ModuleNotFoundError as error:
         package = error.name or ""
         if module_name == package or module_name.startswith(f"{package}."):

@@ -2,6 +2,7 @@
 
 import inspect
 import os
+import pkgutil
 import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
@@ -12,13 +13,7 @@ import yaml
 
 from tokenmill import config, recipes, storage, system
 from tokenmill.api.arguments import DRY_RUN
-from tokenmill.backends.local import LocalExecutor
-from tokenmill.backends.mpi.executor import MpiExecutor
 from tokenmill.backends.processes import ProcessesExecutor
-from tokenmill.backends.slurm.allocation.executor import AllocationExecutor
-from tokenmill.backends.slurm.executor import SlurmExecutor
-from tokenmill.backends.slurm.scripts.script import exported
-from tokenmill.backends.torchrun import TorchrunExecutor
 from tokenmill.custom import import_custom
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.adapter import ExecutorAdapter
@@ -42,17 +37,16 @@ from tokenmill.run_folder.secrets.declared import run_redactor
 
 __all__ = ["PlacementOptions"]
 
-_EXECUTORS: Mapping[str, Any] = {
-    cls.name: cls
-    for cls in (
-        LocalExecutor,
-        ProcessesExecutor,
-        MpiExecutor,
-        TorchrunExecutor,
-        SlurmExecutor,
-        AllocationExecutor,
-    )
+_SLURM = "slurm"
+_EXECUTORS = {
+    "local": "tokenmill.backends.local:LocalExecutor",
+    "processes": "tokenmill.backends.processes:ProcessesExecutor",
+    "mpi": "tokenmill.backends.mpi.executor:MpiExecutor",
+    "torchrun": "tokenmill.backends.torchrun:TorchrunExecutor",
+    _SLURM: "tokenmill.backends.slurm.executor:SlurmExecutor",
+    "allocation": "tokenmill.backends.slurm.allocation.executor:AllocationExecutor",
 }
+"""The class of each executor, which is imported only if it is chosen."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -175,7 +169,7 @@ class PlacementOptions(SbatchOptions):
     @property
     def executor_name(self) -> str:
         """The executor that is named, or that the other options imply."""
-        return self.executor or (SlurmExecutor.name if self.is_given else ProcessesExecutor.name)
+        return self.executor or (_SLURM if self.is_given else ProcessesExecutor.name)
 
 
 def executor_class(name: str) -> Any:
@@ -189,7 +183,7 @@ def executor_class(name: str) -> Any:
         return import_custom(name, "class", "--executor")
     if name not in _EXECUTORS:
         raise config.unknown("executor", name, [*_EXECUTORS, DRY_RUN], "--executor")
-    return _EXECUTORS[name]
+    return pkgutil.resolve_name(_EXECUTORS[name])
 
 
 def make_executor(
@@ -228,7 +222,7 @@ def make_executor(
 
 def make_idle_executor(placement: PlacementOptions) -> Executor:
     """As ``make_executor``, for a command that starts no task: it may need a queue, but no allocation."""
-    return make_executor(placement, only_look=placement.executor == AllocationExecutor.name)
+    return make_executor(placement, only_look=placement.executor == "allocation")
 
 
 def _is_required(parameter: inspect.Parameter | None) -> bool:
@@ -237,7 +231,8 @@ def _is_required(parameter: inspect.Parameter | None) -> bool:
 
 def _takes_option(cls: Any, option: str) -> bool:
     if option in SbatchOptions.__annotations__:
-        return issubclass(cls, SlurmExecutor)
+        # The first test spares a run on this machine the import of the SLURM back end.
+        return cls is not ProcessesExecutor and issubclass(cls, executor_class(_SLURM))
     return option in inspect.signature(cls).parameters
 
 
@@ -258,7 +253,7 @@ def _spell(option: str) -> str:
 def _check_options(placement: PlacementOptions, cls: Any) -> None:
     for option in _list_options(placement):
         if not _takes_option(cls, option):
-            owners = [key for key, each in _EXECUTORS.items() if _takes_option(each, option)]
+            owners = [key for key in _EXECUTORS if _takes_option(executor_class(key), option)]
             raise ConfigError(
                 f"this executor has no option {_spell(option)}",
                 where=_spell(option),
@@ -289,7 +284,7 @@ def load_placed_site(placement: PlacementOptions) -> Site | None:
     Raises:
         ConfigError: there is no such site, or its file is wrong.
     """
-    if not (placement.site or placement.sbatch_options or placement.executor == SlurmExecutor.name):
+    if not (placement.site or placement.sbatch_options or placement.executor == _SLURM):
         return None
     if placement.site:
         site = recipes.load_site(placement.site)
@@ -345,7 +340,7 @@ def site_of(executor: Executor) -> Site:
 
 def find_user_modules(placement: PlacementOptions) -> UserModules:
     """Return the user's modules as the jobs of a placement would import them."""
-    site = load_placed_site(placement) if placement.executor_name == SlurmExecutor.name else None
+    site = load_placed_site(placement) if placement.executor_name == _SLURM else None
     return UserModules(site_folders(site) if site else [])
 
 
@@ -360,7 +355,7 @@ def _placement_url(run_dir: str) -> str:
 
 def save_placement(run_dir: str, placement: PlacementOptions) -> None:
     """Save the options and the site's prices in the run folder, for later commands."""
-    site = storage.absolute(recipes.find("site", placement.site, "slurm")) if placement.site else ""
+    site = storage.absolute(recipes.find("site", placement.site, _SLURM)) if placement.site else ""
     if storage.exists(_placement_url(run_dir)):
         _warn_of_queued_jobs(run_dir, placement)
     _save_sbatch_options(run_dir, placement)
@@ -422,7 +417,7 @@ def read_placement(run_dir: str, placement: PlacementOptions) -> PlacementOption
 
     ``--executor`` discards the saved ones, except that a run which stays on SLURM keeps its site and account.
     """
-    if placement.executor not in ("", SlurmExecutor.name) or not storage.exists(_placement_url(run_dir)):
+    if placement.executor not in ("", _SLURM) or not storage.exists(_placement_url(run_dir)):
         return placement
     options = _read_sbatch_options(run_dir) | placement.sbatch_options
     if placement.executor and placement.site:
@@ -446,7 +441,7 @@ def _imply_slurm(chosen: PlacementOptions, given: PlacementOptions) -> Placement
     options = _list_options(replace(given, workers=0))
     if all(_takes_option(executor_class(chosen.executor), option) for option in options):
         return chosen
-    return replace(chosen, executor=SlurmExecutor.name, workers=given.workers)
+    return replace(chosen, executor=_SLURM, workers=given.workers)
 
 
 def use_frozen_code(run_dir: str, placement: PlacementOptions, command: str) -> None:
@@ -468,10 +463,10 @@ def use_frozen_code(run_dir: str, placement: PlacementOptions, command: str) -> 
         )
     if placement.site:
         # the name of a site may be of a file in the checkout, which the frozen code does not know
-        site = storage.absolute(recipes.find("site", placement.site, "slurm"))
+        site = storage.absolute(recipes.find("site", placement.site, _SLURM))
         _warn_of_older_code(run_dir, site)
         restart_frozen(run_dir, command, ["--site", site])
-    elif words or placement.executor_name == SlurmExecutor.name:
+    elif words or placement.executor_name == _SLURM:
         restart_frozen(run_dir, command)
 
 
@@ -487,7 +482,7 @@ def _warn_of_older_code(run_dir: str, site: str) -> None:
 
 def _warn_of_queued_jobs(run_dir: str, placement: PlacementOptions) -> None:
     """Say that changed options of ``sbatch`` do not reach the jobs that a run has submitted already."""
-    if placement.executor_name != SlurmExecutor.name:
+    if placement.executor_name != _SLURM:
         return
     old = _read_sbatch_options(run_dir)
     new = _select_set_options(placement)
@@ -501,6 +496,8 @@ def _warn_of_queued_jobs(run_dir: str, placement: PlacementOptions) -> None:
 
 def find_unexported(site: Site, names: set[str]) -> set[str]:
     """Return those of the environment variables that a site's batch jobs do not get."""
+    from tokenmill.backends.slurm.scripts.script import exported  # deferred: only runs on SLURM need it
+
     passed = str(site.flags.get("export") or exported(site)).split(",")
     if "ALL" in passed:
         return set()

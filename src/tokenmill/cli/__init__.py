@@ -29,6 +29,7 @@ from tokenmill.api.stream_encoding import adapt_streams
 from tokenmill.cli.command import WANTS_JSON, app, print_json_error, refuse_usage, show_errors
 from tokenmill.cli.parsing.other_commands import advise_command, translate_command
 from tokenmill.cli.parsing.words import suggest
+from tokenmill.deferred import defer_dataclass_methods
 from tokenmill.environment import use_utf8
 from tokenmill.errors import TokenmillError
 from tokenmill.values import missing_package
@@ -181,6 +182,7 @@ def main() -> None:
     """Entry point of the command line."""
     use_utf8()
     adapt_streams()
+    defer_dataclass_methods()
     set_threshold(100_000)  # imports create many objects and no garbage
     atexit.register(freeze)  # skips the collection at exit
     app(prog_name="tokenmill")

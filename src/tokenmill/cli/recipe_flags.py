@@ -17,6 +17,7 @@ from tokenmill.api.placement import PlacementOptions
 from tokenmill.cli.command import TokenmillCommand, choose_run_dir, command, refuse_usage, show_errors
 from tokenmill.cli.parsing.words import CommandLine, find_other_names, is_argument
 from tokenmill.cli.recipe_text import print_recipe_help
+from tokenmill.deferred import lazy_pattern
 from tokenmill.inputs.shell_paths import expand_local_path
 from tokenmill.recipes.flags.resources import split_gpu_type
 from tokenmill.recipes.flags.typed import TypedFlag
@@ -28,15 +29,15 @@ from tokenmill.run_folder.secrets.streams import hide_in_streams
 
 __all__: list[str] = []
 
-_OPTION = re.compile(r"--([^\s=]+)(?:=(.*))?|-([A-Za-z])=?(\S+)?", re.DOTALL)
-_ASSIGNMENT = re.compile(r"([A-Za-z][\w.-]*)=(.*)", re.DOTALL)
+_OPTION = lazy_pattern(r"--([^\s=]+)(?:=(.*))?|-([A-Za-z])=?(\S+)?", re.DOTALL)
+_ASSIGNMENT = lazy_pattern(r"([A-Za-z][\w.-]*)=(.*)", re.DOTALL)
 """A flag as Hydra and torchtune take it."""
 _RUN_DIR_NAMES = ("--output-dir", "--output", "--out-dir", "--out", "--save-dir", "-o")
-_FILE_ENDING = re.compile(r"[^/]\.([A-Za-z]{2,}|bz2|lz4)$")
+_FILE_ENDING = lazy_pattern(r"[^/]\.([A-Za-z]{2,}|bz2|lz4)$")
 """Other endings with digits do not count, since a folder may be called llama-1.2b or model.v2."""
 _SINGLE_VALUES = ("N", "RATE", "SIZE", "SHARE", "NORM", "BETA", "RANGE", "SCORE", "T", "HH:MM:SS")
 """Placeholders of the standard flags that take one number. Others may take a list, which repeats extend."""
-_LOG_FILE = re.compile(r"%[jJx]|\.(out|log)$")
+_LOG_FILE = lazy_pattern(r"%[jJx]|\.(out|log)$")
 
 
 @dataclass(kw_only=True)

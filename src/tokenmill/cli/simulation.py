@@ -11,13 +11,7 @@ from tokenmill import config, recipes, storage
 from tokenmill.cli.command import Output
 from tokenmill.executors.planning.forecast import JobSize
 from tokenmill.recipes.loading import load_for_estimate
-from tokenmill.simulation.compare import simulate_variants
-from tokenmill.simulation.expected import expected_sizes, with_sizes
-from tokenmill.simulation.measured import with_measured
-from tokenmill.simulation.page import simulation_page
 from tokenmill.simulation.scenario import Scenario
-from tokenmill.simulation.simulate import plan_bytes, select_jobs
-from tokenmill.simulation.tables import print_simulation
 
 __all__: list[str] = []
 
@@ -85,6 +79,14 @@ def show_simulation(
     measured: Mapping[str, JobSize] | None = None,
 ) -> None:
     """Simulate the run and its variants, and show the results; ``measured`` are the sizes by a pilot."""
+    # deferred: every plan imports this module for its options, and these import the whole driver
+    from tokenmill.simulation.compare import simulate_variants
+    from tokenmill.simulation.expected import expected_sizes, with_sizes
+    from tokenmill.simulation.measured import with_measured
+    from tokenmill.simulation.page import simulation_page
+    from tokenmill.simulation.simulate import plan_bytes, select_jobs
+    from tokenmill.simulation.tables import print_simulation
+
     loaded = load_for_estimate(recipe, overrides)
     scenario = load_scenario(rehearsal.simulate, rehearsal.assume or ())
     for name in scenario.jobs:

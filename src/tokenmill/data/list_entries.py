@@ -11,27 +11,28 @@ from collections.abc import Callable, Iterator
 from urllib.parse import unquote
 
 from tokenmill.data.formats.lines import text_lines
+from tokenmill.deferred import lazy_pattern
 from tokenmill.errors import ConfigError
 
 __all__: list[str] = []
 
-WORD_BREAKS = re.compile(r"[^\w]+|_")
+WORD_BREAKS = lazy_pattern(r"[^\w]+|_")
 _MAX_PARTS = 32
 """Labels, folders or parameters of a URL that are compared; all of them would take quadratic time."""
-_INVISIBLE = re.compile("[\u00ad\u200b\u200e\u200f\u202a-\u202e\u2060\ufeff]")
+_INVISIBLE = lazy_pattern("[\u00ad\u200b\u200e\u200f\u202a-\u202e\u2060\ufeff]")
 """Soft hyphens, marks of direction and the like, which come with pasted text."""
-_DOMAIN = re.compile(r"[a-z0-9_-]+(?:\.[a-z0-9_-]+)*")
-_URL = re.compile(
+_DOMAIN = lazy_pattern(r"[a-z0-9_-]+(?:\.[a-z0-9_-]+)*")
+_URL = lazy_pattern(
     r"(?:(?:[a-z][a-z0-9+.-]*:)?//(?:[^/?#]*@)?)?(\[[^\]/]*\]|[^/?#:]*)(?::\d*)?(.*)", re.DOTALL
 )
-_HOSTS_ADDRESS = re.compile(r"^(?:0\.0\.0\.0|127\.0\.0\.1)\s+")
-_COMMENT = re.compile(r"\s#")
-_BOUNDARY = re.compile("[/?&;#]")
-_TRACKING = re.compile(r"(?:utm_\w+|fbclid|gclid|msclkid|mc_cid|mc_eid)=")
+_HOSTS_ADDRESS = lazy_pattern(r"^(?:0\.0\.0\.0|127\.0\.0\.1)\s+")
+_COMMENT = lazy_pattern(r"\s#")
+_BOUNDARY = lazy_pattern("[/?&;#]")
+_TRACKING = lazy_pattern(r"(?:utm_\w+|fbclid|gclid|msclkid|mc_cid|mc_eid)=")
 """Parameters that say where a link was clicked, and not which page it names."""
 _MIN_REMAINDER_BYTES = 3
 """Less than this, which is what remains of ``c++`` or ``18+`` without punctuation, is in countless URLs."""
-_SEVERAL = re.compile(r"[\s*\ufffd]|[,;](?:https?://|$)")
+_SEVERAL = lazy_pattern(r"[\s*\ufffd]|[,;](?:https?://|$)")
 """Signs of a pattern, of several entries in a line, or of another encoding."""
 _EXPECTED = {
     "domains": "one domain, such as example.org or *.example.org; a page belongs in urls",

@@ -203,7 +203,11 @@ class PipelineConfig:
 @workload(
     lambda config: pipeline_workload(config.blocks, config.reader.input, config.writer, config.reader.format)
 )
-@Preloads(list_modules=preloading.list_modules, load_tables=preloading.load_tables)
+@Preloads(
+    list_modules=preloading.list_modules,
+    load_tables=preloading.load_tables,
+    load_inputs=preloading.build_word_tables,
+)
 def run(config: PipelineConfig, task: Task) -> None:
     """Read the shard's documents, pass them through the blocks, write what is kept and dropped.
 

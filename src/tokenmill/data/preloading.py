@@ -6,6 +6,9 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.data.trained import language_id
 from tokenmill.data.trained.fasttext_model import load_text_model
+from tokenmill.data.words import characters
+from tokenmill.data.words.hashes import hash_codes
+from tokenmill.native.pending import is_loaded
 
 __all__: list[str] = []
 
@@ -30,6 +33,15 @@ def list_modules(config: Mapping[str, Any]) -> Iterator[str]:
         yield from _MODULES.get(block["kind"], ())
         if block.get("extractor") == "fast":  # the others run in a Python of their own
             yield "tokenmill.data.extraction.fast.text"
+
+
+def build_word_tables(*_: object) -> None:
+    """Build the tables that split words, which later jobs inherit too.
+
+    The pool has loaded their kernels only if a job splits words, and it must not compile any.
+    """
+    if is_loaded(characters.form_slot) and is_loaded(hash_codes):
+        characters.character_tables()
 
 
 def load_tables(config: Mapping[str, Any]) -> None:

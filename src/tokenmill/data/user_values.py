@@ -4,16 +4,16 @@ Readers and blocks keep their annotations in the same metadata. Were these searc
 also match the digits of a score or of a cluster's id, and remove an unrelated document.
 """
 
-import re
 from collections.abc import Iterator
 
 from tokenmill.data.document import Document
 from tokenmill.data.row_layout import RowLayout, find_owners
 from tokenmill.data.selection.copies import original_id
+from tokenmill.deferred import lazy_pattern
 
 __all__: list[str] = []
 
-_OWN_NAME = re.compile(
+_OWN_NAME = lazy_pattern(
     r"(identified_languages|perplexity_bucket|quality_bucket|content_kinds|converted_from|upsampled"
     r"|robots_(directives|txt_disallows)|contaminated_(by|ngrams)|pdf_(pages|scanned_pages|running_lines)"
     r"|wiki_(namespace|lost_\w+|shortened|sentences_left_out)|.+_(finish_reason|num_tokens))"
@@ -29,8 +29,8 @@ _OWN_PAIRS = {
 """Two annotations -> others that come with them. Alone, a name such as ``language`` is the user's column."""
 _OF_ARCHIVE = ("id", "url", "date", "encoding", "opt_outs", "truncated", "file", "offset")
 _SCORES = ("score", "classifier", "perplexity", "toxicity", "unigram_log_probability")
-_VERDICT = re.compile(r"[\w./-]+")
-_MADE_ID = re.compile(r"[^@]*\.\w+(/\d+)+")
+_VERDICT = lazy_pattern(r"[\w./-]+")
+_MADE_ID = lazy_pattern(r"[^@]*\.\w+(/\d+)+")
 """A row without an id is called FILE/OFFSET."""
 
 

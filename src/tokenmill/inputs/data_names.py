@@ -6,6 +6,7 @@ from pathlib import Path
 from urllib.parse import unquote
 
 from tokenmill import storage
+from tokenmill.deferred import lazy_pattern
 from tokenmill.errors import InputError, MissingExtraError, NetworkError
 from tokenmill.inputs.model_names import is_in_usual_folder
 from tokenmill.listing.options import split_options
@@ -13,11 +14,11 @@ from tokenmill.listing.options import split_options
 __all__: list[str] = []
 
 _WORD = r"[A-Za-z0-9_][A-Za-z0-9_.-]*"
-_NAME = re.compile(rf"[A-Za-z0-9][\w-]*/{_WORD}(?:@{_WORD})?", re.ASCII)
-_FILE = re.compile(
+_NAME = lazy_pattern(rf"[A-Za-z0-9][\w-]*/{_WORD}(?:@{_WORD})?", re.ASCII)
+_FILE = lazy_pattern(
     r"\.(jsonl?|ndjson|csv|tsv|parquet|arrow|txt|md|pdf|xlsx|warc|gz|zst|bz2|xz|zip|tar|yaml)$"
 )
-_ADDRESS = re.compile(
+_ADDRESS = lazy_pattern(
     rf"(?:https?://)?(?:www\.)?(?:hf|huggingface)\.co/datasets/(?P<name>{_WORD}/{_WORD})"
     r"(?:/(?:tree|blob)/(?P<revision>[^/?#]+)(?P<path>/[^?#]+?)?"
     r"|/viewer(?:/(?P<config>[^/?#]+)(?:/(?P<split>[^/?#]+))?)?)?/?(?:[?#].*)?"

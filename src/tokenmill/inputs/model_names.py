@@ -6,6 +6,7 @@ import re
 from typing import TYPE_CHECKING
 
 from tokenmill import storage
+from tokenmill.deferred import lazy_pattern
 from tokenmill.errors import InputError, MissingExtraError, NetworkError
 from tokenmill.listing.options import split_options
 
@@ -23,16 +24,16 @@ __all__ = [
 ]
 
 _WORD = r"[A-Za-z0-9_][A-Za-z0-9_.-]*"
-_NAME = re.compile(rf"((?:{_WORD}/)?{_WORD})(?:@({_WORD}))?((?:/{_WORD})+\.gguf)?")
+_NAME = lazy_pattern(rf"((?:{_WORD}/)?{_WORD})(?:@({_WORD}))?((?:/{_WORD})+\.gguf)?")
 """Repository, revision and GGUF file. The oldest repositories, such as gpt2, are also known without owner."""
 _FILES = (".json", ".model", ".gguf")
-_ADDRESS = re.compile(
+_ADDRESS = lazy_pattern(
     rf"(?P<scheme>https?://)?(?:www\.)?(?:hf|huggingface)\.co/(?!datasets/|spaces/)(?P<name>{_WORD}/{_WORD})"
     rf"(?:(?P<tag>:{_WORD})|/tree/(?P<tree>{_WORD})"
     rf"|/(?P<view>blob|resolve)/(?P<revision>{_WORD})(?P<file>(?:/{_WORD})+\.gguf))?/?(?:[?#].*)?"
 )
 """The address of a model's page, of its list of files, or of one of its GGUF files."""
-_QUANTIZED = re.compile(
+_QUANTIZED = lazy_pattern(
     rf"({_WORD}/{_WORD}(?:@{_WORD})?):((?:UD-)?(?:[IT]?Q\d|B?F16|F32|MXFP4)\w*)", re.IGNORECASE
 )
 """``OWNER/NAME:QUANT``. Only names of quantizations match, so that ``RUN:job`` keeps its own error."""

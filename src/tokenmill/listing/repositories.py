@@ -15,14 +15,15 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from tokenmill import paths, storage
+from tokenmill.deferred import lazy_pattern
 from tokenmill.errors import InputError
 from tokenmill.native import optional
 from tokenmill.storage import FileInfo
 
 __all__: list[str] = []
 
-ARCHIVE = re.compile(r"\.(tar(\.(gz|bz2|xz|zst))?|tgz|tbz2|txz|zip|whl|crate)$", re.IGNORECASE)
-ROWS = re.compile(
+ARCHIVE = lazy_pattern(r"\.(tar(\.(gz|bz2|xz|zst))?|tgz|tbz2|txz|zip|whl|crate)$", re.IGNORECASE)
+ROWS = lazy_pattern(
     r"\.(jsonl|ndjson|json|csv|tsv|parquet|arrow|feather|ipc)(\.(gz|zst|bz2|xz))?$", re.IGNORECASE
 )
 _ALSO_IN_PROJECTS = (".json", ".csv", ".tsv")
@@ -34,7 +35,7 @@ _PROJECT_FILES = frozenset(
 )
 _COMMIT = "commit "
 """Begins the version of a checkout. Its size is none: a fetch changes it, and another branch does not."""
-_HUB_REMOTE = re.compile(rb"url = \S*(huggingface\.co|hf\.co)[:/]datasets/")
+_HUB_REMOTE = lazy_pattern(rb"url = \S*(huggingface\.co|hf\.co)[:/]datasets/")
 _MAX_SHOWN = 3
 _log = logging.getLogger("tokenmill.driver")
 

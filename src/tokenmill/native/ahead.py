@@ -30,7 +30,7 @@ from tokenmill.child_python import python_command
 from tokenmill.environment import variable
 from tokenmill.errors import MissingExtraError
 from tokenmill.native import claims
-from tokenmill.native.cache import is_stored, list_files
+from tokenmill.native.cache import is_stored, list_files, start_numba
 from tokenmill.native.compiling import ForkingCache, start_child, wait_for_child
 from tokenmill.native.signature_lines import kernel_and_types
 
@@ -81,6 +81,21 @@ def needs_compiling(recipe: object) -> bool:
         return True
     # An exact check would import Numba for the types and the CPU, and torch for the kernels of models.
     return not is_stored(line.partition("(")[0] for line in lines if not _is_of_models(line))
+
+
+def is_listed(recipe: object) -> bool:
+    """Return whether ``signatures.txt`` has all entries and blocks of a recipe."""
+    return all(_find_variants(name.partition(" ")[0]) for name in name_sections(recipe))
+
+
+def load_kernels(recipe: object) -> None:
+    """Load the stored kernels of a recipe for the forks of this process; nothing is compiled or awaited."""
+    lines = signatures(name_sections(recipe))
+    if lines:
+        start_numba()
+    for kernel, types in import_kernels(lines).values():
+        if types not in kernel.overloads and kernel._cache.read(types, kernel.targetctx):
+            kernel.compile(types)
 
 
 def name_sections(recipe: object) -> Iterator[str]:

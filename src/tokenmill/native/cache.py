@@ -82,7 +82,7 @@ class KernelFiles:
         """Return what is stored for a signature; empty if no folder has a sound file of it."""
         name = self._name(sig, target_context.codegen())
         if name in _preloaded:
-            return _preloaded.pop(name)
+            return _preloaded[name]
         payloads = (_read(folder / name) for folder in self._folders.searched if name)
         return next(filter(None, payloads), b"")
 
@@ -175,12 +175,18 @@ def own_folders() -> KernelFolders:
     return kernel_folders(_FORMAT, PACKAGE)
 
 
+def start_numba() -> None:
+    """Do what the first call of any kernel would do, for the forks of this process."""
+    pending.make_all()
+    importlib.import_module("numpy.ma")  # Numba imports it to find the type of the first array
+    _provide(["NRT_Free"], importlib.import_module("numba.core.registry").cpu_target.target_context)
+
+
 def preload_kernels() -> None:
     """Start Numba and read the stored kernels of the imported modules, for the forks of this process."""
     if not pending.has_kernels():
         return
-    pending.make_all()
-    _provide(["NRT_Free"], importlib.import_module("numba.core.registry").cpu_target.target_context)
+    start_numba()
     known: dict[Any, Description] = {}
     for path in list_files():
         kernel, _, _ = path.name.partition("-")

@@ -18,6 +18,7 @@ import types
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
+from tokenmill.deferred import read_members
 from tokenmill.native.pending import PendingKernel
 
 __all__: list[str] = []
@@ -127,7 +128,7 @@ class _Reader:
     def _list_members(self, kind: type) -> object:
         members = {
             name: member
-            for name, member in vars(kind).items()
+            for name, member in read_members(kind).items()
             if isinstance(member, types.FunctionType) or not name.startswith(("__", "_abc_"))
         }
         members.pop("__repr__", None)  # that of a dataclass has state

@@ -63,6 +63,11 @@ def has_kernels() -> bool:
     return bool(_PENDING) or _is_first_call_over.is_set()
 
 
+def is_loaded(kernel: Any) -> bool:
+    """Return whether this process has compiled code of a kernel, without importing Numba."""
+    return _is_first_call_over.is_set() and bool(getattr(kernel, "signatures", ()))
+
+
 def make_all() -> None:
     """Import Numba and make the dispatchers of all kernels."""
     with _LOCK:  # other threads wait here until all are made

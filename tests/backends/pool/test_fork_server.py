@@ -16,6 +16,7 @@ from tokenmill.backends.pool.preload import choose_family
 from tokenmill.backends.processes import ProcessesExecutor
 from tokenmill.child_python import python_command
 from tokenmill.data import preloading
+from tokenmill.data.words.characters import character_tables
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.run_folder.jobs.job import Job, Recipe
 
@@ -101,13 +102,16 @@ def test_a_task_gets_its_gpus_before_torch_is_imported():
     assert [choose_family(job, has_gpus=each) for each in (False, True)] == ["models", ""]
 
 
-@pytest.mark.slow_except("tokenmill.training.trainer.run-torch", "tokenmill.data.pipeline.run-numba")
+@pytest.mark.slow_except(
+    "tokenmill.training.trainer.run-torch", "tokenmill.data.dedup.minhash.run_signatures-numba"
+)
 @pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("entry", "module"),
     [
         (TRAINER, "torch"),
-        ("tokenmill.data.pipeline.run", "numba"),
+        ("tokenmill.data.pipeline.run", "numpy"),
+        ("tokenmill.data.dedup.minhash.run_signatures", "numba"),
         ("tokenmill.data.stats.collect.run", "tokenizers"),
         ("tokenmill.alignment.sft.run", "torch"),
         ("tokenmill.evaluation.runner.run", "numba"),
@@ -123,6 +127,25 @@ print({module!r} in sys.modules, find_fork_hazard())
 """
     variables = os.environ | {"OMP_NUM_THREADS": "2"}
     assert subprocess.check_output(python_command("-c", code), env=variables, text=True) == "True \n"
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("is_stored", [True, False])
+def test_a_pool_loads_stored_kernels_and_tables_but_compiles_nothing(is_stored, tmp_path):
+    code = """
+from tokenmill.backends.pool.preload import Job, find_fork_hazard, preload
+from tokenmill.data import preloading
+from tokenmill.data.words import characters
+config = {"blocks": [{"kind": "fineweb_quality"}]}
+preload(Job(name="j", entry="tokenmill.data.pipeline.run", config=config), has_gpus=False)
+preloading.build_word_tables()
+print(len(characters.form_slot.signatures), end=" ")
+print(characters.character_tables.cache_info().misses, find_fork_hazard())
+"""
+    character_tables()  # stores its kernels
+    variables = os.environ | ({} if is_stored else {"NUMBA_CACHE_DIR": str(tmp_path)})
+    printed = subprocess.check_output(python_command("-c", code), env=variables, text=True)
+    assert printed == ("1 1 \n" if is_stored else "0 0 \n")
 
 
 def test_the_modules_of_an_extraction_exist():

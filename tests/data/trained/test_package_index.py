@@ -8,7 +8,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from tokenmill.data.trained import index_settings, package_index
+from tokenmill.data.trained import index_client, index_settings, package_index
 from tokenmill.data.trained.index_settings import PYPI, read_index_settings
 from tokenmill.data.trained.package_index import Archive, download
 from tokenmill.errors import InputError
@@ -49,7 +49,7 @@ def _own_settings(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "prefix", str(tmp_path / "project/.venv"))
     monkeypatch.setattr(index_settings, "_SYSTEM_FOLDER", tmp_path / "etc")
     monkeypatch.setattr(package_index, "_download_with_pip", lambda *_: False)
-    monkeypatch.setattr(package_index.Backoff, "pause_seconds", lambda *_: 0)
+    monkeypatch.setattr(index_client.Backoff, "pause_seconds", lambda *_: 0)
 
 
 @pytest.fixture

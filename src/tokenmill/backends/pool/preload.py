@@ -18,9 +18,11 @@ from collections.abc import Iterable, Iterator
 from typing import NoReturn
 
 from tokenmill import storage, system, values
+from tokenmill.deferred import defer_dataclass_methods
 from tokenmill.environment import variables
 from tokenmill.executors.frozen.modules import list_code_names
 from tokenmill.listing.input_files import InputFile
+from tokenmill.native.ahead import is_listed, load_kernels
 from tokenmill.native.cache import preload_kernels
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.jobs.preloads import Preloads
@@ -105,12 +107,16 @@ def find_fork_hazard() -> str:
     """Return what makes a fork of this process unsafe; empty if nothing does."""
     if any(path.startswith(_GPU_DEVICES) for path in system.list_open_paths()):
         return "the driver of a GPU"
-    if system.list_other_threads():  # OpenBLAS ends its threads at a fork, and starts them again when needed
+    if _list_unsafe_threads():  # OpenBLAS ends its threads at a fork, and starts them again when needed
         if not (pid := fork()):
             os._exit(0)
         os.waitpid(pid, 0)
-    names = [name for name in system.list_other_threads() if name not in _FORK_SAFE_THREADS]
+    names = _list_unsafe_threads()
     return f"the thread {names[0]}" if names else ""
+
+
+def _list_unsafe_threads() -> list[str]:
+    return [name for name in system.list_other_threads() if name not in _FORK_SAFE_THREADS]
 
 
 def choose_family(job: Job, *, has_gpus: bool) -> str:
@@ -133,11 +139,14 @@ def preload(job: Job, *, has_gpus: bool, with_tables: bool = False) -> None:
         _import_all(_OF_ALL_WORKERS)
         if not family:
             return
+        defer_dataclass_methods()
         function, _ = values.load_entry(job.entry)
         declared = getattr(function, "preloads", Preloads())
         modules = [*declared.modules, *declared.list_modules(job.config)]
         _import_all(modules)
-        if family == "data" or "numba" in modules:  # most jobs of models call no kernel
+        if family == "data":
+            _preload_data_kernels(job, reads_all=with_tables)
+        elif "numba" in modules:  # most jobs of models call no kernel
             preload_kernels()
         if with_tables:
             declared.load_tables(job.config)
@@ -164,6 +173,15 @@ def preload_torch() -> None:
     """Import what all jobs of models share."""
     with _keeping_objects():
         _import_all(["torch"])
+
+
+def _preload_data_kernels(job: Job, *, reads_all: bool) -> None:
+    """Load the kernels that are listed for a job. To read the others too spares a cluster's file system."""
+    needs = (job.entry, job.config)
+    if reads_all or not is_listed(needs):
+        preload_kernels()
+    with contextlib.suppress(AttributeError):  # the list lags behind the source
+        load_kernels(needs)
 
 
 def preload_libraries(job: Job) -> None:

@@ -3,6 +3,8 @@
 import re
 from collections.abc import Iterator
 
+from tokenmill.deferred import lazy_pattern
+
 __all__: list[str] = []
 
 _LAST_START = 5000
@@ -15,15 +17,15 @@ _BLOCKS = (
 _BLOCK = "|".join(rf"{re.escape(start)}(?s:.*?)(?:{re.escape(end)}|\Z)" for start, end in _BLOCKS)
 _MARK = r"""(?://|#(?!include|define|if|endif|import|pragma|!?\[)|--|[;%!]|['"] |dnl\b|@?(?i:rem)\b|\.\\")"""
 # A string that begins within a line is matched too, so that its end does not open a comment.
-_COMMENT = re.compile(
+_COMMENT = lazy_pattern(
     rf'''(?m)^(?:<\?php)?[ \t]*+(?P<comment>r?(?:{_BLOCK})|{_MARK}.*(?:\n[ \t]*+{_MARK}.*)*)|"""(?s:.*?)"""'''
 )
-_LEGAL = re.compile(
+_LEGAL = lazy_pattern(
     r"copyright|©|\(c\) \d|licen[cs]|redistribut"
     r"|warrant[yi]|liab(?<!reliab)|rights\b|proprietary|confidential"
     r"|commercial|permission (?:is|to|notice)|\bterms (?:of (?:use|serv)|and)|agreement|royalt|freeware"
 )
-_PARAGRAPH_END = re.compile(r"\n[^\w\n]*+\n")
+_PARAGRAPH_END = lazy_pattern(r"\n[^\w\n]*+\n")
 
 
 def find_legal_comments(text: str) -> Iterator[tuple[int, int]]:

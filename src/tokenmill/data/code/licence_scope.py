@@ -25,18 +25,19 @@ from tokenmill.data.code.licence_terms import (
 from tokenmill.data.code.licences import RESTRICTED, UNKNOWN, FolderTerms, add_unnamed, join_licences
 from tokenmill.data.filters.code_origin import is_allowed
 from tokenmill.data.filters.licence_names import PERMISSIVE, WEAK_COPYLEFT, find_id
+from tokenmill.deferred import lazy_pattern
 
 __all__: list[str] = []
 
 _PERMISSIVE = frozenset(name.lower() for name in PERMISSIVE if name not in WEAK_COPYLEFT)
-_README = re.compile(r"(?i)(?:^|/)readme(?:\.\w+)?$")
-_OTHER_LICENCE_FILE = re.compile(
+_README = lazy_pattern(r"(?i)(?:^|/)readme(?:\.\w+)?$")
+_OTHER_LICENCE_FILE = lazy_pattern(
     r"(?:^|/)(?:LICEN[CS]E\.(?:html?|rtf|adoc|org)|(?i:eula(?:\.(?:txt|md|rtf|pdf))?))$"
 )
-_MAIN_LICENCE = re.compile(r"(?i)(?:^|/)(?:licen[cs]e|copying|copyright)(?:\.(?:txt|md|rst))?$")
-_IMAGE = re.compile(r"(?i)\.(?:png|jpe?g|gif|ico|webp)$")
-_DOCS_LICENCE = re.compile(r"(?i)(?:^|[-_./])doc(?:s|umentation)?(?:[-_.][^/]*)?$")
-_DOCS = re.compile(r"(?i)(?:^|/)(?:doc(?:s|umentation)?|man)/|\.(?:md|mdx|markdown|rst|adoc|texi|\d)$")
+_MAIN_LICENCE = lazy_pattern(r"(?i)(?:^|/)(?:licen[cs]e|copying|copyright)(?:\.(?:txt|md|rst))?$")
+_IMAGE = lazy_pattern(r"(?i)\.(?:png|jpe?g|gif|ico|webp)$")
+_DOCS_LICENCE = lazy_pattern(r"(?i)(?:^|[-_./])doc(?:s|umentation)?(?:[-_.][^/]*)?$")
+_DOCS = lazy_pattern(r"(?i)(?:^|/)(?:doc(?:s|umentation)?|man)/|\.(?:md|mdx|markdown|rst|adoc|texi|\d)$")
 _PREAMBLE_CHARACTERS = 500
 """A choice further down in a licence file is that of a bundled library."""
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from tokenmill.data.code.licences import COPYLEFT_NAME, classify, name_family
 from tokenmill.data.filters.licence_names import PERMISSIVE
+from tokenmill.deferred import lazy_pattern
 
 __all__: list[str] = []
 
@@ -20,8 +21,8 @@ MAX_UNEXPLAINED_WORDS = 8
 _MAX_CREDIT_WORDS = 25
 _STEMS = {name.partition("-")[0] for name in PERMISSIVE} - {"Python", "Ruby", "TCL", "Artistic", "Unicode"}
 _ALIASES = r"\w+bsd|expat|boost|blue oak|python software|public domain"
-PERMISSIVE_NAME = re.compile(rf"(?i)\b(?:{'|'.join(sorted(_STEMS - {'BSL'}))}|{_ALIASES})(?![a-z])")
-_POINTER = re.compile(
+PERMISSIVE_NAME = lazy_pattern(rf"(?i)\b(?:{'|'.join(sorted(_STEMS - {'BSL'}))}|{_ALIASES})(?![a-z])")
+_POINTER = lazy_pattern(
     r"\b(?:LICEN[CS]E|COPYING|NOTICE|AUTHORS)S?\b(?! [A-Z]{2})"
     r"|(?i:licen[cs]e(?:\.(?:txt|md|rst)|\W{1,2}file)|file\W{1,2}licen[cs]e)"
 )
@@ -29,33 +30,33 @@ _RESTRICTS = (
     r"only|solely|\w*commercial\w*|prohibit\w*|forbid\w*|restrict(?:ed|s)|exclu[ds]\w+|except\w*|unless"
     r"|\w*profit|fees?|pay\w*|sell\w*|sold|\w*sale|proprietary|confidential|personal|evaluation|military"
 )
-_CONDITION = re.compile(
+_CONDITION = lazy_pattern(
     rf"(?i)\b(?:{_RESTRICTS}|not?|never|cannot|\w+n['’]t|must|shall|may(?! \d)|should|requir\w+|provided that"
     r"|agree[sd]?|you|if|without|additional (?:term|condition)s?|restrictions?|purposes?"
     r"|until|limited to|long as|for \w+ use|(?-i:academic|research|educational))\b"
 )
-_RESTRICTING_WORD = re.compile(rf"(?i)\b(?:{_RESTRICTS})\b")
-_RIGHT = re.compile(
+_RESTRICTING_WORD = lazy_pattern(rf"(?i)\b(?:{_RESTRICTS})\b")
+_RIGHT = lazy_pattern(
     r"(?i)\b(?:software|licen[cs]|(?:re-?)?distribut|permission\b|rights\b"
     r"|commercial|cop(?:ying|ied)|sell|sold"
     r"|(?:this|source) (?:code|work|program)|use this (?:package|library|product)"
     r"|derivative|reproduc|purposes|use only|for (?!internal|future|later)\w+ use\b)"
 )
-_USER = re.compile(r"(?i)\b(?:you|use|be used|shall|prohibit\w*|forbid\w*)\b")
-_TERMS = re.compile(
+_USER = lazy_pattern(r"(?i)\b(?:you|use|be used|shall|prohibit\w*|forbid\w*)\b")
+_TERMS = lazy_pattern(
     r"(?i)\b(?:licen[cs](?:e[de]?|or)\b|permission (?:is|to)\b"
     r"|hereby|redistribut|agreement|terms (?:of use|and)"
     r"|(?:released|distributed|published) under|under the (?:same )?terms"
     r"|proprietary|confidential|non-?commercial|freeware|\w*lizenz|licen[cz]i?a|licença|лиценз|eula\b)"
 )
-_TITLE = re.compile(r"((?:\b[A-Z\d][\w.+-]{0,30} ){1,6})(?:Licen[cs]e|Agreement)\b")
-_VERSIONED_ID = re.compile(r"(?i:\bunder(?: the)?|licen[cs]e:) ([A-Z][A-Za-z-]{1,40}-\d)")
-_PLAIN_GRANT = re.compile(
+_TITLE = lazy_pattern(r"((?:\b[A-Z\d][\w.+-]{0,30} ){1,6})(?:Licen[cs]e|Agreement)\b")
+_VERSIONED_ID = lazy_pattern(r"(?i:\bunder(?: the)?|licen[cs]e:) ([A-Z][A-Za-z-]{1,40}-\d)")
+_PLAIN_GRANT = lazy_pattern(
     r"(?i)\b(?:you )?(?:may|can) "
     r"(?:(?:be|and|or|freely|it|this \w+|used?|(?:cop|modif)(?:y|ied)|(?:re)?distributed?)[ ,/]+)+(?=under)"
 )
-_PLAIN_TITLE = re.compile(r"(?i)(?:(?:the|this|a|see|software|license|original|and|copyright|[\d.]+) )+")
-_HARMLESS = re.compile(
+_PLAIN_TITLE = lazy_pattern(r"(?i)(?:(?:the|this|a|see|software|license|original|and|copyright|[\d.]+) )+")
+_HARMLESS = lazy_pattern(
     r"(?i)(?:you |this file )?may not [\w ,]{1,50} except (?:in compliance with|according to) th\w+ \w+"
     r"|licensed to .{1,80} (?:contributor license|one or more) agreements?|licenses this file to you"
     r"|all rights reserved|gpl.compatible"
@@ -66,15 +67,15 @@ _HARMLESS = re.compile(
     r"|you (?:can|may) (?:contact|reach) the authors? at|(?<=mit )no attribution|without any warranty"
     r"|you may (?:select|choose)|@licen[cs]e\W*$|^\W*licen[cs]e\W*$|software license agreement(?= \(bsd)"
 )
-_ADDRESS = re.compile(r"(?:https?://|www\.)\S+|(?<!\S)\S+@\S+")
-_MARGIN = re.compile(r"(?m)^(?:dnl\b|@?(?i:rem)\b|[^\w\n(©@])+")
-_SENTENCE_END = re.compile(r"(?<=[^\W_A-Z]{2}[.!])(?<!Inc\.)\s|(?<!either: )\n\n|\n(?=Copyright|SPDX)|。")
+_ADDRESS = lazy_pattern(r"(?:https?://|www\.)\S+|(?<!\S)\S+@\S+")
+_MARGIN = lazy_pattern(r"(?m)^(?:dnl\b|@?(?i:rem)\b|[^\w\n(©@])+")
+_SENTENCE_END = lazy_pattern(r"(?<=[^\W_A-Z]{2}[.!])(?<!Inc\.)\s|(?<!either: )\n\n|\n(?=Copyright|SPDX)|。")
 """The list of licences after "either:" belongs to its sentence."""
-_COPYRIGHT = re.compile(r"(?i)\bcopyright\b|\(c\)|©")
-_COPYRIGHT_LINE = re.compile(r"(?m)^\W{0,8}(?:Copyright|COPYRIGHT|©) .*")
-_CREDIT = re.compile(r"(?i)copyright|\(c\)|©|licen[cs]|\bby\b|\bfrom\b|based on|author|contribut")
-_WORD = re.compile(r"[\u0e00-\u0eff\u3040-\ud7af]|[^\W\d_]{2,}")
-_CHOICE = re.compile(
+_COPYRIGHT = lazy_pattern(r"(?i)\bcopyright\b|\(c\)|©")
+_COPYRIGHT_LINE = lazy_pattern(r"(?m)^\W{0,8}(?:Copyright|COPYRIGHT|©) .*")
+_CREDIT = lazy_pattern(r"(?i)copyright|\(c\)|©|licen[cs]|\bby\b|\bfrom\b|based on|author|contribut")
+_WORD = lazy_pattern(r"[\u0e00-\u0eff\u3040-\ud7af]|[^\W\d_]{2,}")
+_CHOICE = lazy_pattern(
     r"(?i)\bdual(?:ly)?\W+licen|\b(?:at|under|licen[cs]e\W+of)\W+your\W+(?:option|choice)\b(?!\W+any)"
     r"|\bunder\W+(?:the\W+terms\W+of\W+)?either\b(?!\W+version)"
 )

@@ -6,7 +6,6 @@ doubt licences are joined by AND, since a file that is wrongly dropped costs lit
 """
 
 import configparser
-import email.parser
 import functools
 import json
 import posixpath
@@ -19,6 +18,7 @@ from typing import Any
 from tokenmill.data.filters.code_languages import language_of
 from tokenmill.data.filters.code_origin import is_allowed
 from tokenmill.data.filters.licence_names import find_id
+from tokenmill.deferred import lazy_pattern
 from tokenmill.native import optional
 
 __all__: list[str] = []
@@ -26,11 +26,11 @@ __all__: list[str] = []
 UNKNOWN = "LicenseRef-unknown"
 RESTRICTED = "LicenseRef-restricted"
 _MANIFESTS = ("pyproject.toml", "PKG-INFO", "setup.cfg", "Cargo.toml", "package.json", "composer.json")
-_LICENCE_NAME = re.compile(r"(?i)(?:\w+[-_.])?(?:(?:un)?licen[cs]es?|copying\d?|copyright)(?:[-_.].*)?")
+_LICENCE_NAME = lazy_pattern(r"(?i)(?:\w+[-_.])?(?:(?:un)?licen[cs]es?|copying\d?|copyright)(?:[-_.].*)?")
 _PROSE = ("", "Text", "Markdown", "reStructuredText", "Roff Manpage")
 _SAME_TERMS = {"Python-2.0.1": "Python-2.0"}
-_TAG = re.compile(r"SPDX-Licen[cs]e-Identifier:[ \t]*([\w(][\w.+:() \t-]{0,300})", re.IGNORECASE)
-_WORD = re.compile(r"[^\s()]+")
+_TAG = lazy_pattern(r"SPDX-Licen[cs]e-Identifier:[ \t]*([\w(][\w.+:() \t-]{0,300})", re.IGNORECASE)
+_WORD = lazy_pattern(r"[^\s()]+")
 _GAP = r"[\s#*/;!%|>-]{1,40}"
 """Between two words of a comment, which may go on in the next line."""
 _COPYLEFT = (
@@ -45,11 +45,11 @@ _COPYLEFT = (
     ("CC-BY-SA", r"cc by sa|attribution share-?alike"),
 )
 _FAMILY = "|".join(f"(?P<{name.replace('-', '_')}>{words})" for name, words in _COPYLEFT)
-COPYLEFT_NAME = re.compile(rf"\b(?:{_FAMILY})".replace(" ", _GAP), re.IGNORECASE)
-_GRANT = re.compile(
+COPYLEFT_NAME = lazy_pattern(rf"\b(?:{_FAMILY})".replace(" ", _GAP), re.IGNORECASE)
+_GRANT = lazy_pattern(
     r"(?i)\bunder\b|licen[cs]ed?[\W_]{0,4}[:=]|@licen[cs]e|\bsubject to\b|\bcovered by\b|\(c\)"
 )
-_RESTRICTION = re.compile(
+_RESTRICTION = lazy_pattern(
     (
         r"commons clause|(?:non-?commercial|research|academic) (?:use|purposes) only|not for commercial use"
         r"|proprietary and confidential|confidential and proprietary|cc by nc|attribution non-?commercial"
@@ -72,13 +72,13 @@ _CUES = (
     *("gnu ", "public licen"),
 )
 """One of these is in every text that ``COPYLEFT_NAME`` should find; a search for them is much faster."""
-_HEAD_CUE = re.compile(r"(?i)licen[cs]|permission (?:is|to)|redistribution")
+_HEAD_CUE = lazy_pattern(r"(?i)licen[cs]|permission (?:is|to)|redistribution")
 _HEAD_CHARACTERS = 5000
 MAX_LICENCE_CHARACTERS = 300_000
 MAX_POINTER_CHARACTERS = 300
 """A shorter licence file that names no licence only points to another, as an include does."""
 _CONTEXT = 100
-_HOLDER = re.compile(r"(?im)^\W{0,8}copyright\b(?=.{0,12}(?:\(c\)|©|\d{4}))(.{0,200})")
+_HOLDER = lazy_pattern(r"(?im)^\W{0,8}copyright\b(?=.{0,12}(?:\(c\)|©|\d{4}))(.{0,200})")
 _NO_NAMES = frozenset(
     """all and authors com contributors developers gmail inc llc ltd name org present project reserved
     rights team the year""".split()  # noqa: SIM905
@@ -271,6 +271,8 @@ def _find_declaration(name: str, text: str) -> Any:
             parser.read_string(text)
             return parser.get("metadata", "license", fallback="")
         case "PKG-INFO":
+            import email.parser  # deferred: every data job imports this module
+
             fields = email.parser.HeaderParser().parsestr(text)
             listed = [each for each in fields.get_all("Classifier", []) if each.startswith("License ::")]
             last = listed[0].rpartition(":: ")[2] if len(listed) == 1 else ""

@@ -10,6 +10,7 @@ from typing import Any
 from urllib.parse import urljoin
 
 from tokenmill.data.consent.tags import Tag
+from tokenmill.deferred import lazy_pattern
 
 __all__ = ["FAMILIES", "OTHER", "absolute_url", "family_of", "identify_licence", "read_licence"]
 
@@ -17,15 +18,15 @@ OTHER = "other"
 """A licence whose address is not known here; often a site's own terms."""
 _CC_KINDS = ("BY", "BY-SA", "BY-ND", "BY-NC", "BY-NC-SA", "BY-NC-ND")
 _SITE = r"(?:https?:)?//(?:www\.)?"
-_CC = re.compile(_SITE + r"creativecommons\.org/licen[cs]es/([a-z-]+)(?:/([1-4]\.[015]))?")
+_CC = lazy_pattern(_SITE + r"creativecommons\.org/licen[cs]es/([a-z-]+)(?:/([1-4]\.[015]))?")
 _KNOWN = {
-    "CC0-1.0": re.compile(_SITE + r"creativecommons\.org/publicdomain/zero\b"),
-    "CC-PDM-1.0": re.compile(_SITE + r"creativecommons\.org/publicdomain/mark\b"),
-    "CC-PDDC": re.compile(_SITE + r"creativecommons\.org/licenses/publicdomain\b"),
-    "GFDL": re.compile(_SITE + r"gnu\.org/(?:copyleft|licenses)/fdl\b"),
-    "MIT": re.compile(_SITE + r"opensource\.org/licenses?/mit(?:-license|/|$)"),
-    "Apache-2.0": re.compile(_SITE + r"apache\.org/licenses/license-2\.0"),
-    "OGL-UK": re.compile(_SITE + r"nationalarchives\.gov\.uk/doc/open-government-licence\b"),
+    "CC0-1.0": lazy_pattern(_SITE + r"creativecommons\.org/publicdomain/zero\b"),
+    "CC-PDM-1.0": lazy_pattern(_SITE + r"creativecommons\.org/publicdomain/mark\b"),
+    "CC-PDDC": lazy_pattern(_SITE + r"creativecommons\.org/licenses/publicdomain\b"),
+    "GFDL": lazy_pattern(_SITE + r"gnu\.org/(?:copyleft|licenses)/fdl\b"),
+    "MIT": lazy_pattern(_SITE + r"opensource\.org/licenses?/mit(?:-license|/|$)"),
+    "Apache-2.0": lazy_pattern(_SITE + r"apache\.org/licenses/license-2\.0"),
+    "OGL-UK": lazy_pattern(_SITE + r"nationalarchives\.gov\.uk/doc/open-government-licence\b"),
 }
 _META_NAMES = ("license", "licence", "dc.license", "dcterms.license")
 _RIGHTS_NAMES = ("dc.rights", "dc.rights.uri", "dcterms.rights")

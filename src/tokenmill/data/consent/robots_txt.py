@@ -10,6 +10,7 @@ from collections.abc import Collection, Sequence
 from typing import Literal
 from urllib.parse import urlsplit
 
+from tokenmill.deferred import lazy_pattern
 from tokenmill.errors import ConfigError
 
 __all__ = ["AI_CRAWLERS", "MAX_BYTES", "PATH", "Group", "find_disallowed", "parse_robots", "split_url"]
@@ -35,16 +36,16 @@ Rule = tuple[str, bool]
 Group = tuple[Sequence[str], Sequence[Rule]]
 """Crawlers and their rules, in order of precedence. ``*`` stands for the crawlers of no other group."""
 _LINES = {
-    1: re.compile(rb"\n[ \t]*+(user[- ]?agent|allow|disallow)[ \t]*+:([^\n#]*)", re.IGNORECASE),
-    2: re.compile(
+    1: lazy_pattern(rb"\n[ \t]*+(user[- ]?agent|allow|disallow)[ \t]*+:([^\n#]*)", re.IGNORECASE),
+    2: lazy_pattern(
         rb"\n[ \t]*+(user[- ]?agent|allow|diss?all?ow|diasllow|disallaw)"
         rb"(?:[ \t]*+:|[ \t]++(?=[^\s#]++[ \t]*+(?![^\n#])))([^\n#]*)",
         re.IGNORECASE,
     ),
 }
 """Version 2 forgives what Google's parser and protego do: typos, and no colon before a value of one word."""
-_TOKEN = re.compile(rb"[\w-]+|\*(?!\S)")
-_TO_NORMALISE = re.compile(rb"%[0-9a-fA-F]{2}|[^!#-;=?-\[\]_a-z~]")
+_TOKEN = lazy_pattern(rb"[\w-]+|\*(?!\S)")
+_TO_NORMALISE = lazy_pattern(rb"%[0-9a-fA-F]{2}|[^!#-;=?-\[\]_a-z~]")
 _UNRESERVED = frozenset((string.ascii_letters + string.digits + "-._~").encode())
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 

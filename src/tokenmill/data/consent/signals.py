@@ -13,6 +13,7 @@ from typing import Any, Literal
 from tokenmill.data.consent.licences import absolute_url, read_licence
 from tokenmill.data.consent.robots_txt import CRAWLERS_BY_VERSION, Version
 from tokenmill.data.consent.tags import Tag, find_tags
+from tokenmill.deferred import lazy_pattern
 
 __all__ = ["DIRECTIVES", "Signal", "read_signals"]
 
@@ -26,13 +27,13 @@ _OPT_OUTS = {
     version: {*_AGAINST_AI, *map(":".join, product(crawlers, (*_AGAINST_AI, *_AGAINST_USE)))}
     for version, crawlers in CRAWLERS_BY_VERSION.items()
 }
-_WITH_VALUE = re.compile(r"(?:max[-_][a-z_-]{1,20}|unavailable[-_]after)\s*+:\s*+[^\s,;]*")
-_WORD = re.compile(r"([\w*-]++)(?:/[\d.]++)?(\s*+:(?!\s*+-?\d))?")
+_WITH_VALUE = lazy_pattern(r"(?:max[-_][a-z_-]{1,20}|unavailable[-_]after)\s*+:\s*+[^\s,;]*")
+_WORD = lazy_pattern(r"([\w*-]++)(?:/[\d.]++)?(\s*+:(?!\s*+-?\d))?")
 """A directive, or a crawler's name and its colon. A colon before a number belongs to a setting or a time."""
-_FIELD = re.compile(
+_FIELD = lazy_pattern(
     rb"\n(x-robots-tag|tdm-reservation|tdm-policy|link)[ \t]*:(.*(?:\n[ \t].*)*)", re.IGNORECASE
 )
-_LINK = re.compile(r"""<([^<>]*+)>[^<]*?;\s*+rel\s*+=\s*+(?:"([^"<]*+)"|(\w+))""", re.IGNORECASE)
+_LINK = lazy_pattern(r"""<([^<>]*+)>[^<]*?;\s*+rel\s*+=\s*+(?:"([^"<]*+)"|(\w+))""", re.IGNORECASE)
 _FOR_ALL = ("robots", "x-robots-tag", "*", "all")
 _TAG_NAMES = {
     version: {*_FOR_ALL, *crawlers, "googlebot", "bingbot"}

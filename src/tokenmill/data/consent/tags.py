@@ -11,19 +11,22 @@ from collections.abc import Iterator
 import numpy as np
 
 from tokenmill.data.extraction.fast.attributes import parse_attributes
+from tokenmill.deferred import lazy_pattern
 
 __all__ = ["Tag", "find_tags"]
 
 Tag = tuple[str, dict[str, str]]
 """Name and attributes; all names are in lower case."""
 _MAX_TAG_BYTES = 4096
-_DIRECTIVE = re.compile(rb"no(?:ai|ml|image|index|ne|archive|cache|snippet)")
+_DIRECTIVE = lazy_pattern(rb"no(?:ai|ml|image|index|ne|archive|cache|snippet)")
 _META_WORDS = (b"tdm-", b"licen", b".rights")
-_TAG = re.compile(rb"""<(meta|link|a)[\s/]((?:[^<>=]++|=\s*+(?:"[^"]*+"|'[^']*+')?+)*+)>""", re.IGNORECASE)
-_LINK_WORDS = re.compile(rb"""\brel\s*+=\s*+["']?[\w :-]{0,80}license|creativecommons\.org/""", re.IGNORECASE)
-_INERT = re.compile(rb"<(!(?=--)|(?i:script|style|textarea)(?=[\s>])(?![^<>]*/>))")
-_INERT_ENDS = {b"!": re.compile(rb"--!?>")} | {
-    name: re.compile(b"</(?i:%s)" % name) for name in (b"script", b"style", b"textarea")
+_TAG = lazy_pattern(rb"""<(meta|link|a)[\s/]((?:[^<>=]++|=\s*+(?:"[^"]*+"|'[^']*+')?+)*+)>""", re.IGNORECASE)
+_LINK_WORDS = lazy_pattern(
+    rb"""\brel\s*+=\s*+["']?[\w :-]{0,80}license|creativecommons\.org/""", re.IGNORECASE
+)
+_INERT = lazy_pattern(rb"<(!(?=--)|(?i:script|style|textarea)(?=[\s>])(?![^<>]*/>))")
+_INERT_ENDS = {b"!": lazy_pattern(rb"--!?>")} | {
+    name: lazy_pattern(b"</(?i:%s)" % name) for name in (b"script", b"style", b"textarea")
 }
 
 

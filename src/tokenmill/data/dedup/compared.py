@@ -5,7 +5,6 @@ character counts as a word (Chinese, Japanese), or every character trigram where
 Lao, Khmer, Burmese, Tibetan). Five or seven characters are then as distinctive as five English words.
 """
 
-import re
 from itertools import pairwise
 
 import numpy as np
@@ -16,6 +15,7 @@ from tokenmill.data.document import Document
 from tokenmill.data.text.plain import plain_of
 from tokenmill.data.words import lexicon, lexicon_of, normalise, words_of
 from tokenmill.data.words.hashes import Bytes, Hashes
+from tokenmill.deferred import lazy_pattern
 from tokenmill.native import compiled_lean
 
 __all__: list[str] = []
@@ -26,9 +26,9 @@ release have 0: raw texts, all numbers equal."""
 
 _FEW = "\u0e00-\u0fff\u1000-\u109f\u1780-\u17ff"
 _MANY = "\u3005-\u3007\u3041-\u30ff\u3400-\u9fff\uf900-\ufaff\U00020000-\U0003ffff"
-_CHARACTER = re.compile(f"([{_MANY}])")
-_TRIGRAM = re.compile(f"[{_FEW}](?=([{_FEW}]?[{_FEW}]?))")
-_SENTENCE_END = re.compile(
+_CHARACTER = lazy_pattern(f"([{_MANY}])")
+_TRIGRAM = lazy_pattern(f"[{_FEW}](?=([{_FEW}]?[{_FEW}]?))")
+_SENTENCE_END = lazy_pattern(
     f"[。！？｡។៕။།༎]+[」』）”’》〉】]*|[.!?]+(?=\\s)|(?<=[{_FEW}{_MANY}])(?=\n)|(?<=[\u0e00-\u0eff])(?=\\s)"
 )
 MIN_UNSPACED_SHARE = 10

@@ -6,16 +6,16 @@ without the lines that no other has. Similarity is token F1 over words, or over 
 spaces.
 """
 
-import re
 from collections import Counter
 from collections.abc import Callable, Sequence
 
 from tokenmill.data.extraction.prepare import ITEM
+from tokenmill.deferred import lazy_pattern
 
 __all__: list[str] = []
 
 _DENSE = "\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u4dbf\u4e00-\u9fff\uf900-\ufaff"
-_TOKEN = re.compile(f"[{_DENSE}]|[^\\W_{_DENSE}]+")
+_TOKEN = lazy_pattern(f"[{_DENSE}]|[^\\W_{_DENSE}]+")
 _SAME, _ALIKE = 0.85, 0.8
 """F1 thresholds: two texts need no third opinion; the third text confirms the first."""
 _SHARE_OF_LINE = 0.7

@@ -20,6 +20,7 @@ from typing import Any
 from tokenmill.data.extraction.prepare import prepare_html, protect_text, restore_text
 from tokenmill.data.extraction.tables import is_data, table_text
 from tokenmill.data.text.caching import cache_short
+from tokenmill.deferred import lazy_pattern
 from tokenmill.native import optional
 
 __all__: list[str] = []
@@ -47,24 +48,24 @@ _NEVER_UNLIKELY = _words("body html article main p")
 _REMOVABLE = _words("div ul ol table section dl header td tr tbody li")
 _TAG_POINTS = {"article": 10, "main": 10, "div": 5, "section": 3, "pre": 3, "td": 3, "blockquote": 3}
 _TAG_POINTS |= dict.fromkeys(_words("address ol ul dl dd dt li"), -3) | dict.fromkeys((*_HEADINGS, "th"), -5)
-_UNLIKELY = re.compile(
+_UNLIKELY = lazy_pattern(
     "comment|combx|community|disqus|extra|foot|menu|remark|rss|shoutbox|sidebar|sponsor|ad-break|pagination|pager"
     "|popup|tweet|twitter|related|recommend|share|social|breadcrumb|promo|banner|cookie|newsletter|subscribe|login"
     "|widget|outbrain|taboola|teaser|copyright",
     re.IGNORECASE,
 )
-_LIKELY = re.compile("article|body|content|main|column|post|entry|story|text", re.IGNORECASE)
-_GOOD = re.compile("article|body|content|entry|main|page|post|text|blog|story", re.IGNORECASE)
-_BAD = re.compile(
+_LIKELY = lazy_pattern("article|body|content|main|column|post|entry|story|text", re.IGNORECASE)
+_GOOD = lazy_pattern("article|body|content|entry|main|page|post|text|blog|story", re.IGNORECASE)
+_BAD = lazy_pattern(
     "combx|comment|contact|foot|masthead|media|meta|promo|related|scroll|shoutbox|sidebar|sponsor|shopping|tags"
     "|tool|widget|nav|menu",
     re.IGNORECASE,
 )
-_HIDDEN = re.compile(r"display\s*:\s*none|visibility\s*:\s*hidden", re.IGNORECASE)
-_DENSE = re.compile(
+_HIDDEN = lazy_pattern(r"display\s*:\s*none|visibility\s*:\s*hidden", re.IGNORECASE)
+_DENSE = lazy_pattern(
     "[\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff\uac00-\ud7af\uf900-\ufaff]"
 )
-_COMMA = re.compile("[,;\u060c\u3001\u3002\uff0c]")
+_COMMA = lazy_pattern("[,;\u060c\u3001\u3002\uff0c]")
 _DENSE_EXTRA = 1.5
 """Extra length of a character in a script without spaces."""
 _MIN_CHARS = 25

@@ -16,6 +16,7 @@ from tokenmill.data.extraction.fast import NEWEST_VERSION
 from tokenmill.data.extraction.prepare import prepare_html, restore_text
 from tokenmill.data.extraction.tables import without_layout
 from tokenmill.data.text.caching import MAX_CACHED_CHARACTERS
+from tokenmill.deferred import lazy_pattern
 from tokenmill.internals import has_internal
 from tokenmill.native import optional
 
@@ -23,8 +24,8 @@ __all__ = ["Extractor", "fast"]
 
 Extractor = Callable[[str], str]
 _REGEXP = {"re": "http://exslt.org/regular-expressions"}
-_ATTRIBUTE = re.compile(r"@[\w-]+")
-_SINGLE_ELEMENT = re.compile(r"\s*\.//\*\[(?!.*(?:/|\[\d))(?=.*@)", re.DOTALL)
+_ATTRIBUTE = lazy_pattern(r"@[\w-]+")
+_SINGLE_ELEMENT = lazy_pattern(r"\s*\.//\*\[(?!.*(?:/|\[\d))(?=.*@)", re.DOTALL)
 """Expressions that depend on a single element."""
 _MAX_CACHED = 100_000
 

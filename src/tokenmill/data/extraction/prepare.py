@@ -11,6 +11,7 @@ navigation. Most pages have none of these and are unchanged.
 import re
 from typing import Any
 
+from tokenmill.deferred import lazy_pattern
 from tokenmill.native import optional
 
 __all__: list[str] = []
@@ -21,15 +22,15 @@ unprintable characters, letters would form words, and no page needs these."""
 ITEM = "\U0001d0f3"
 """Begins an item of a list that belongs to the text."""
 _MARKING = str.maketrans(_PLACEHOLDERS)
-_CODE_TAG = re.compile(r"<(?:[pP][rR][eE]|[cC][oO][dD][eE])\b")
-_ITEM_START = re.compile(r"<li\b[^<>]*>(?:\s*<(?!/?li\b)[^<>]*>)*\s*(?=[^\s<])", re.IGNORECASE)
-_LIST = re.compile(r"<([uUoO][lL])\b")
-_BETWEEN = re.compile(r"\s*(?:</?(?:p|b|i|em|strong|span|div|br)\b[^<>]*>\s*)*", re.IGNORECASE)
-_BLOCK = re.compile(r"</?(?:p|div|li|br|td|h\d|[uo]l|section|article)\b[^<>]*>", re.IGNORECASE)
-_NAVIGATION = re.compile(
+_CODE_TAG = lazy_pattern(r"<(?:[pP][rR][eE]|[cC][oO][dD][eE])\b")
+_ITEM_START = lazy_pattern(r"<li\b[^<>]*>(?:\s*<(?!/?li\b)[^<>]*>)*\s*(?=[^\s<])", re.IGNORECASE)
+_LIST = lazy_pattern(r"<([uUoO][lL])\b")
+_BETWEEN = lazy_pattern(r"\s*(?:</?(?:p|b|i|em|strong|span|div|br)\b[^<>]*>\s*)*", re.IGNORECASE)
+_BLOCK = lazy_pattern(r"</?(?:p|div|li|br|td|h\d|[uo]l|section|article)\b[^<>]*>", re.IGNORECASE)
+_NAVIGATION = lazy_pattern(
     r"""\b(?:class|id)=["'][^"']*(?:relat|recommend|nav|menu|foot|side)""", re.IGNORECASE
 )
-_LINK, _TAG = re.compile(r"</?a\b[^<>]*>", re.IGNORECASE), re.compile(r"<[^<>]*>")
+_LINK, _TAG = lazy_pattern(r"</?a\b[^<>]*>", re.IGNORECASE), lazy_pattern(r"<[^<>]*>")
 _MIN_LEAD, _LOOK_BACK, _MAX_LIST = 50, 600, 1 << 15
 """In characters: the shortest sentence that introduces a list (longer than titles like "Related stories:"),
 the distance searched for it, and the longest list."""
@@ -37,9 +38,9 @@ _STREAMED = "streamed"
 _LINES = frozenset(("div", "p", "li", "tr", "pre"))
 _ROWS = frozenset(("table", "thead", "tbody", "tr", "td"))
 _PROSE = ("p", "h1", "h2", "h3", "h4", "table", "ul", "ol")
-_NUMBER = re.compile(r"line-?_?n|lineno|gutter|blob-num|\bln\b", re.IGNORECASE)
-_CONTROL = re.compile("[\x00-\x08\x0b-\x1f\ufffe\uffff]")
-_CODE = re.compile(r"\b(?:blob-code|code|js-file-line)\b", re.IGNORECASE)
+_NUMBER = lazy_pattern(r"line-?_?n|lineno|gutter|blob-num|\bln\b", re.IGNORECASE)
+_CONTROL = lazy_pattern("[\x00-\x08\x0b-\x1f\ufffe\uffff]")
+_CODE = lazy_pattern(r"\b(?:blob-code|code|js-file-line)\b", re.IGNORECASE)
 
 
 def prepare_html(html: str) -> str:

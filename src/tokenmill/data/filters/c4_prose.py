@@ -5,7 +5,6 @@ In the main text they are headings, list items, replies in a dialogue and paragr
 a line goes only if it reads like a button, a counter or a notice. The phrases are English, as are C4's.
 """
 
-import re
 from collections.abc import Sequence
 
 from tokenmill.data.document import Document
@@ -21,10 +20,11 @@ from tokenmill.data.filters.c4_quality import (
 from tokenmill.data.filters.c4_structure import StructuredC4, has_notation
 from tokenmill.data.text.plain import bytes_of
 from tokenmill.data.text.prose import KINDS_KEY, prose_of
+from tokenmill.deferred import lazy_pattern
 
 __all__: list[str] = []
 
-_BUTTON = re.compile(
+_BUTTON = lazy_pattern(
     r"[(«<←]*+ ?(?:advertisements?|ad|sponsored|share|share this|tweet|print|quote|reply|close|menu|play|tags"
     r"|subscribe|log ?in|sign (?:in|up)|register now|follow us|attachments|loading|go back|skip ad|\[edit]"
     r"|(?:read|learn|show|see|view|load) (?:more|less|all)|continue reading|click here|(?:shop|buy) now"
@@ -33,27 +33,27 @@ _BUTTON = re.compile(
     r"|[\d.,]++k? (?:likes?|repl(?:y|ies)|comments?|shares?|views?))(?:\.\.\.|[ :)»›→>…]*+)"
 )
 """A whole line in lower case."""
-_COUNTER = re.compile(r"#?\d{1,3}|\d\d?[/:]\d{0,2}|[.+←→✕\u00d7]")
+_COUNTER = lazy_pattern(r"#?\d{1,3}|\d\d?[/:]\d{0,2}|[.+←→✕\u00d7]")
 """Votes, the number of a post or a slide, the length of a video, or an icon."""
 _MAX_NOTICE = 400
 """Longest line, in characters, that is taken for a notice because of words in its middle."""
 _NOTICES = {
-    JAVASCRIPT: re.compile(
+    JAVASCRIPT: lazy_pattern(
         r"\b(?:enable|activate|turn on|requires?|not support) javascript\b"
         r"|\bjavascript (?:\w+ ){0,3}(?:enabled|disabled|required|turned o(?:n|ff))\b"
     ),
-    POLICY: re.compile(
+    POLICY: lazy_pattern(
         r"\b(?:we|(?:this|our) (?:web ?)?site)(?: \w+){0,4} uses? cookies"
         r"|\byou (?:\w+ )?(?:agree|accept|consent)"
         r"|\bour (?:terms of use|privacy policy|cookie policy|use of cookies)"
         r"|(?:^|[|·.] ?)(?:terms of use|privacy policy|cookie policy)(?:$| ?[|·])"
     ),
 }
-_LEGAL_HEADING = re.compile(r"(?:terms of use|privacy policy|cookie policy):")
-_TEMPLATE = re.compile(r"\{\{|\{\s*$")
-_LEAKED_CODE = re.compile(r"""\{[{%]|\{\s*$|\$\{|\) ?\{|\{ ?["']?[\w-]+["']? ?[:=]""")
+_LEGAL_HEADING = lazy_pattern(r"(?:terms of use|privacy policy|cookie policy):")
+_TEMPLATE = lazy_pattern(r"\{\{|\{\s*$")
+_LEAKED_CODE = lazy_pattern(r"""\{[{%]|\{\s*$|\$\{|\) ?\{|\{ ?["']?[\w-]+["']? ?[:=]""")
 """A template, a script, a style sheet or JSON; prose has curly brackets only in place of round ones."""
-_ATTACHED_CITATION = re.compile(
+_ATTACHED_CITATION = lazy_pattern(
     r"\[edit]|\[citation\sneeded]|(?:(?<=\S)|(?<=[.,;:!?\"”]) (?=\[\d{1,3}](?:\[|\s*$|\s[A-Z])))\[\d{1,3}]"
 )
 """A mark that stands free is part of its sentence, as in "shown in [3]" or "Smith v Jones [2019]"."""

@@ -10,33 +10,34 @@ import re
 import string
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from importlib import resources
+from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
 
 from tokenmill.data.words.chunks import ngram_hashes
 from tokenmill.data.words.languages import unicode_words
+from tokenmill.deferred import lazy_pattern
 from tokenmill.native import optional
 
 __all__ = ["Ngrams", "clean", "count_words", "line_fault", "phrase_patterns", "repeated_shares", "segments"]
 
-_WORD_START = re.compile(r"(?<![^ \t-\r\0])[^\W_]")
+_WORD_START = lazy_pattern(r"(?<![^ \t-\r\0])[^\W_]")
 _HOST_CHARACTERS = string.ascii_letters + string.digits + "#%+-.:=@_~"
-_PATH = re.compile(f"[{re.escape(_HOST_CHARACTERS)}&()/?]*")
-_LABEL = re.compile(rf"\.(?<=[{re.escape(_HOST_CHARACTERS)}].)(\w+)")
+_PATH = lazy_pattern(f"[{re.escape(_HOST_CHARACTERS)}&()/?]*")
+_LABEL = lazy_pattern(rf"\.(?<=[{re.escape(_HOST_CHARACTERS)}].)(\w+)")
 _OCTET = "[012]?[0-9][0-9]?"
-_IP_ADDRESS = re.compile(r"\b" + r"\.".join([_OCTET] * 4))
+_IP_ADDRESS = lazy_pattern(r"\b" + r"\.".join([_OCTET] * 4))
 _SCHEMES = ("http://", "https://", "ftp://")
 _MAX_HOST_CHARACTERS = 256
 _MAX_BLANKS_BEFORE_URL = 10
 _RETIRED_COUNTRY_CODES = ("an", "bl", "bq", "eh", "mf", "tp", "um")
 """IANA's root zone database, which DCLM uses, lists these; the Public Suffix List does not."""
-_COUNTER = re.compile(
+_COUNTER = lazy_pattern(
     r"\W*\d[\d.,]*[bkm]?\s+"
     r"(?:bookmark|comment|download|(?:down|up)vote|follower|like|quote|repost|retweet|share|view)s\W*"
 )
-_FLAGS = re.compile("[\U0001f1e6-\U0001f1ff]+")
+_FLAGS = lazy_pattern("[\U0001f1e6-\U0001f1ff]+")
 """These are no words, and finding the boundaries within a run of them takes quadratic time."""
 _word_splitter = functools.cache(unicode_words)
 
@@ -60,7 +61,7 @@ def clean(text: str) -> str:
 @functools.cache
 def _top_level_domains() -> frozenset[str]:
     # The package's own functions would download the list if its file were missing.
-    file = resources.files(optional("tld", "DCLM's removal of URLs")) / "res/effective_tld_names.dat.txt"
+    file = Path(optional("tld", "DCLM's removal of URLs").__file__).parent / "res/effective_tld_names.dat.txt"
     rules = [line for line in file.read_text("utf-8").splitlines() if line and not line.startswith("//")]
     return frozenset(rule.rpartition(".")[2] for rule in rules).union(_RETIRED_COUNTRY_CODES)
 

@@ -1,9 +1,9 @@
 """Finds e-mail addresses in any script (RFC 6531), for version 3 of the block ``pii``."""
 
-import re
 from collections.abc import Iterator
 
 from tokenmill.data.filters.pii_rules import Span, narrow_email
+from tokenmill.deferred import lazy_pattern
 
 __all__: list[str] = []
 
@@ -17,27 +17,27 @@ _UNSPACED = "\u0e01-\u0e4e\u3041-\u30fa\u30fc\u3400-\u9fff\uac00-\ud7a3"
 """Thai, Japanese, Chinese and Korean, which put no space between an address and the words around it."""
 _MAX_LOCAL_LENGTH = 64
 
-_AT = re.compile(r"@(?<=[^\s@]@)(?=[^\s@.]{1,63}\.\S)")
+_AT = lazy_pattern(r"@(?<=[^\s@]@)(?=[^\s@.]{1,63}\.\S)")
 _DOMAINS = (
     # Latin first, so that a word of another script after the address is not taken for a part of it.
-    re.compile(rf"(?:[0-9{_LATIN}][0-9{_LATIN}-]{{0,62}}+\.){{1,16}}[0-9{_LATIN}][0-9{_LATIN}-]{{0,62}}"),
-    re.compile(
+    lazy_pattern(rf"(?:[0-9{_LATIN}][0-9{_LATIN}-]{{0,62}}+\.){{1,16}}[0-9{_LATIN}][0-9{_LATIN}-]{{0,62}}"),
+    lazy_pattern(
         rf"(?:[0-9{_LATIN}{_SPACED}-]{{1,63}}+\.){{1,4}}(?:[A-Za-z]{{2,24}}|[{_SPACED}\u0300-\u036f]{{2,12}})"
     ),
-    re.compile(r"\[[0-9]{1,3}(?:\.[0-9]{1,3}){3}]"),
+    lazy_pattern(r"\[[0-9]{1,3}(?:\.[0-9]{1,3}){3}]"),
     # Without spaces, only a known top-level domain shows where the address ends.
-    re.compile(
+    lazy_pattern(
         rf"(?:[0-9A-Za-z{_UNSPACED}-]{{1,20}}+\.){{1,3}}(?:中[国國]|公司|网[络址]|在线|香港|台[湾灣]|新加坡"
         r"|みんな|コム|한국|닷컴|ไทย|(?:com|net|org|cn|tw|hk|jp|kr|th)(?![A-Za-z]))"
     ),
 )
 # These match the text before the @ backwards.
-_LOCAL = re.compile(rf"(?:[0-9_%+'{_LATIN}{_SPACED}-]|\.(?!\.))+")
-_GLUED_WORD = re.compile(rf"(?<=[A-Za-z]{{2}})[{_SPACED}]{{2}}")
-_NAME = re.compile(rf"[{_UNSPACED}]{{1,4}}(?![{_UNSPACED}])")
-_END_OF_NAME = re.compile(rf"[{_UNSPACED}]{{1,3}}")
-_HAS_UNSPACED = re.compile(f"[{_UNSPACED}]")
-_NOT_ASCII = re.compile(r"[^\x00-\x7f]")
+_LOCAL = lazy_pattern(rf"(?:[0-9_%+'{_LATIN}{_SPACED}-]|\.(?!\.))+")
+_GLUED_WORD = lazy_pattern(rf"(?<=[A-Za-z]{{2}})[{_SPACED}]{{2}}")
+_NAME = lazy_pattern(rf"[{_UNSPACED}]{{1,4}}(?![{_UNSPACED}])")
+_END_OF_NAME = lazy_pattern(rf"[{_UNSPACED}]{{1,3}}")
+_HAS_UNSPACED = lazy_pattern(f"[{_UNSPACED}]")
+_NOT_ASCII = lazy_pattern(r"[^\x00-\x7f]")
 
 
 def find_emails(text: str) -> Iterator[Span]:

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from tokenmill.data.filters.pii_rules import Span, is_card_in_context, is_of_large_issuer, passes_luhn
+from tokenmill.deferred import lazy_pattern
 
 __all__: list[str] = []
 
@@ -17,7 +18,7 @@ _SEPARATORS = " \xa0\u2009\u202f()（）./\u2010\u2011\u2012\u2013\u2212－-"
 _CLASSES = np.zeros(1 << 16, np.uint8)
 _CLASSES[list(map(ord, DIGITS))] = ord("0")
 _CLASSES[list(map(ord, _SEPARATORS))] = ord("-")
-_RUN = re.compile(rb"0(?:-{0,4}+0){4,}+")
+_RUN = lazy_pattern(rb"0(?:-{0,4}+0){4,}+")
 
 # Lengths by country: the IBAN registry of ISO 13616, release 101 (swift.com). After the check digits, the
 # countries of the first list have only digits.
@@ -34,14 +35,14 @@ _MAX_IBAN_CHARACTERS = 44
 """The longest IBAN with its spaces."""
 _MIN_IBAN_DIGITS = 10
 _IBAN_GAP = "[ \xa0\u2009\u202f-]?"
-_IBAN_HEAD = re.compile(r"(?:(?<![0-9A-Za-z])|(?<=IBAN))([A-Za-z]{2}) ?[0-9]{2}")
+_IBAN_HEAD = lazy_pattern(r"(?:(?<![0-9A-Za-z])|(?<=IBAN))([A-Za-z]{2}) ?[0-9]{2}")
 _IBAN_BODIES = {
     entry[:2]: rf"(?:{_IBAN_GAP}[{characters}]){{{int(entry[2:]) - 4}}}(?![0-9A-Za-z])"
     for entries, characters in ((_NUMERIC_IBANS, "0-9"), (_OTHER_IBANS, "0-9A-Za-z"))
     for entry in entries.split()
 }
 
-_CARD = re.compile(
+_CARD = lazy_pattern(
     r"[1-9][0-9]{3}(?<![0-9A-Za-z_/+]....)(?<![0-9][.-]....)"
     r"(?:(?<![0-9],....)|(?=[0-9]{8,15},\w))"  # not after a decimal comma, but in a row of CSV
     r"(?:[0-9]{8,15}|([ \xa0-])(?:[0-9]{6}\1[0-9]{4,5}"
@@ -49,14 +50,14 @@ _CARD = re.compile(
     r"(?![0-9A-Za-z_]|[.-][0-9A-Za-z])"
 )
 _MIN_CARD_DIGITS = 12
-_SMALL_ISSUERS = re.compile(r"(?:5[06-8]\d\d|6\d{3}|35\d\d|8[12]\d\d|8600|9792|9860|2205)\d{12}")
+_SMALL_ISSUERS = lazy_pattern(r"(?:5[06-8]\d\d|6\d{3}|35\d\d|8[12]\d\d|8600|9792|9860|2205)\d{12}")
 """Maestro, Elo, Dankort, Verve, RuPay, Hipercard, JCB, UnionPay, UzCard, Troy, Humo and BORICA."""
-_CARD_LABEL = re.compile(
+_CARD_LABEL = lazy_pattern(
     r"(?:(?<![a-z])(?:(?:credit|debit|master)?card|cc|visa|amex|maestro|diners|jcb|unionpay|uatp|rupay|carte"
     r"|carta|cartão|tarjeta|kart[aoyı]|карт[аеуы])(?![a-z])|karte|卡|カード|카드)[^\d.,;\n]{0,20}(?:\. ?)?\Z",
     re.I,
 )
-_PRODUCT_LABEL = re.compile(
+_PRODUCT_LABEL = lazy_pattern(
     r"\b(?:ean|upc|gtin|barcode|isbn|imei|iccid|sku|mpn|s/n|serial|item|part|model)\b[^.\n]{0,12}\Z", re.I
 )
 _LABEL_CHARACTERS = 40

@@ -18,6 +18,7 @@ from tokenmill.data.filters.pii_numbers import DIGITS
 from tokenmill.data.filters.pii_rules import Span
 from tokenmill.data.stats.groups import host_of
 from tokenmill.data.trained.model_languages import language_code
+from tokenmill.deferred import lazy_pattern
 from tokenmill.errors import ConfigError
 from tokenmill.native import optional
 
@@ -66,18 +67,18 @@ _CHARACTERS_PER_LOOKUP = 100
 """The library takes 0.1 ms for a number. A long document gets one further look-up for so many characters."""
 _MIN_DIGITS_WITHOUT_PREFIX = 8
 """Fewer digits without the region's trunk prefix are more often a postcode, with the number of a house."""
-_LIST_GAP = re.compile(r" ?[,;|、，] ?| [^\W\d]{1,4} |或")
+_LIST_GAP = lazy_pattern(r" ?[,;|、，] ?| [^\W\d]{1,4} |或")
 """The text between two numbers of a list, whose second has the cue of the first."""
 
 _TO_ASCII = str.maketrans(
     f"{DIGITS}\xa0\u2009\u202f（）＋\u2010\u2011\u2012\u2013\u2212－",
     "0123456789" * 4 + "   ()+------",
 )
-_OPENING = re.compile(r"(?:[(（]?[+＋] ?[(（]?|[(（])\Z")
-_SPACE = re.compile(r"\s")
-_WORD = re.compile(r"[(（+＋]{0,3}\d(?:\S*\d)?")
-_JOINED_BEFORE = re.compile(r"(?:[0-9A-Za-z_=#$€£¥₹§^*×\\]|[0-9A-Za-z][/+-]|[0-9]:|[$€£¥₹§] )\Z")
-_JOINED_AFTER = re.compile(
+_OPENING = lazy_pattern(r"(?:[(（]?[+＋] ?[(（]?|[(（])\Z")
+_SPACE = lazy_pattern(r"\s")
+_WORD = lazy_pattern(r"[(（+＋]{0,3}\d(?:\S*\d)?")
+_JOINED_BEFORE = lazy_pattern(r"(?:[0-9A-Za-z_=#$€£¥₹§^*×\\]|[0-9A-Za-z][/+-]|[0-9]:|[$€£¥₹§] )\Z")
+_JOINED_AFTER = lazy_pattern(
     r"(?!x\d|ext)[0-9A-Za-z_@=^*×]|[,:][0-9]{1,3}(?![0-9(-])(?! [0-9]{2})|-[A-Za-z]|\.[a-z]{2,4}\b"
     r"| ?(?:[%‰°$€£¥₹₽元円万亿원]|(?:usd|eur|euros?|dollars|gbp|chf|pln|zł"
     r"|kč|kr|km|kg|mg|ml|px|[kmg]?hz|bytes|руб\w*|грн)\b)",
@@ -86,7 +87,7 @@ _JOINED_AFTER = re.compile(
 _YEAR = r"(?:1[5-9]|20)\d\d"
 _DAY = r"(?:0?[1-9]|[12]\d|3[01])"
 _OCTET = r"(?:25[0-5]|2[0-4]\d|1\d\d|[1-9]?\d)"
-_OTHER_FORM = re.compile(
+_OTHER_FORM = lazy_pattern(
     rf"""\(?(?:{_DAY}([./-])\ ?{_DAY}\1\ ?(?:{_YEAR}|\d\d(?![./-]?\d))
         | {_YEAR}([./-]){_DAY}\2{_DAY})(?!\d)                          # dates
     | \(?{_YEAR}(?:[ ()/.-]+{_YEAR})+\Z | {_YEAR}\ ?[/-]\ ?\d\d\Z      # years
@@ -100,23 +101,27 @@ _OTHER_FORM = re.compile(
     """,
     re.X,
 )
-_PLAINLY_OTHER = re.compile(
+_PLAINLY_OTHER = lazy_pattern(
     rf"{_YEAR}\)?[./ –-]{{1,3}}\(?{_YEAR}|{_DAY}[./]{_DAY}[./]{_YEAR}(?: \d\d?)?|{_YEAR}[).]{{1,2}} \d{{1,2}}"
     rf"|{_YEAR}-[01]\d-[0-3]\d(?: \d\d)?|\d{{1,3}}\.\d{{1,3}}(?:[ ()–-]+\d{{1,2}}\.\d{{1,2}})?"
 )
 """The commonest runs, which are skipped before any look at their context."""
-_THOUSANDS = re.compile(r"[1-9]\d{0,2}(?:[ .]\d{3})+|\d{1,3}(?:\.\d{1,3}){3}")
-_NORTH_AMERICAN = re.compile(r"(?:1[ .-]?)?(?:\([2-9]\d\d\)[ -]?|[2-9]\d\d[ .-])[2-9]\d\d(?:[.-]| - | )\d{4}")
+_THOUSANDS = lazy_pattern(r"[1-9]\d{0,2}(?:[ .]\d{3})+|\d{1,3}(?:\.\d{1,3}){3}")
+_NORTH_AMERICAN = lazy_pattern(
+    r"(?:1[ .-]?)?(?:\([2-9]\d\d\)[ -]?|[2-9]\d\d[ .-])[2-9]\d\d(?:[.-]| - | )\d{4}"
+)
 # These match text in lower case.
 _TELEPHONE = (
     r"\b(?:t[eé]l|tlf|tfn|ph|fax|faks|fon|mob|cell|handy|puh|тел|моб|факс|τηλ|sđt|whatsapp|viber|(?:hot|help)line)\b"
     r"|(?:\b|tele|cell)phone|t[eé]l[eé](?:ph|f)on|telefoon|rufnummer|телефон|τηλέφων|电话|電話|手机|手機|传真|傳真"
     r"|热线|熱線|專線|携帯|전화|هاتف|تلفن|טלפון|फ़?ोन|โทร|điện thoại|telepon"
 )
-_LABEL = re.compile(rf"(?:{_TELEPHONE})(?:[a-zа-я号码號碼番]{{0,6}}| number| no)(?: is)?[\s.:：|*]{{0,5}}\Z")
-_AMBIGUOUS_LABEL = re.compile(r"\b(?:cell|mob|ph|handy)[\s|*]*\Z")
+_LABEL = lazy_pattern(
+    rf"(?:{_TELEPHONE})(?:[a-zа-я号码號碼番]{{0,6}}| number| no)(?: is)?[\s.:：|*]{{0,5}}\Z"
+)
+_AMBIGUOUS_LABEL = lazy_pattern(r"\b(?:cell|mob|ph|handy)[\s|*]*\Z")
 """Without a colon or a full stop, these are ordinary words too."""
-_CUE = re.compile(
+_CUE = lazy_pattern(
     rf"{_TELEPHONE}|\b(?:(?<!so.)call(?:s|ed|ing)?|dial|ring|text (?:us|me)|sms|toll.free|mobile?"
     r"|reach(?:ed)? (?:\w+ ){0,3}(?:at|on)"
     r"|(?:my|our|his|her|their|the) number(?! of)|bel|soita|hubungi|gọi|[tpmf](?=:))\b"
@@ -124,22 +129,22 @@ _CUE = re.compile(
     r"|ligue|chiam|cellulare|(?:za)?dzwo|(?:za)?volej|(?:по)?звон|καλέσ)"
     r"|联系|聯[絡繫]|致电|拨打|咨询|連絡|문의|연락|اتصل|تماس"
 )
-_OTHER_LABEL = re.compile(
+_OTHER_LABEL = lazy_pattern(
     r"(?:\b(?:is[bs]n(?:-1[03])?|doi|pmid|id|ean|upc|sku|asin|imei|order|serial|part|model|item|patent|case|account"
     r"|invoice|tracking|ref|reference|version|build|zip|vat|iso|iec|din|cas|pp|pages|nip|regon|krs|siret|siren|konto"
     r"|blz|iban|az|icq|инн|огрн|гост)\b|qq|编号|代码|账号|№)(?: number| no| code)?[\s.:：#|*-]{0,5}\Z"
 )
-_WORD_BEFORE = re.compile(r"[^\W\d_][,.:：]?[ *]{0,3}\(?\Z")
-_ORDINARY_WORD = re.compile(r"\b(?:cell[\s.|*]*|ph[\s|*]*|(?:cell|ph) (?!phone|no\b)[^\d:]{1,16}:[\s*]*)\Z")
+_WORD_BEFORE = lazy_pattern(r"[^\W\d_][,.:：]?[ *]{0,3}\(?\Z")
+_ORDINARY_WORD = lazy_pattern(r"\b(?:cell[\s.|*]*|ph[\s|*]*|(?:cell|ph) (?!phone|no\b)[^\d:]{1,16}:[\s*]*)\Z")
 """In "Dev Cell.", "at pH" and "cell counts:", the word is no label."""
-_ANNOUNCEMENT = re.compile(
+_ANNOUNCEMENT = lazy_pattern(
     rf"(?:\b(?:[tpmf]|mobile?)|(?:{_TELEPHONE})[^\d\n:]{{0,16}})[ *]{{0,2}}[:：][\s*]{{0,5}}\Z"
     r"|\b(?:call|dial|(?:us|me) (?:at|on)) \Z"
 )
 """Other words that only a telephone number follows: "T:", "Phone (office):", "reach us at"."""
-_IN_DOI = re.compile(r"\b10\.\d{4,9}/[\w.()/-]*\Z", re.A)
-_RANGE = re.compile(r"(?:^|[ )])([1-9]\d*) ?- ?([1-9]\d*)(?= |\Z)")
-_FIGURES = re.compile(
+_IN_DOI = lazy_pattern(r"\b10\.\d{4,9}/[\w.()/-]*\Z", re.A)
+_RANGE = lazy_pattern(r"(?:^|[ )])([1-9]\d*) ?- ?([1-9]\d*)(?= |\Z)")
+_FIGURES = lazy_pattern(
     r"""(?:.*[ -])?(?:0|[1-9]\d*)\.\d+(?![\d.])            # a decimal
     | \(?(?:19[5-9]|20[0-3])\d\D+\d+\D+\d                  # a year, with a volume and a page
     | [1-9]\d*\ ?\(\d\d?\)\ ?\d+-\d{1,3}\Z                 # a volume, with an issue and pages
@@ -147,7 +152,7 @@ _FIGURES = re.compile(
     """,
     re.X,
 )
-_NEXT_FIGURE = re.compile(r" (?:\d{3}|\d+[ .-]\d)|/[a-z]")
+_NEXT_FIGURE = lazy_pattern(r" (?:\d{3}|\d+[ .-]\d)|/[a-z]")
 """The text after a part of a row, or after the prefix of a DOI."""
 _MAX_NARROW_RANGE = 50
 """Most articles have fewer pages, while the halves of only one local number in 200 are so close."""

@@ -8,6 +8,8 @@ import re
 from collections.abc import Iterator
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
+from tokenmill.deferred import lazy_pattern
+
 __all__ = ["find_cards", "find_ipv4", "find_ipv6", "is_personal_in_code", "mask_accents", "narrow_email"]
 
 Span = tuple[int, int]
@@ -19,68 +21,68 @@ _FILE_TYPES = (
     "png|jpe?g|gif|svg|webp|avif|ico|bmp|tiff?|pdf|[cm]?js|[jt]sx|ts|s?css|json|html?|xml|ya?ml|toml|txt|csv|log"
     "|conf|php|exe|dll|jar|whl|deb|rpm|t?gz|xz|tar|wasm|woff|webm|patch|service|socket|timer|slice"
 )
-_NO_DOMAIN = re.compile(rf"(?:\.(?:{_FILE_TYPES})$|^v?\d+\.\d+[.-]|^\d(?:\.\d+)?x\.(?:mp|mov|zip)$)", re.I)
-_TO_TOP_LEVEL = re.compile(r".*\.(?:xn--[a-z0-9-]+|[a-z]{2,})", re.I)
-_TO_USUAL_TOP_LEVEL = re.compile(
+_NO_DOMAIN = lazy_pattern(rf"(?:\.(?:{_FILE_TYPES})$|^v?\d+\.\d+[.-]|^\d(?:\.\d+)?x\.(?:mp|mov|zip)$)", re.I)
+_TO_TOP_LEVEL = lazy_pattern(r".*\.(?:xn--[a-z0-9-]+|[a-z]{2,})", re.I)
+_TO_USUAL_TOP_LEVEL = lazy_pattern(
     r".*\.(?:com|org|net|edu|gov)\b|[a-z].*\.(?![jt]s|[gx]z)[a-z]{2}(?=\.)", re.I
 )
-_ACCENTED = re.compile("[À-ÖØ-öø-ɏ]")
-_MAILBOX = re.compile(r"\w(?:[\w.%+-]|(?<=\w)'(?=\w))*\Z")
-_ROLES = re.compile(
+_ACCENTED = lazy_pattern("[À-ÖØ-öø-ɏ]")
+_MAILBOX = lazy_pattern(r"\w(?:[\w.%+-]|(?<=\w)'(?=\w))*\Z")
+_ROLES = lazy_pattern(
     r"git|hg|svn|root|admin|ubuntu|pi|ec2-user|deploy|(?:host|post|web)master|info|support|contact|sales"
     r"|security|abuse|no-?reply|you|(?:your|my|some)[._-]?(?:e?mail|name|user|username|one)|email|name"
     r"|(?:user(?:name)?|test|example)\d*|password|pass|token|foo|bar|j(?:ohn|ane)[._-]?doe",
     re.I,
 )
-_IMPERSONAL_DOMAIN = re.compile(
+_IMPERSONAL_DOMAIN = lazy_pattern(
     r"(?:^|\.)(?:example|(?:your|my|some)?-?(?:domain|company|host|server|site)|test|foo|bar|acme|contoso)\."
     r"|\.(?:example|invalid|local|localhost|localdomain|internal)$|(?:^|\.)(?:openssh|gserviceaccount)\.com$"
     r"|^(?:lists?|vger|googlegroups|[a-f])\.",
     re.I,
 )
-_GENERIC_TOP_LEVEL = re.compile(
+_GENERIC_TOP_LEVEL = lazy_pattern(
     r"\.(?:[a-z]{2}|com|org|net|edu|gov|mil|int|info|biz|name|dev|app|xyz|email|online|tech|cloud|test)$",
     re.I,
 )
-_MATRIX = re.compile(r"^self\.|\.m[TH]$")
-_LOGIN = re.compile(r"(?:\b(?:ssh|scp|sftp|rsync) [^\n\"']*(?<!-C )|://[^\s?,\"<]*)\Z")
+_MATRIX = lazy_pattern(r"^self\.|\.m[TH]$")
+_LOGIN = lazy_pattern(r"(?:\b(?:ssh|scp|sftp|rsync) [^\n\"']*(?<!-C )|://[^\s?,\"<]*)\Z")
 
-_IPV4_TAIL = re.compile(r"\.[0-9]{1,3}\.[0-9]{1,3}\.[0-9]{1,3}(?![0-9]|\.[0-9])")
-_IPV4_HEAD = re.compile(r"(?<![0-9])(?<![0-9]\.)[0-9]{1,3}\Z")
-_VERSION_BEFORE = re.compile(
+_IPV4_TAIL = lazy_pattern(r"\.[0-9]{1,3}\.[0-9]{1,3}\.[0-9]{1,3}(?![0-9]|\.[0-9])")
+_IPV4_HEAD = lazy_pattern(r"(?<![0-9])(?<![0-9]\.)[0-9]{1,3}\Z")
+_VERSION_BEFORE = lazy_pattern(
     r"(?:(?:(?<!\bcon)versions?"
     r"|\b(?:ver|v|release|build|rev|revision|firmware|sections?|chapter|clause|oid|ec)|§)"
     r"(?: is| was| number)?[ _:=.\"'>]{0,6}|[=~<>]="
     r"|(?<![\w./:])(?!contributions|ip/|whois|user|talk)[a-z]\w*/|[a-z](?<!ip)[_-]?)\Z",
     re.I,
 )
-_VERSION_AFTER = re.compile(
+_VERSION_AFTER = lazy_pattern(
     rf"[a-z_]|[-+](?:alpha|beta|rc|dev|snapshot|x64|x86)|\.(?:{_FILE_TYPES}|zip|msi)\b", re.I
 )
-_IP_LABEL = re.compile(r"\bip(?:[ -]add?resse?)?[ :=-]{0,3}\Z", re.I)
-_NETWORK = re.compile(
+_IP_LABEL = lazy_pattern(r"\bip(?:[ -]add?resse?)?[ :=-]{0,3}\Z", re.I)
+_NETWORK = lazy_pattern(
     r"\b(?:ips?|ipv4|addr|address(?:es)?|dns|host|ping|proxy|logged|connect\w*)\b|://\Z", re.I
 )
 _MAX_VERSION_PART = 20
-_LOG_LINE = re.compile(r"[0-2][0-9]:[0-5][0-9]:[0-5][0-9]|Received: |Forwarded-For|Originating-IP")
-_RESOLVERS = re.compile(r"8\.8\.(?:8\.8|4\.4)|1\.(?:1\.1|0\.0)\.1|9\.9\.9\.9|2001:4860:4860::88(?:88|44)")
+_LOG_LINE = lazy_pattern(r"[0-2][0-9]:[0-5][0-9]:[0-5][0-9]|Received: |Forwarded-For|Originating-IP")
+_RESOLVERS = lazy_pattern(r"8\.8\.(?:8\.8|4\.4)|1\.(?:1\.1|0\.0)\.1|9\.9\.9\.9|2001:4860:4860::88(?:88|44)")
 
-_IPV6_TAIL = re.compile(r":[0-9A-Fa-f]{0,4}:[0-9A-Fa-f:]*")
-_IPV6_HEAD = re.compile(
+_IPV6_TAIL = lazy_pattern(r":[0-9A-Fa-f]{0,4}:[0-9A-Fa-f:]*")
+_IPV6_HEAD = lazy_pattern(
     r"(?<![0-9A-Za-z_])(?<![0-9A-Fa-f:]{4}:)(?:2[0-9A-Ca-c]|[Ff][C-Fc-f])[0-9A-Fa-f]{2}\Z"
 )
 """The first group of the ranges that IANA has allocated, or of the local ones."""
-_IPV6_NO_END = re.compile(r"[0-9A-Za-z_]|/[1-4]?[0-9]\b")
+_IPV6_NO_END = lazy_pattern(r"[0-9A-Za-z_]|/[1-4]?[0-9]\b")
 _MIN_IPV6_GROUPS = 3
 """With fewer it is a whole network, or a slice such as ``[2048::2]``."""
 
-_CARD = re.compile(
+_CARD = lazy_pattern(
     r"[2-6][0-9]{3}(?<![0-9A-Za-z_/+]....)(?<![0-9][.-]....)"
     r"(?:(?<![0-9],....)|(?=[0-9]{10,15},\w))"  # not after a decimal comma, but in a row of CSV
     r"(?:[0-9]{10,15}|([ \xa0-])(?:[0-9]{4}\1[0-9]{4}\1[0-9]{4}|[0-9]{6}\1[0-9]{4,5}))"
     r"(?![0-9A-Za-z_]|[.-][0-9A-Za-z])"
 )
-_ISSUERS = re.compile(
+_ISSUERS = lazy_pattern(
     r"""4\d{15}(?:\d{3})?                                               # Visa
     | (?:5[1-5]\d\d|222[1-9]|22[3-9]\d|2[3-6]\d\d|27[01]\d|2720)\d{12}  # Mastercard
     | 3[47]\d{13}                                                       # American Express
@@ -90,17 +92,17 @@ _ISSUERS = re.compile(
     """,
     re.X,
 )
-_CARD_CUE = re.compile(
+_CARD_CUE = lazy_pattern(
     r"(?<![a-z])(?:(?:credit|debit|master)?card(?!i)|visa|amex|american express|maestro|diners|jcb"
     r"|unionpay|cv[cv]|carte|cartão|tarjeta)|karte|карт|卡|カード",
     re.I,
 )
-_WORD_BEFORE = re.compile(r"[^\W\d_]:? \(?\Z")
-_OTHER_NUMBER = re.compile(
+_WORD_BEFORE = lazy_pattern(r"[^\W\d_]:? \(?\Z")
+_OTHER_NUMBER = lazy_pattern(
     r"\b(?:id|isbn|imei|order|serial|tracking|invoice|seed|years?|ports?)\b[^.\n]{0,12}\Z", re.I
 )
-_NUMBER_BESIDE = re.compile(r"[\s,;|]+[0-9]{4}")
-_TEST_CARD = re.compile(r".*(?:(\d\d)\1\1|(\d{3})\2\2)|378282246310005|371449635398431")
+_NUMBER_BESIDE = lazy_pattern(r"[\s,;|]+[0-9]{4}")
+_TEST_CARD = lazy_pattern(r".*(?:(\d\d)\1\1|(\d{3})\2\2)|378282246310005|371449635398431")
 """The numbers that payment services publish for tests; nearly all repeat their digits."""
 
 

@@ -9,36 +9,37 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
 from tokenmill.data.filters.pii_rules import Span
+from tokenmill.deferred import lazy_pattern
 
 __all__: list[str] = []
 
 _MAX_LINE = 200
-_STRING = re.compile(
+_STRING = lazy_pattern(
     r"""\\.|"(?:[^"\\]|\\.)*+"|'(?:[^'\\]|\\.)*+'|(["'#]|/\*|(?<!\S)//|^\s*(?:\*|--|[;%]) )"""
 )
 """Skips the closed strings; its group is the beginning of an open one, or of a comment."""
-_ESCAPE = re.compile(r"x[0-9A-Fa-f]{2}|u[0-9A-Fa-f]{4}|U[0-9A-Fa-f]{8}|[0-7]{1,3}|[abfnrtv]")
-_STRING_PREFIX = re.compile(r"(?:[bfru]|[bf]r|r[bf])'", re.I)
-_PRODUCT = re.compile(r"[^\W\d][\w.+%-]*@[\w.-]+(?<!\.com|\.org|\.edu|\.gov)")
-_OPERAND_BEFORE = re.compile(
+_ESCAPE = lazy_pattern(r"x[0-9A-Fa-f]{2}|u[0-9A-Fa-f]{4}|U[0-9A-Fa-f]{8}|[0-7]{1,3}|[abfnrtv]")
+_STRING_PREFIX = lazy_pattern(r"(?:[bfru]|[bf]r|r[bf])'", re.I)
+_PRODUCT = lazy_pattern(r"[^\W\d][\w.+%-]*@[\w.-]+(?<!\.com|\.org|\.edu|\.gov)")
+_OPERAND_BEFORE = lazy_pattern(
     r"(?:^|[=(\[{,:+*/@&|-]|\s[<>]|\b(?:return|yield|assert|if|else|in|and|or|not))\s*\Z"
 )
 _FIELD_SIGNS = ("%", "$", "\\")
 """They begin a field of a template, as in "%s@mail.org"."""
-_MAIL_CUE = re.compile(r"mail|author|maintainer|contact|copyright|-by:", re.I)
-_ARITHMETIC = re.compile(r"(?!.*[\d)] +[\d(])(?!.*\..*\.)[\d\s()./+-]+")
-_PHONE_CUE = re.compile(
+_MAIL_CUE = lazy_pattern(r"mail|author|maintainer|contact|copyright|-by:", re.I)
+_ARITHMETIC = lazy_pattern(r"(?!.*[\d)] +[\d(])(?!.*\..*\.)[\d\s()./+-]+")
+_PHONE_CUE = lazy_pattern(
     r"(?<![a-z])(?:tel|fax|mobile|whatsapp)(?![a-z])|(?<!micro)(?<!head)(?<!\bi)phone|telefon"
     r"|\bтел\b|телефон|电话",
     re.I,
 )
-_WEAK_PHONE_CUE = re.compile(r"(?<![a-z])(?:cell|call)(?![a-z])", re.I)
+_WEAK_PHONE_CUE = lazy_pattern(r"(?<![a-z])(?:cell|call)(?![a-z])", re.I)
 """Programs are full of these words, so they do not make a telephone number of a plain integer."""
-_EXAMPLE_CUE = re.compile(r"example|sample|test|dummy|fake|placeholder|assert|e\.g\.", re.I)
-_EXAMPLE_DIGITS = re.compile(r"12345|23456|98765|(\d)\1{5}|^1?\d{3}555\d{4}$")
-_EXAMPLE_IBANS = re.compile(r"DE8937040044|GB29NWBK6016|GB82WEST|NL91ABNA0417|FR1420041010|BE6853900754")
+_EXAMPLE_CUE = lazy_pattern(r"example|sample|test|dummy|fake|placeholder|assert|e\.g\.", re.I)
+_EXAMPLE_DIGITS = lazy_pattern(r"12345|23456|98765|(\d)\1{5}|^1?\d{3}555\d{4}$")
+_EXAMPLE_IBANS = lazy_pattern(r"DE8937040044|GB29NWBK6016|GB82WEST|NL91ABNA0417|FR1420041010|BE6853900754")
 _VALUE_START = r"(?:(?<![0-9A-Za-z_])(?<![0-9]\.)|(?<=\\[nrt]))"
-_VALUE_GOES_ON = re.compile(r"[0-9A-Za-z_]|\.[0-9]")
+_VALUE_GOES_ON = lazy_pattern(r"[0-9A-Za-z_]|\.[0-9]")
 _HEAD_LENGTH = 5
 """No value of any kind is shorter."""
 

@@ -11,18 +11,19 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
+from tokenmill.deferred import lazy_pattern
 from tokenmill.native import optional
 
 __all__: list[str] = []
 
 Found = tuple[int, int, str]
 """Start, end and type of a secret."""
-_NAME = re.compile(
+_NAME = lazy_pattern(
     r"(?P<password>pass(?:word|wd|phrase)|(?<=_)(?:pass|pwd?)|\bpwd)"
     r"|secret|token|credential|(?:api|app|auth|access|account|private|signing|encryption|master)[_-]?key"
 )
 """For text in lower case, which is searched several times faster than with a flag."""
-_ASSIGNMENT = re.compile(
+_ASSIGNMENT = lazy_pattern(
     r"""(?x)(?P<rest>(?:[_-]|(?=[A-Z]|\d{1,4}\b))[\w-]{0,24}+|)(?P<closing>\\?["']\]?)?
     (?:(?P<sign>[ ]value=|\r?\n[ ]{1,40}value:[ ]|[ ]=(?:[ ]\()?\r?\n[ \t]{1,40}(?=["'])
       |(?::[ ]?[\w\[\]|&'. ]{1,24}?)?[ \t]{0,40}(?:=>|:=|===?|=)[ \t]{0,8}|[ \t]{0,8}:[ \t]{0,40}|>)
@@ -30,40 +31,40 @@ _ASSIGNMENT = re.compile(
     (?:[bru@]?(?P<quote>"{3}|'{3}|["'`])(?P<quoted>(?:(?!(?P=quote))[^\s\\]){6,500})(?P=quote)
       |(?:\\")?(?P<bare>[^\s"'`\\<>(){}\[\],;]{6,500}+)(?![(\[{]))"""
 )
-_OTHER_THING = re.compile(
+_OTHER_THING = lazy_pattern(
     r"(?i)name|ur[il]|path|file|dir|type|field|env|var|header|char|pattern|regex|prefix|suffix|format|label|arn"
     r"|endpoint|length|(?<![a-z])(?:id|re)$|(?-i:Id)$|ize|prompt|param|policy|class|method|algo"
     r"|encoding|special|symbol|scheme"
 )
 """After the revealing word, these say that the value is about a secret, and is none."""
-_URL_PASSWORD = re.compile(r"""://[^\s/:@"'`<>]{0,100}+:([^\s/@"'`\\<>{}]{4,200}+)@""")
-_AUTHORIZATION = re.compile(r"\b(?:Bearer|Basic) ([\w+/=.~-]{16,2000}+)")
-_PLACEHOLDER = re.compile(
+_URL_PASSWORD = lazy_pattern(r"""://[^\s/:@"'`<>]{0,100}+:([^\s/@"'`\\<>{}]{4,200}+)@""")
+_AUTHORIZATION = lazy_pattern(r"\b(?:Bearer|Basic) ([\w+/=.~-]{16,2000}+)")
+_PLACEHOLDER = lazy_pattern(
     r"(?i)example|placeholder|change[-_]?(?:me|it|this)|your|dummy|sample|fake|redacted|xxxx|\*\*\*|\.\.\.|abcdef"
     r"|^(?:my|test|the|some|new|old)?[-_]?(?:pass(?:word|wd)?|secret|test|token)[-_]?\d{0,4}$"
 )
-_REFERENCE = re.compile(r"\$[{(]|\{\w*\}|\{\{|%[(sd]|://|^[$%<{\[(/~*&!@.+-]")
+_REFERENCE = lazy_pattern(r"\$[{(]|\{\w*\}|\{\{|%[(sd]|://|^[$%<{\[(/~*&!@.+-]")
 _WORD = r"(?:[A-Z]?[a-z]+\d{0,3}|[A-Z]+\d{0,3}|\d{1,4})"
-_IDENTIFIER = re.compile(rf"{_WORD}(?:[-_./:]+{_WORD})+|(?:[a-z_]+\.){{2,}}\w+")
+_IDENTIFIER = lazy_pattern(rf"{_WORD}(?:[-_./:]+{_WORD})+|(?:[a-z_]+\.){{2,}}\w+")
 """Words with signs between them, or the dotted name of a class."""
-_TERM = re.compile(
+_TERM = lazy_pattern(
     r"(?i)sha\d{1,3}|(?:pbkdf2|argon2)\w{0,2}|base\d\d|latin1|utf\d\d|aes\d{3}|oauth2|u?int\d\d"
 )
 """Names of algorithms and types, which have letters and digits like a password."""
-_STRING = re.compile(r""" "(?:\\.|[^"\\])*+" | '(?:\\.|[^'\\])*+' """, re.VERBOSE)
-_NEXT_PARAMETER = re.compile(r"&&|&\w+=")
-_NEXT_COMMAND = re.compile(r"&&|&\w+=|&$|\|")
+_STRING = lazy_pattern(r""" "(?:\\.|[^"\\])*+" | '(?:\\.|[^'\\])*+' """, re.VERBOSE)
+_NEXT_PARAMETER = lazy_pattern(r"&&|&\w+=")
+_NEXT_COMMAND = lazy_pattern(r"&&|&\w+=|&$|\|")
 _SCRIPTS = ("Batchfile", "Dockerfile", "Makefile", "Shell")
-_WORDS = re.compile(r"[A-Z]?[a-z]{4,}")
+_WORDS = lazy_pattern(r"[A-Z]?[a-z]{4,}")
 _SETTINGS = frozenset(
     ("", "Batchfile", "Dockerfile", "INI", "Java Properties", "Makefile", "Markdown", "Shell", "Text", "XML")
 ) | {"YAML", "reStructuredText"}
 """Languages in which a value without quotes is a text, and not a variable."""
-_KEY_HEADER = re.compile(r"-----BEGIN (?:[A-Z]{2,10} )?PRIVATE KEY(?: BLOCK)?-----")
-_KEY_RUN = re.compile(r"\\[nr]|-----END|-----BEGIN|[A-Za-z0-9+/=]+")
-_LINE_BREAKS = re.compile(r"(?:\s|\\[nr])*")
+_KEY_HEADER = lazy_pattern(r"-----BEGIN (?:[A-Z]{2,10} )?PRIVATE KEY(?: BLOCK)?-----")
+_KEY_RUN = lazy_pattern(r"\\[nr]|-----END|-----BEGIN|[A-Za-z0-9+/=]+")
+_LINE_BREAKS = lazy_pattern(r"(?:\s|\\[nr])*")
 _MAX_KEY_GAP = 200
-_RUN = re.compile(r"[\w+/=.~-]{16,}", re.ASCII)
+_RUN = lazy_pattern(r"[\w+/=.~-]{16,}", re.ASCII)
 _OWN_RULES = ("private-key", "generic-credential-uri", "mongodb-connection-string")
 """Rules of Kingfisher whose matches reach beyond the secret, or that take any word in a URL for one."""
 

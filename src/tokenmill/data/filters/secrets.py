@@ -17,13 +17,14 @@ from tokenmill.data.filters.base import Filter
 from tokenmill.data.filters.code_languages import language_of
 from tokenmill.data.filters.code_origin import path_of
 from tokenmill.data.filters.secret_rules import Found, entropy
+from tokenmill.deferred import lazy_pattern
 from tokenmill.errors import ConfigError
 from tokenmill.values import added
 
 __all__ = ["Secrets", "SecretsConfig", "secrets"]
 
 _FORMATS: tuple[tuple[str, tuple[str, ...], re.Pattern[str]], ...] = tuple(
-    (name, tuple(marks.split()), re.compile(pattern))
+    (name, tuple(marks.split()), lazy_pattern(pattern))
     for name, marks, pattern in (
         ("aws_key", "AKIA ASIA", r"\b(?:AKIA|ASIA)[0-9A-Z]{16}\b"),
         (
@@ -52,11 +53,11 @@ _FORMATS: tuple[tuple[str, tuple[str, ...], re.Pattern[str]], ...] = tuple(
     )
 )
 """Type of secret, substrings of which every match contains one, and the pattern."""
-_ASSIGNED = re.compile(
+_ASSIGNED = lazy_pattern(
     r"""(?i)(?<![a-z])(?:pass(?:word|wd)|secret|token|api_?key|auth_?key|access_?key|private_?key|client_?secret)"""
     r"""[\w-]{0,20}["']?\s{0,8}(?:=>|:=|=|:)\s{0,8}["']([A-Za-z0-9+/=_\-.~!@#$%^&*]{16,200})["']"""
 )
-_PLACEHOLDER = re.compile(
+_PLACEHOLDER = lazy_pattern(
     r"(?i)example|placeholder|changeme|your|dummy|sample|secret|password|xxx|1234|\.\.\."
 )
 

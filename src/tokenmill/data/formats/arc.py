@@ -12,11 +12,12 @@ from tokenmill.data.formats.archives import ArchiveLayout, ArchiveStream, Header
 from tokenmill.data.formats.members import RecordMark
 from tokenmill.data.formats.reading import ReadContext
 from tokenmill.data.formats.warc import pages_of
+from tokenmill.deferred import lazy_pattern
 
 __all__ = ["read_arc"]
 
 _FIELDS = rb"([A-Za-z][A-Za-z0-9+.-]*:[^\n]*) ([0-9A-Fa-f.:]+) (\d{14}) (?:[^\n]* )?(\d+)\r?\n"
-_LINE = re.compile(rb"\s*" + _FIELDS)
+_LINE = lazy_pattern(rb"\s*" + _FIELDS)
 MARK = RecordMark(lambda text: _LINE.match(text) is not None, 2048)
 
 
@@ -33,7 +34,7 @@ def _read_head(text: ArchiveStream) -> tuple[Headers, int]:
 
 
 _LAYOUT = ArchiveLayout(
-    name="arc", mark=MARK, opening=re.compile(rb"\n(?=" + _FIELDS + rb")"), read_head=_read_head
+    name="arc", mark=MARK, opening=lazy_pattern(rb"\n(?=" + _FIELDS + rb")"), read_head=_read_head
 )
 
 

@@ -13,6 +13,7 @@ import contextlib
 import re
 
 from tokenmill.data.text.utf8 import decode_utf8
+from tokenmill.deferred import lazy_pattern
 from tokenmill.native import optional
 
 __all__: list[str] = []
@@ -21,12 +22,12 @@ _BOMS = ((codecs.BOM_UTF8, "utf-8"), (codecs.BOM_UTF16_LE, "utf-16-le"), (codecs
 _ESCAPES = (b"\x1b$", b"\x1b(")
 """Escape sequences of ISO-2022, whose text is valid ASCII."""
 _HEAD_BYTES, _GUESS_BYTES = 1 << 14, 1 << 17
-_DECLARED = re.compile(
+_DECLARED = lazy_pattern(
     rb"""<meta[^>]{0,400}?charset\s*=\s*["']?\s*([\w.:-]+)|<\?xml[^>]{0,200}?encoding\s*=\s*["']([\w.:-]+)""",
     re.IGNORECASE,
 )
-_MARKUP = re.compile(rb"(?is)<(script|style)\b.*?</\1|<[^<>]*>|&[#\w]{1,12};")
-_HIGH_RUNS = re.compile(rb"[\x80-\xff]+")
+_MARKUP = lazy_pattern(rb"(?is)<(script|style)\b.*?</\1|<[^<>]*>|&[#\w]{1,12};")
+_HIGH_RUNS = lazy_pattern(rb"[\x80-\xff]+")
 _LONG_RUN = 3
 _MAX_LONG_SHARE = 0.5
 """Largest share of high bytes in long runs that a text in the Latin alphabet has."""

@@ -8,17 +8,18 @@ from tokenmill.data.document import Document
 from tokenmill.data.formats.containers import read_whole
 from tokenmill.data.formats.encodings import decode_html
 from tokenmill.data.formats.reading import ReadContext
+from tokenmill.deferred import lazy_pattern
 
 __all__ = ["is_html", "read_html"]
 
-_OPENING = re.compile(
+_OPENING = lazy_pattern(
     # One match spans all comments; a repeated group would take exponential time where no tag follows.
     r"[\s\ufeff]*(?:<\?xml[^>]*>\s*)*(?:<!--.*?-->\s*(?:<\?xml[^>]*>\s*)*)?"
     r"<(?:(!doctype\s+html|html|head|body|title|meta|link|script|style)|div|main|article|section|table|h[1-6]|p)\b",
     re.IGNORECASE | re.DOTALL,
 )
 """Start of a page or a fragment; group 1 is set if only whole pages begin with that tag."""
-_MARKDOWN = re.compile(r"^(#{1,6} \S|```|~~~|={3,}\s*$)|\]\(\S", re.MULTILINE)
+_MARKDOWN = lazy_pattern(r"^(#{1,6} \S|```|~~~|={3,}\s*$)|\]\(\S", re.MULTILINE)
 """Headings, code and links of Markdown, which often begins with a tag for a centred logo."""
 _HEAD_CHARACTERS = 1 << 16
 

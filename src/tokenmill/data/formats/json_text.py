@@ -12,15 +12,16 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from tokenmill.data.formats.containers import Blocks
+from tokenmill.deferred import lazy_pattern
 
 __all__: list[str] = []
 
 _decode = json.JSONDecoder(strict=False, parse_constant=lambda name: None).raw_decode
-_BETWEEN = re.compile("[\\s,\ufeff\x1e]*")
-_BETWEEN_ITEMS = re.compile("[\\s,\\[\\]\ufeff\x1e]*")
-_NEXT = re.compile(r"[\n,][^\S\n]*+(?=\{\s*[\"}])|\}[^\S\n]*+(?=\{\s*\")")
-_PRETTY = re.compile(rb"\s*(\[|\{\s*\n)")
-_STRING_OR_COMMA = re.compile(r'("(?:[^"\\]++|\\.)*+"?)|,(?=\s*+[\]}])', re.DOTALL)
+_BETWEEN = lazy_pattern("[\\s,\ufeff\x1e]*")
+_BETWEEN_ITEMS = lazy_pattern("[\\s,\\[\\]\ufeff\x1e]*")
+_NEXT = lazy_pattern(r"[\n,][^\S\n]*+(?=\{\s*[\"}])|\}[^\S\n]*+(?=\{\s*\")")
+_PRETTY = lazy_pattern(rb"\s*(\[|\{\s*\n)")
+_STRING_OR_COMMA = lazy_pattern(r'("(?:[^"\\]++|\\.)*+"?)|,(?=\s*+[\]}])', re.DOTALL)
 _FIRST_CHARACTERS = 256
 _NEAR_END = 8
 """Length of the longest JSON literal: an error this close to the end may be due to truncation."""

@@ -22,6 +22,7 @@ from tokenmill.data.formats.encodings import decode_html
 from tokenmill.data.formats.members import WARC_MARK, MemberReader, RecordMark, find_member
 from tokenmill.data.formats.pdf import pdf_text
 from tokenmill.data.formats.reading import Account, ReadContext, ReaderConfig
+from tokenmill.deferred import lazy_pattern
 from tokenmill.paths import plain_url
 
 __all__ = [
@@ -40,16 +41,16 @@ HTML_TYPES = ("text/html", "application/xhtml+xml")
 TEXT_KIND = "conversion"
 """Type of the records of a WET file."""
 WET = (".wet", ".wet.gz", ".wet.zst")
-_PDF_TYPE = re.compile(r"pdf|octet-stream|download")
+_PDF_TYPE = lazy_pattern(r"pdf|octet-stream|download")
 """Media types under which servers send PDF files."""
-_PDF_START = re.compile(rb"(?:\xef\xbb\xbf)?\s{0,1024}%PDF-")
+_PDF_START = lazy_pattern(rb"(?:\xef\xbb\xbf)?\s{0,1024}%PDF-")
 _PAGE_KINDS = ("response", "resource")
 _KINDS = (*_PAGE_KINDS, TEXT_KIND, "warcinfo", "request", "metadata", "revisit", "continuation", "arc_header")
-_HEAD = re.compile(rb"WARC/\d[^\n]*\n((?:(?!WARC/\d)[^\r\n][^\n]*\n)*)(\r?\n|(?=WARC/\d))")
+_HEAD = lazy_pattern(rb"WARC/\d[^\n]*\n((?:(?!WARC/\d)[^\r\n][^\n]*\n)*)(\r?\n|(?=WARC/\d))")
 """A head also ends at the next one, or each of many cut heads would be read to the end of them all."""
-_HTTP_HEAD = re.compile(rb"HTTP/\S*[ \t]+(\d+)[^\n]*\n((?:[^\r\n][^\n]*\n)*)(?:\r?\n|$)")
-_TYPE = re.compile(r"""[^\s;,"']+""")
-_CHARSET = re.compile(r"""charset\s*=\s*["']?\s*([^\s"';,]+)""", re.IGNORECASE)
+_HTTP_HEAD = lazy_pattern(rb"HTTP/\S*[ \t]+(\d+)[^\n]*\n((?:[^\r\n][^\n]*\n)*)(?:\r?\n|$)")
+_TYPE = lazy_pattern(r"""[^\s;,"']+""")
+_CHARSET = lazy_pattern(r"""charset\s*=\s*["']?\s*([^\s"';,]+)""", re.IGNORECASE)
 _PROBE_BYTES = 4096
 _DIGESTS = ("md5", "sha1", "sha256", "sha512")
 
@@ -70,7 +71,7 @@ def _read_head(text: ArchiveStream) -> tuple[Headers, int]:
 
 
 _LAYOUT = ArchiveLayout(
-    name="warc", mark=WARC_MARK, opening=re.compile(rb"\nWARC/\d\.\d+\r?\n"), read_head=_read_head
+    name="warc", mark=WARC_MARK, opening=lazy_pattern(rb"\nWARC/\d\.\d+\r?\n"), read_head=_read_head
 )
 
 

@@ -21,6 +21,7 @@ from tokenmill.data.extraction.office.prepare import prepare_package
 from tokenmill.data.formats.csv import read_csv
 from tokenmill.data.formats.reading import ReadContext
 from tokenmill.data.row_layout import RowLayout
+from tokenmill.deferred import lazy_pattern
 from tokenmill.errors import FOR_ONE_JOB, InputError
 from tokenmill.native import optional
 
@@ -29,13 +30,13 @@ __all__: list[str] = []
 SHEET_FIX = f"--sheet NAME{FOR_ONE_JOB}--set jobs.JOB.config.reader.sheet=NAME"
 _DAMAGE = (zipfile.BadZipFile, zlib.error, EOFError, LookupError, SyntaxError, TypeError, ValueError)
 """openpyxl has no error of its own for a damaged workbook."""
-_ESCAPE = re.compile(r"_x(00[01][0-9A-Fa-f])_")
+_ESCAPE = lazy_pattern(r"_x(00[01][0-9A-Fa-f])_")
 """Excel's spelling of a control character, such as a carriage return, which openpyxl leaves as it is."""
-_RAISED = re.compile(f"{RAISED_START}([^{RAISED_END}]*){RAISED_END}")
-_CURRENCY = re.compile(r'\[\$[^-\]]|(?<![\[_])[$£¥\u20a0-\u20c0]|"\s?[A-Z]{3}\s?"')
-_FORMAT_MARKUP = re.compile(r'\[\$([^-\]]*)[^\]]*\]|"([^"]*)"|\\(.)|\[[^\]]*\]|[_*].')
+_RAISED = lazy_pattern(f"{RAISED_START}([^{RAISED_END}]*){RAISED_END}")
+_CURRENCY = lazy_pattern(r'\[\$[^-\]]|(?<![\[_])[$£¥\u20a0-\u20c0]|"\s?[A-Z]{3}\s?"')
+_FORMAT_MARKUP = lazy_pattern(r'\[\$([^-\]]*)[^\]]*\]|"([^"]*)"|\\(.)|\[[^\]]*\]|[_*].')
 """In a number format: a currency, quoted and escaped text, which are shown; colours and padding."""
-_AMOUNT = re.compile(r"([^#0?]*)([#0,]*[#0])(?:\.(0*)#*)?([^#0?,%]*)")
+_AMOUNT = lazy_pattern(r"([^#0?]*)([#0,]*[#0])(?:\.(0*)#*)?([^#0?,%]*)")
 
 
 class _Range(NamedTuple):

@@ -6,7 +6,6 @@ r"""The prose of a document: what is left for the rules of prose without its cod
 """
 
 import functools
-import re
 import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -15,6 +14,7 @@ from itertools import compress, product
 from tokenmill.data.document import Document
 from tokenmill.data.text.structure import CODE, FORMULAS, TABLES, Span, find_spans
 from tokenmill.data.words.rules import SENTENCE_ENDS
+from tokenmill.deferred import lazy_pattern
 
 __all__ = ["CONTENT_KINDS", "KINDS_KEY", "Prose", "ProseLine", "prose_of"]
 
@@ -31,12 +31,12 @@ _MAX_HEADING = 60
 _MAX_ASIDE_SHARE = 0.5
 """Largest share of headings and quotations that is left out; more of them are what the page consists of."""
 _MIN_POSTS = 3
-_POST_HEAD = re.compile(
+_POST_HEAD = lazy_pattern(
     r":(?<=\d:)[0-5]\d\b|-(?<=\d\d-)\d\d-\d\d|/(?<=\d/)\d\d?/\d\d|, 20\d\d\b|#\d+$"
     r"| (?:(?<=\d )[A-Z][a-z]{2,8} 20\d\d|ago\b|wrote:|said:)"
 )
 """A time, a date, the number of a post or the beginning of a quotation."""
-_LISTED_POST_HEAD = re.compile(r"- [A-Z][a-z]{2} \d\d?, 20\d\d$|Originally Posted by |Click to expand")
+_LISTED_POST_HEAD = lazy_pattern(r"- [A-Z][a-z]{2} \d\d?, 20\d\d$|Originally Posted by |Click to expand")
 """A date or a quotation as XenForo and vBulletin show them, which ``Prose.kinds`` does not count."""
 _MAX_SHORT_LINE = 30
 """Longest line, in characters, that FineWeb calls short."""
@@ -48,7 +48,7 @@ _CLOSERS = "\"'”’»)"
 """These hide the end of a sentence from the rule on punctuated lines."""
 _STAND_INS = tuple(map("".join, product("bdfgklmn", "aeio", "prst", "aeio")))
 """Words for inline code and formulas. Equal spans get equal words, so that repetition is still seen."""
-_WORD = re.compile(r"[^\W\d_]{2}")
+_WORD = lazy_pattern(r"[^\W\d_]{2}")
 _INLINE, _BLOCK, _OTHER = "\1", "\2", "\3"
 """Marks of spans in the shape of a line; the last replaces the others where a text has them itself."""
 

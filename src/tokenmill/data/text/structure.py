@@ -12,6 +12,8 @@ import re
 from collections.abc import Callable
 from typing import NamedTuple
 
+from tokenmill.deferred import lazy_pattern
+
 __all__ = ["CODE", "FORMULAS", "TABLES", "Span", "find_code", "find_spans"]
 
 CODE, TABLES, FORMULAS = "code", "tables", "formulas"
@@ -21,29 +23,29 @@ _GIVE_UP = -1
 _MAX_INDENT = 64
 _MAX_ENVIRONMENT = 8000
 """Longest TeX environment, in characters; it bounds the search for an end that is missing."""
-_TICKS = re.compile("`+")
-_OPENING_FENCE = re.compile(r"`{3,}[^`\n]*\n")
-_CLOSING_FENCE = re.compile(r"\n[ \t]*(`{3,})[ \t]*(?=\r?\n|\Z)")
-_CONTAINER = re.compile(r"^ *+(?:> *+|(?:[-*+]|[0-9]{1,9}[.)]) ++)++\Z", re.MULTILINE)
+_TICKS = lazy_pattern("`+")
+_OPENING_FENCE = lazy_pattern(r"`{3,}[^`\n]*\n")
+_CLOSING_FENCE = lazy_pattern(r"\n[ \t]*(`{3,})[ \t]*(?=\r?\n|\Z)")
+_CONTAINER = lazy_pattern(r"^ *+(?:> *+|(?:[-*+]|[0-9]{1,9}[.)]) ++)++\Z", re.MULTILINE)
 """The markers of quotations and list items at the beginning of a line."""
-_NEXT_LINE = re.compile(r"\n([^\r\n]*)\r?")
-_INLINE_CODE = re.compile(r"(`{1,8})[^`\n](?:[^\n]{0,2000}?[^`\n])??\1(?!`)")
-_NEXT_SIMPLE_CODE = re.compile(r"[^`]*+((?<![A-Za-z])`[^`'\n]{1,2000}+`)(?!`)")
+_NEXT_LINE = lazy_pattern(r"\n([^\r\n]*)\r?")
+_INLINE_CODE = lazy_pattern(r"(`{1,8})[^`\n](?:[^\n]{0,2000}?[^`\n])??\1(?!`)")
+_NEXT_SIMPLE_CODE = lazy_pattern(r"[^`]*+((?<![A-Za-z])`[^`'\n]{1,2000}+`)(?!`)")
 """The next backtick, if it begins inline code about which there is no doubt. Manuals have hundreds a page."""
-_QUOTATION = re.compile(r"`+[^'`]*[^'`\s]'+[.,;:)]? [^'`]*(?<=[ (])`+")
+_QUOTATION = lazy_pattern(r"`+[^'`]*[^'`\s]'+[.,;:)]? [^'`]*(?<=[ (])`+")
 """From one quotation in the style `this' to the beginning of the next."""
-_APOSTROPHE = re.compile(r"(?<=[A-Za-z])`(?:[stdm]|ll|re|ve) ")
-_ROW = re.compile(r"(?:\r?\n[ \t]*)?\|[^\n]*\|[ \t]*(?=\r?\n|\Z)")
-_LINE_END = re.compile(r"[ \t]*(?:\r?\n|\Z)")
-_DISPLAY = re.compile(r"\$\$(?!\$)((?:[^$\\]|\\.|\$(?!\$)){1,8000})\$\$", re.DOTALL)
-_INLINE = re.compile(r"\$((?:[^$\\\n`]|\\.){1,2000})\$(?![0-9])")
-_BRACKETS = re.compile(
+_APOSTROPHE = lazy_pattern(r"(?<=[A-Za-z])`(?:[stdm]|ll|re|ve) ")
+_ROW = lazy_pattern(r"(?:\r?\n[ \t]*)?\|[^\n]*\|[ \t]*(?=\r?\n|\Z)")
+_LINE_END = lazy_pattern(r"[ \t]*(?:\r?\n|\Z)")
+_DISPLAY = lazy_pattern(r"\$\$(?!\$)((?:[^$\\]|\\.|\$(?!\$)){1,8000})\$\$", re.DOTALL)
+_INLINE = lazy_pattern(r"\$((?:[^$\\\n`]|\\.){1,2000})\$(?![0-9])")
+_BRACKETS = lazy_pattern(
     r"\\\((?:[^\\]|\\[^()]){1,8000}\\\)|\\\[(?:[^\\]|\\[^\[\]]){1,8000}\\\]|\\begin(\{[A-Za-z]{1,20}\*?\})"
 )
-_SCRIPT = re.compile(r"[\^_]\{(?:[^{}\n]|\{[^{}\n]{0,200}\}){1,200}\}")
-_TEX = re.compile(r"\\[A-Za-z]|[\^_]\{|\^[\w-]")
-_PRICE = re.compile(r"[0-9][0-9.,]*[A-Za-z]{0,2} \(?[A-Za-z]{2}")
-_WORDS = re.compile(r"[^\W\d_]{3}[,.:]?\s[^\W\d_]{3}")
+_SCRIPT = lazy_pattern(r"[\^_]\{(?:[^{}\n]|\{[^{}\n]{0,200}\}){1,200}\}")
+_TEX = lazy_pattern(r"\\[A-Za-z]|[\^_]\{|\^[\w-]")
+_PRICE = lazy_pattern(r"[0-9][0-9.,]*[A-Za-z]{0,2} \(?[A-Za-z]{2}")
+_WORDS = lazy_pattern(r"[^\W\d_]{3}[,.:]?\s[^\W\d_]{3}")
 
 
 class Span(NamedTuple):

@@ -5,6 +5,7 @@ The client of ``object_store`` does not serve here, since an index has its own l
 
 import base64
 import contextlib
+import errno
 import http.client
 import importlib
 import netrc
@@ -12,14 +13,18 @@ import os
 import re
 import shutil
 import ssl
+import time
 import urllib.request
 from html.parser import HTMLParser
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any
+from urllib.error import HTTPError
 from urllib.parse import unquote, urldefrag, urljoin, urlsplit
 
 from tokenmill.data.trained.index_settings import IndexSettings
 from tokenmill.environment import variable
+from tokenmill.object_store.retries import Backoff
 
 __all__: list[str] = []
 
@@ -27,6 +32,46 @@ _TIMEOUT_SECONDS = 15.0
 """Time for the page of a package, as in pip; a firewall may drop the packets of a node."""
 _FILE_TIMEOUT_SECONDS = 180.0
 """A mirror may fetch the whole file before it sends the first byte."""
+_MAX_TRIES = 3
+_BACKOFF = Backoff(first_seconds=0.5, max_seconds=2.0, factor=2.0, jitter=(1.0, 1.5))
+
+
+def try_page(page: str, target: Path, settings: IndexSettings) -> Exception | None:
+    """Copy a file that a page lists, repeating what may succeed later; returns the last error, if any."""
+    num_tries = 0
+    while True:
+        num_tries += 1
+        try:
+            copy_listed_file(page, target, settings)
+        except (OSError, http.client.HTTPException, ValueError) as error:
+            if getattr(error, "errno", None) == errno.ENOSPC:
+                raise
+            if isinstance(error, HTTPError):
+                error.close()
+            if num_tries == _MAX_TRIES or not _is_transient(error):
+                return error
+        else:
+            return None
+        time.sleep(_BACKOFF.pause_seconds(num_tries))
+
+
+def is_missing(error: Exception) -> bool:
+    """Return whether an error means that the page or the file does not exist."""
+    if isinstance(error, HTTPError):
+        return error.code in (HTTPStatus.NOT_FOUND, HTTPStatus.GONE)
+    return isinstance(getattr(error, "reason", error), FileNotFoundError)
+
+
+def is_malformed(error: Exception) -> bool:
+    """Return whether an error is about the form of an address."""
+    return isinstance(error, ValueError | http.client.InvalidURL)
+
+
+def _is_transient(error: Exception) -> bool:
+    if isinstance(error, HTTPError):
+        return error.code >= HTTPStatus.INTERNAL_SERVER_ERROR or error.code == HTTPStatus.TOO_MANY_REQUESTS
+    cause = getattr(error, "reason", error)
+    return isinstance(cause, ConnectionResetError | TimeoutError | http.client.IncompleteRead)
 
 
 def copy_listed_file(page: str, target: Path, settings: IndexSettings) -> None:

@@ -2,33 +2,25 @@
 
 import contextlib
 import errno
-import http.client
 import os
 import re
 import subprocess
 import tempfile
-import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from http import HTTPStatus
 from pathlib import Path
-from urllib.error import HTTPError
 
 from tokenmill import storage
 from tokenmill.child_python import python_command
-from tokenmill.data.trained.index_client import copy_listed_file, without_login
 from tokenmill.data.trained.index_settings import IndexSettings, read_index_settings
 from tokenmill.environment import variables
 from tokenmill.errors import InputError, StorageError, TokenmillError
-from tokenmill.object_store.retries import Backoff
 
 __all__: list[str] = []
 
 WHEEL_PLATFORM = ("--python-version", "3.11", "--platform", "manylinux2014_x86_64", "--platform", "any")
 """The same wheel on every machine: it is read, never installed."""
 FIX = "check the network and the index (PIP_INDEX_URL or pip.conf; UV_DEFAULT_INDEX or uv.toml) and run again"
-_MAX_TRIES = 3
-_BACKOFF = Backoff(first_seconds=0.5, max_seconds=2.0, factor=2.0, jitter=(1.0, 1.5))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,6 +49,8 @@ def download(archive: Archive, folder: Path, environment: Mapping[str, str] | No
     Raises:
         InputError: no network, no such file, or a wrong checksum.
     """
+    from tokenmill.data.trained import index_client  # deferred: every data job would import HTTP and TLS
+
     if environment is None:
         environment = variables()
     settings = read_index_settings(environment)
@@ -66,48 +60,23 @@ def download(archive: Archive, folder: Path, environment: Mapping[str, str] | No
     wrong_checksum = ""
     can_pip_help = False
     for page in [*settings.links, *(f"{index.rstrip('/')}/{name}/" for index in settings.indexes)]:
-        error = _try_page(page, target, settings)
+        error = index_client.try_page(page, target, settings)
         if error is None:
             checksum = storage.sha256_of(str(target))
             if checksum == archive.sha256:
                 return
             wrong_checksum = checksum
-        elif isinstance(error, ValueError | http.client.InvalidURL):  # any part of it may be a password
+        elif index_client.is_malformed(error):  # any part of it may be a password
             problems.append("the address of an index or of its proxy is malformed")
             can_pip_help = True
         else:
-            problems.append(f"{without_login(page)}: {error}")
-            can_pip_help |= not _is_missing(error)
+            problems.append(f"{index_client.without_login(page)}: {error}")
+            can_pip_help |= not index_client.is_missing(error)
         target.unlink(missing_ok=True)
     if wrong_checksum:
         raise _failure(archive, "has a wrong checksum", wrong_checksum, archive.sha256)
     if not (can_pip_help and _download_with_pip(archive, folder, {**environment, **_pip_places(settings)})):
         raise _failure(archive, "could not be downloaded", "; ".join(problems) or "indexes are turned off")
-
-
-def _try_page(page: str, target: Path, settings: IndexSettings) -> Exception | None:
-    """Copy a file that a page lists, repeating what may succeed later; returns the last error, if any."""
-    num_tries = 0
-    while True:
-        num_tries += 1
-        try:
-            copy_listed_file(page, target, settings)
-        except (OSError, http.client.HTTPException, ValueError) as error:
-            if getattr(error, "errno", None) == errno.ENOSPC:
-                raise
-            if isinstance(error, HTTPError):
-                error.close()
-            if num_tries == _MAX_TRIES or not _is_transient(error):
-                return error
-        else:
-            return None
-        time.sleep(_BACKOFF.pause_seconds(num_tries))
-
-
-def _is_missing(error: Exception) -> bool:
-    if isinstance(error, HTTPError):
-        return error.code in (HTTPStatus.NOT_FOUND, HTTPStatus.GONE)
-    return isinstance(getattr(error, "reason", error), FileNotFoundError)
 
 
 def _pip_places(settings: IndexSettings) -> dict[str, str]:
@@ -118,13 +87,6 @@ def _pip_places(settings: IndexSettings) -> dict[str, str]:
         "PIP_EXTRA_INDEX_URL": " ".join(settings.indexes[1:]),
         "PIP_FIND_LINKS": " ".join(settings.links),
     }
-
-
-def _is_transient(error: Exception) -> bool:
-    if isinstance(error, HTTPError):
-        return error.code >= HTTPStatus.INTERNAL_SERVER_ERROR or error.code == HTTPStatus.TOO_MANY_REQUESTS
-    cause = getattr(error, "reason", error)
-    return isinstance(cause, ConnectionResetError | TimeoutError | http.client.IncompleteRead)
 
 
 def _download_with_pip(archive: Archive, folder: Path, environment: Mapping[str, str] | None) -> bool:

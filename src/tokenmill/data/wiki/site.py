@@ -1,21 +1,21 @@
 """The wiki that the head of a dump describes: language, address and namespaces."""
 
 import functools
-import re
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 from xml.etree import ElementTree
 
+from tokenmill.deferred import lazy_pattern
 from tokenmill.errors import FormatError, InputError
 
 __all__: list[str] = []
 
 _MEDIA, _FILE, _TEMPLATE, _CATEGORY = -2, 6, 10, 14
-_ROOT = re.compile(rb"<mediawiki[\s>]")
-_HEAD_END = re.compile(rb"(?<=</siteinfo>)|<page>|</mediawiki>")
-_SHARE_ALIKE = re.compile(
+_ROOT = lazy_pattern(rb"<mediawiki[\s>]")
+_HEAD_END = lazy_pattern(rb"(?<=</siteinfo>)|<page>|</mediawiki>")
+_SHARE_ALIKE = lazy_pattern(
     r"https?://[\w.-]+\.(?:wikipedia|wiktionary|wikibooks|wikiquote|wikisource|wikiversity|wikivoyage)\.org/"
 )
 _VERSION_4_SINCE = "2023-06-07"
@@ -25,10 +25,10 @@ Source: the Foundation's announcement, quoted in "News and notes" of The Signpos
 """
 _UNESCAPED = ";@$!*(),/~:"
 """Characters that MediaWiki does not escape in the address of a page."""
-_MEDIA_FILE = re.compile(
+_MEDIA_FILE = lazy_pattern(
     r"\.(?:jpe?g|png|gif|svg|tiff?|webp|xcf|og[gav]|webm|mpe?g|mp3|midi?|wav|flac|opus|pdf|djvu|stl)$"
 )
-_LANGUAGE = re.compile(r"(?!doi$|hdl$|rfc$|iso$|voy$|mw$|wmf$|wp$)[a-z]{2,3}(?:-[a-z]+)*|simple")
+_LANGUAGE = lazy_pattern(r"(?!doi$|hdl$|rfc$|iso$|voy$|mw$|wmf$|wp$)[a-z]{2,3}(?:-[a-z]+)*|simple")
 
 
 @dataclass(frozen=True, kw_only=True)

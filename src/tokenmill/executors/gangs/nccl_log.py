@@ -19,15 +19,16 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from tokenmill.deferred import lazy_pattern
 from tokenmill.environment import use_variable, variable, variables
 from tokenmill.native.folders import node_folder
 
 __all__: list[str] = []
 
-_NETWORK = re.compile(r"NCCL INFO Using network (.+)")
-_PROVIDER = re.compile(r"NET/OFI Selected [Pp]rovider is ([^\s,]+)")
-_LINK = re.compile(r" -> .* via (P2P/MNNVL|P2P|SHM|NET)\b(?:.*(/GDRDMA))?")
-_CLUE = re.compile(r"NCCL (?:WARN |INFO (?=NET/))(.+)")
+_NETWORK = lazy_pattern(r"NCCL INFO Using network (.+)")
+_PROVIDER = lazy_pattern(r"NET/OFI Selected [Pp]rovider is ([^\s,]+)")
+_LINK = lazy_pattern(r" -> .* via (P2P/MNNVL|P2P|SHM|NET)\b(?:.*(/GDRDMA))?")
+_CLUE = lazy_pattern(r"NCCL (?:WARN |INFO (?=NET/))(.+)")
 _SOCKET_PROVIDERS = ("tcp", "sockets", "udp", "net")
 _STDOUT = 1
 _POLL_SECONDS = 0.1

@@ -9,6 +9,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from tokenmill.deferred import lazy_pattern
 from tokenmill.errors import ConfigError
 
 __all__: list[str] = []
@@ -18,8 +19,8 @@ QUOTE_JSON = "quote.json"
 """The file beside a batch script that holds a ``Quote`` for each of its components."""
 STARTED_JSON = "started.json"
 """The file in the folder of a controller that was written at its start."""
-_NAME = re.compile(r"cpu|mem|node|(gres|license|bb)/[\w:.@-]+")
-_AMOUNT = re.compile(r"(-?(?:\d+\.?\d*|\.\d+)(?:E[-+]?\d+)?)(?:([KMGTP])B?)?")
+_NAME = lazy_pattern(r"cpu|mem|node|(gres|license|bb)/[\w:.@-]+")
+_AMOUNT = lazy_pattern(r"(-?(?:\d+\.?\d*|\.\d+)(?:E[-+]?\d+)?)(?:([KMGTP])B?)?")
 
 
 def _split_amount(name: str, value: float | str) -> tuple[float, float] | None:

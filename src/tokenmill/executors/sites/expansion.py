@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from tokenmill import environment
+from tokenmill.deferred import lazy_pattern
 from tokenmill.differences import flatten
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.secrets import secret_values
@@ -23,25 +24,25 @@ from tokenmill.values import Place
 __all__: list[str] = []
 
 _NAME = r"[A-Za-z_][A-Za-z0-9_]*"
-_NOTATION = re.compile(
+_NOTATION = lazy_pattern(
     rf"\$\$|\$(?P<bare>{_NAME})|\$\{{(?P<braced>{_NAME})(?::-(?P<default>[^{{}}]*))?\}}|\$\{{"
     r"|(?<![^:])~[\w.-]*(?![^/:])"
 )
-_OF_THE_JOB = re.compile(r"SLURMD?_\w+|HOSTNAME|\w+_VISIBLE_DEVICES")
+_OF_THE_JOB = lazy_pattern(r"SLURMD?_\w+|HOSTNAME|\w+_VISIBLE_DEVICES")
 """Variables whose values in the submitting process would be wrong in a job."""
-_CLIENT_OPTION = re.compile(r"SBATCH_\w+|SLURM_ACCOUNT")
+_CLIENT_OPTION = lazy_pattern(r"SBATCH_\w+|SLURM_ACCOUNT")
 """Variables that are kept from ``sbatch``, since they would override a script."""
 _ORIGINAL = "TOKENMILL_ORIGINAL_"
 """Prefix under which a job keeps the value that a variable had before the site extended it."""
 _SECTION = r"((cpu_jobs|gpu_jobs|controllers|sections\..+)\.)?"
-_PATH_KEYS = re.compile(
+_PATH_KEYS = lazy_pattern(
     rf"secrets\..+|mail\.program|{_SECTION}(python|container\.(image|python|mounts\.\d+))"
 )
-_WORD_KEYS = re.compile(
+_WORD_KEYS = lazy_pattern(
     rf"notify\.\d+|{_SECTION}((gpu_)?partition|account|qos|constraint|flags\..+|"
     r"(srun_args|container\.(args|gpu_args|prefix))\.\d+)"
 )
-_PATH_WORD = re.compile(r"(--[\w-]+=|file:|)([$~/].*)", re.DOTALL)
+_PATH_WORD = lazy_pattern(r"(--[\w-]+=|file:|)([$~/].*)", re.DOTALL)
 """Other words stay as they are, such as ``PATH=/opt/bin:$PATH``, which a container's runtime expands."""
 
 

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from tokenmill import storage
+from tokenmill.deferred import lazy_pattern
 from tokenmill.environment import user_variable, variable, variables
 from tokenmill.executors.gangs.nccl_log import NcclTransport
 from tokenmill.executors.sites.expansion import predict_variables
@@ -21,7 +22,7 @@ from tokenmill.run_folder.jobs.job import Job, Recipe
 
 __all__: list[str] = []
 
-_SETTING = re.compile(
+_SETTING = lazy_pattern(
     r"(NCCL|RCCL|TORCH_NCCL|TORCH_FR|OFI_NCCL|FI|CXI|UCX|SHARP|RDMAV)_\w+|HSA_FORCE_FINE_GRAIN_PCIE", re.ASCII
 )
 _NOT_FOR_ALL_NODES = ("NCCL_HOSTID", "NCCL_COMM_ID")
@@ -31,8 +32,8 @@ _LIBRARY_PATH = "LD_LIBRARY_PATH"
 """Every job gets it (``worker.environment``). In ``Site.environment`` it would also replace an image's."""
 _LIBRARIES = ("libnccl", "librccl", "libfabric")
 _RECORD = "fabric.json"
-_COMMAND = re.compile(r"\s*(export|unset)\s+([^#&|]*)")
-_ASSIGNMENT = re.compile(r"""(\w+)(?:=(?:"([^"]*)"|'([^']*)'|(\S*)))?""")
+_COMMAND = lazy_pattern(r"\s*(export|unset)\s+([^#&|]*)")
+_ASSIGNMENT = lazy_pattern(r"""(\w+)(?:=(?:"([^"]*)"|'([^']*)'|(\S*)))?""")
 
 
 def list_passed_settings(site: Site) -> list[str]:

@@ -14,6 +14,7 @@ from typing import Any, Literal
 
 from tokenmill import config
 from tokenmill.config import Override, Place, parse_overrides
+from tokenmill.deferred import lazy_pattern
 from tokenmill.errors import ConfigError
 from tokenmill.values import check_range
 
@@ -31,12 +32,12 @@ __all__ = [
 
 _SECTION = "sweep"
 _SWEPT_SECTIONS = ("jobs", "inputs", "benchmarks", "budget", "new_tokens")
-_LABEL = re.compile(r"[A-Za-z0-9_-]{1,24}")
-_ITEM_PARTS = re.compile(r"""(?<![^\s,:\[{])(?:"(?:[^"\\]|\\.)*"|'(?:[^']|'')*')|.""", re.DOTALL)
+_LABEL = lazy_pattern(r"[A-Za-z0-9_-]{1,24}")
+_ITEM_PARTS = lazy_pattern(r"""(?<![^\s,:\[{])(?:"(?:[^"\\]|\\.)*"|'(?:[^']|'')*')|.""", re.DOTALL)
 """A quoted text at the beginning of a value, or else one character."""
 _MODES = {
-    "min": re.compile(r"loss|perplexity|bits_per_byte"),
-    "max": re.compile(r"accuracy|reward|margin|exact_match|pass_at|\bacc\b|\bacc_norm\b|\bf1\b"),
+    "min": lazy_pattern(r"loss|perplexity|bits_per_byte"),
+    "max": lazy_pattern(r"accuracy|reward|margin|exact_match|pass_at|\bacc\b|\bacc_norm\b|\bf1\b"),
 }
 """Mode -> the names of the metrics that are known to have it."""
 

@@ -9,6 +9,8 @@ Only this module reads tokenmill's own messages. Their words are those of releas
 import re
 from typing import Any
 
+from tokenmill.deferred import lazy_pattern
+
 __all__ = ["summary"]
 
 MAX_SUMMARY_CHARACTERS = 400
@@ -16,10 +18,10 @@ PEER_LOSS_PREFIX = "GangError: "
 """Frozen code of those releases recognises a rank that only lost its peers by this beginning."""
 OTHER_IMAGE_MESSAGE = "the container has another tokenmill than the driver"
 """A driver looks for these words in the output of a worker that is, by their meaning, of another release."""
-_TYPE = re.compile(r"(?:rank \d+ of \d+ on \S+: )?(\w+): ")
-_GANG_ATTEMPT = re.compile(r"-s(\d+)r(\d+)(?:n(\d+))?$")
-_DEVICE_LINE = re.compile(r"device ([^\s,]+)")
-_STEP_LINE = re.compile(r"step (\d+) of \d+(, [^;]*)?")
+_TYPE = lazy_pattern(r"(?:rank \d+ of \d+ on \S+: )?(\w+): ")
+_GANG_ATTEMPT = lazy_pattern(r"-s(\d+)r(\d+)(?:n(\d+))?$")
+_DEVICE_LINE = lazy_pattern(r"device ([^\s,]+)")
+_STEP_LINE = lazy_pattern(r"step (\d+) of \d+(, [^;]*)?")
 
 
 def recover_error_fields(message: str) -> dict[str, Any]:

@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tokenmill import storage
+from tokenmill.deferred import lazy_pattern
 from tokenmill.object_store import lookup
 from tokenmill.object_store.beneath import LinkError, open_beneath
 from tokenmill.object_store.names import JOB_YAML, MANIFEST_JSON
@@ -111,7 +112,7 @@ class Remover:
 
     def __init__(self, folder_url: str, names: str = JOB_FILE, *, is_state: bool = False) -> None:
         self.url = folder_url
-        self._names = re.compile(names, re.DOTALL)
+        self._names = lazy_pattern(names, re.DOTALL)
         self._root = folder_url.removeprefix("file://").rstrip("/")
         self._above: list[str] = []
         self._batch: contextlib.ExitStack | None = None

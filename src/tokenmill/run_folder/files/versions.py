@@ -45,7 +45,8 @@ def read_code_digest() -> str:
         paths += [f"{folder}/{name}" for name in names if name.endswith(".py") and not name.startswith(".")]
     digest = hashlib.sha256()
     for path in sorted(paths):
-        with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:  # git or an editor replaces it
+        # Git or an editor may be replacing the file.
+        with contextlib.suppress(FileNotFoundError), open(path, "rb", buffering=0) as file:
             digest.update(os.fsencode(path[len(package) + 1 :]) + b"\0" + file.read() + b"\0")
     return digest.hexdigest()[:12]
 

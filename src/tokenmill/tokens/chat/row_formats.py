@@ -24,6 +24,7 @@ import warnings
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from tokenmill.deferred import lazy_pattern
 from tokenmill.errors import FormatError, InputError
 from tokenmill.tokens.chat.messages import ChatError, Message
 
@@ -67,9 +68,9 @@ _ROLES = {
 _KEYS = {"from": "role", "value": "content", **dict.fromkeys(("loss", "train", "training"), "weight")}
 """Keys of messages in ShareGPT, ms-swift and axolotl -> OpenAI's."""
 _BOOLEANS = {"true": True, "1": True, "1.0": True, "false": False, "0": False, "0.0": False}
-_HAS_ROLE = re.compile(rf"""["'](role|from)["']\s*:\s*["']({"|".join(_ROLES)})["']""", re.IGNORECASE)
-_OPENS_OBJECT = re.compile(r"\s*(\[\s*)?\{")
-_SPEAKER = re.compile(r"(?:\A\s*|\n\n)(Human|Assistant):")
+_HAS_ROLE = lazy_pattern(rf"""["'](role|from)["']\s*:\s*["']({"|".join(_ROLES)})["']""", re.IGNORECASE)
+_OPENS_OBJECT = lazy_pattern(r"\s*(\[\s*)?\{")
+_SPEAKER = lazy_pattern(r"(?:\A\s*|\n\n)(Human|Assistant):")
 _EMPTY: tuple[Any, ...] = (None, "", [], {})
 
 

@@ -22,6 +22,7 @@ from tokenmill.backends.slurm.commands.clusters import (
     without_heading,
 )
 from tokenmill.backends.slurm.commands.history import was_taken
+from tokenmill.deferred import lazy_pattern
 from tokenmill.environment import variable
 from tokenmill.errors import QueueFullError, SubmissionError
 from tokenmill.executors.sites.expansion import read_originals
@@ -42,7 +43,7 @@ _PAUSE_SECONDS = 2.0
 _TIMEOUT_CODES = (-9, 124, 137)
 """Return codes of timeout(1) after it killed its process group; they differ between implementations."""
 _MAX_SUBMISSIONS = 5
-_NO_ANSWER = re.compile(
+_NO_ANSWER = lazy_pattern(
     r"timed out|Unable to contact|Connection refused|Zero Bytes|Transport endpoint|Communication connection"
     r"|temporarily|Slurm backup controller|Unexpected message received|Message (send|receive) failure"
     r"|Connection reset|Broken pipe",
@@ -53,7 +54,7 @@ _REFUSED = "Batch job submission failed"
 """The words of sbatch before the controller's reason, and also before any error of the connection."""
 _REFUSED_RECORD = "FAILED|BadConstraints"
 """State and reason with which SLURM lists a job that it has refused since no node fits it."""
-_CLUSTER_FULL = re.compile(r"job queue full|temporarily unable to accept job")
+_CLUSTER_FULL = lazy_pattern(r"job queue full|temporarily unable to accept job")
 """Messages with which sbatch sleeps and retries for two minutes while the cluster has too many jobs."""
 MAX_JOB_COUNT = "MaxJobCount"
 """The limit on the jobs of all users together, in slurm.conf(5)."""

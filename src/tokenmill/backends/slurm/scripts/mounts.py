@@ -9,13 +9,13 @@ All jobs of a run get the same mounts, since a job's outputs may refer to its in
 import functools
 import glob
 import os
-import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import PurePath
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.deferred import lazy_pattern
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError
 from tokenmill.executors.frozen.loader import IMAGE_OPTION
@@ -42,12 +42,14 @@ MAX_MOUNTS = 64
 """Mounts above which the deepest are replaced by their folders; each costs time at every start."""
 _MAX_SIBLINGS = 8
 """Mounts in one folder above which the folder is mounted."""
-_SYSTEM = re.compile(
+_SYSTEM = lazy_pattern(
     r"/+|/(boot|dev|etc|lib\w*|opt|run|var)|/usr(/local)?(/(include|lib\w*|share))?"
     r"|(/proc|/sys|(/usr(/local)?)?/s?bin)(/.*)?"
 )
 """Paths whose mounts would hide the image's programs and libraries, or that runtimes provide."""
-_PATH_VARIABLE = re.compile(r"PYTHONPATH|(HF|XDG_\w+)_HOME|\w+_(DIR|FILE|CACHE|CA_BUNDLE|(CACHE|TOKEN)_PATH)")
+_PATH_VARIABLE = lazy_pattern(
+    r"PYTHONPATH|(HF|XDG_\w+)_HOME|\w+_(DIR|FILE|CACHE|CA_BUNDLE|(CACHE|TOKEN)_PATH)"
+)
 
 
 def host_view(

@@ -1,14 +1,15 @@
 """The attributes of the few tags whose values become text: formulas, spanning cells and numbered lists."""
 
 import html
-import re
 from functools import lru_cache
+
+from tokenmill.deferred import lazy_pattern
 
 __all__ = ["parse_attributes", "parse_integer", "unescape"]
 
-_ATTRIBUTE = re.compile(r"""([^\s=/>]+)(?:\s*=\s*(?:"([^"]*)"?|'([^']*)'?|([^\s>]*)))?""")
-_INTEGER = re.compile(r"\s*([-+]?[0-9]{1,9})")
-_REFERENCE = re.compile(r"(&[^\t\n\f <&;]{0,40};?)")
+_ATTRIBUTE = lazy_pattern(r"""([^\s=/>]+)(?:\s*=\s*(?:"([^"]*)"?|'([^']*)'?|([^\s>]*)))?""")
+_INTEGER = lazy_pattern(r"\s*([-+]?[0-9]{1,9})")
+_REFERENCE = lazy_pattern(r"(&[^\t\n\f <&;]{0,40};?)")
 _resolve_reference = lru_cache(maxsize=1024)(html.unescape)
 
 

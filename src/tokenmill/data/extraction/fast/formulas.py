@@ -6,17 +6,20 @@ from collections.abc import Sequence
 
 from tokenmill.data.extraction.fast.attributes import parse_attributes, unescape
 from tokenmill.data.extraction.fast.mathml import mathml_to_tex
+from tokenmill.deferred import lazy_pattern
 
 __all__ = ["write_formulas"]
 
-_SCRIPT_END = re.compile(rb"</script\s*>", re.IGNORECASE)
-_MATH_END = re.compile(rb"</(?:m:|mml:)?math\s*>", re.IGNORECASE)
-_ANNOTATION = re.compile(r"annotation(?:\s[^<>]{0,60}tex(?!t)[^<>]{0,60})?>(\s*[^<\s][^<]*)</", re.IGNORECASE)
-_ONLY_TAGS = re.compile(rb"(?:\s|<[^<>]*>)*")
-_COMMENT = re.compile(r"(?<!\\)%[^\n%]*\n|%?\s?<!\[CDATA\[|%?\]\]>")
-_NO_FORMULA = re.compile(r"\.(?:png|gif|jpe?g|svg)$|^(?=.*[a-z]{4}(?![a-z(]))[^\\^_=+<>{]*$")
+_SCRIPT_END = lazy_pattern(rb"</script\s*>", re.IGNORECASE)
+_MATH_END = lazy_pattern(rb"</(?:m:|mml:)?math\s*>", re.IGNORECASE)
+_ANNOTATION = lazy_pattern(
+    r"annotation(?:\s[^<>]{0,60}tex(?!t)[^<>]{0,60})?>(\s*[^<\s][^<]*)</", re.IGNORECASE
+)
+_ONLY_TAGS = lazy_pattern(rb"(?:\s|<[^<>]*>)*")
+_COMMENT = lazy_pattern(r"(?<!\\)%[^\n%]*\n|%?\s?<!\[CDATA\[|%?\]\]>")
+_NO_FORMULA = lazy_pattern(r"\.(?:png|gif|jpe?g|svg)$|^(?=.*[a-z]{4}(?![a-z(]))[^\\^_=+<>{]*$")
 """The name of a file, or a description in words."""
-_WIKI_WRAPPER = re.compile(rb"<(span|div)\s[^<>]{0,80}mwe-math-mathml[^<>]{0,200}>")
+_WIKI_WRAPPER = lazy_pattern(rb"<(span|div)\s[^<>]{0,80}mwe-math-mathml[^<>]{0,200}>")
 """Wikipedia hides its MathML, and shows an image that may have no ``alt``, or that a script loads."""
 _WRAPPERS = (
     ("$$", "$$"),

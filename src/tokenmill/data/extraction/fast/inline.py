@@ -9,23 +9,25 @@ control characters have become spaces by then.
 
 import re
 
+from tokenmill.deferred import lazy_pattern
+
 __all__ = ["CODE_MARK", "FOOTNOTE_MARK", "SUBSCRIPT_MARK", "SUPERSCRIPT_MARK", "fence_for", "resolve_marks"]
 
 SUPERSCRIPT_MARK, SUBSCRIPT_MARK, CODE_MARK, FOOTNOTE_MARK = 1, 3, 5, 7
-_MARK = re.compile("[\1-\7]")
-_SCRIPT = re.compile("([\1\3])([^\1-\4]*)[\2\4]")
-_CODE = re.compile("\5( ?)([^\5\6]*)\6")
-_SIMPLE_CODE = re.compile("[^\5\6`]*+(?:\5(?! )[^\5\6`]++(?<=\\S)\6[^\5\6`]*+)*")
+_MARK = lazy_pattern("[\1-\7]")
+_SCRIPT = lazy_pattern("([\1\3])([^\1-\4]*)[\2\4]")
+_CODE = lazy_pattern("\5( ?)([^\5\6]*)\6")
+_SIMPLE_CODE = lazy_pattern("[^\5\6`]*+(?:\5(?! )[^\5\6`]++(?<=\\S)\6[^\5\6`]*+)*")
 """A text whose inline code has no backticks and no spaces at its ends; each mark becomes a backtick."""
-_FRACTION = re.compile("(\\d?)\1(\\d+)\2[/\u2044]\3(\\d+)\4")
-_BACKTICKS = re.compile("`+")
-_PRICE = re.compile(r"[$€£] ?[\d,]+$")
-_CHEMICAL = re.compile(r"[A-Z][a-z]?\)?$")
-_CITATION = re.compile(r"\[[^\]]*\]")
-_VARIABLE = re.compile(r"(?<![\w'’.])[^\W\d]$")
-_NAME_WITH_LETTER = re.compile(r"[A-Z][a-z]+ [IVX]$")
+_FRACTION = lazy_pattern("(\\d?)\1(\\d+)\2[/\u2044]\3(\\d+)\4")
+_BACKTICKS = lazy_pattern("`+")
+_PRICE = lazy_pattern(r"[$€£] ?[\d,]+$")
+_CHEMICAL = lazy_pattern(r"[A-Z][a-z]?\)?$")
+_CITATION = lazy_pattern(r"\[[^\]]*\]")
+_VARIABLE = lazy_pattern(r"(?<![\w'’.])[^\W\d]$")
+_NAME_WITH_LETTER = lazy_pattern(r"[A-Z][a-z]+ [IVX]$")
 """As in World War I."""
-_WORDS = re.compile(r"[^\[]*[^\W\d]{5}")
+_WORDS = lazy_pattern(r"[^\[]*[^\W\d]{5}")
 _LETTERS = frozenset(["st", "nd", "rd", "th", "er", "re", "ème", "nde", "TM", "SM"])
 """Ordinals and trade marks, which are raised but are no exponents."""
 _MAX_NESTING = 4

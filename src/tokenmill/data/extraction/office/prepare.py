@@ -10,6 +10,7 @@ import zipfile
 from xml.parsers import expat
 
 from tokenmill.data.extraction.office.markup import RAISED_END, RAISED_START
+from tokenmill.deferred import lazy_pattern
 
 __all__: list[str] = []
 
@@ -20,11 +21,11 @@ _RAISING_TAGS = (
     rb'<a:rPr [^<>]{0,200}baseline="[1-9][^<>]*>(?:\s*<(?!a:t>|/a:r>)[^<>]*>){0,20}\s*<a:t>',
     rb"<sup\b[^<>]*>",
 )
-_RAISED_TEXTS = [re.compile(b"(%s)(?<!/>)([^<]+)" % tag) for tag in _RAISING_TAGS]
-_RAISED_IN_CELL = re.compile(
+_RAISED_TEXTS = [lazy_pattern(b"(%s)(?<!/>)([^<]+)" % tag) for tag in _RAISING_TAGS]
+_RAISED_IN_CELL = lazy_pattern(
     rb'(<vertAlign val="superscript" ?/>(?:\s*<[^<>]*/>){0,15}\s*</rPr>\s*<t\b[^<>]*>)(?<!/>)([^<]+)'
 )
-_WORD_STYLE = re.compile(
+_WORD_STYLE = lazy_pattern(
     rb'w:styleId="([^"<>]*)"[^<>]*>(?:\s*<(?!/?w:style\b)[^<>]*>){0,40}?\s*<w:vertAlign w:val="superscript"'
 )
 _WORD_RUN = (
@@ -32,19 +33,23 @@ _WORD_RUN = (
     rb"(?<!/>)([^<]+)"
 )
 """Text in one of some character styles, unless it has a vertical alignment of its own."""
-_ODF_STYLE = re.compile(
+_ODF_STYLE = lazy_pattern(
     rb'<style:style style:name="([^"<>]*)"[^<>]*>\s*<[^<>]*text-position="(?:super|[1-9])'
 )
-_ODF_SPAN = re.compile(rb'(<text:span text:style-name="([^"<>]*)">)([^<]+)')
-_RTF_SUPER = re.compile(
+_ODF_SPAN = lazy_pattern(rb'(<text:span text:style-name="([^"<>]*)">)([^<]+)')
+_RTF_SUPER = lazy_pattern(
     rb"(\\super(?:\s*\\(?!nosupersub|plain|sub)[a-z]+\d*+){0,12}\s++)([-+.,\w]++)(?= *(?:\\[a-z]{2}|\}))"
 )
-_RTF_DELETED = re.compile(
+_RTF_DELETED = lazy_pattern(
     rb"(?<!\\)\{(?:\s*\\[a-z]+-?\d*+){0,40}?\s*\\deleted\b(?:(?!\\plain|\\deleted0|\\cell|\\row)[^{}])*+(?<!\\)\}"
 )
-_ODF_TAG = re.compile(rb"<(/?)(text:[ph]|draw:[\w-]+)(?:\s[^<>]*)?(?<!/)>")
-_ODF_HIDDEN_STYLE = re.compile(rb'<style:style style:name="([^"<>]*)"[^<>]*>\s*<[^<>]*table:display="false"')
-_ODF_SHEET = re.compile(rb'(?s)<table:table [^<>]*table:style-name="([^"<>]*)"[^<>]*(?<!/)>.*?</table:table>')
+_ODF_TAG = lazy_pattern(rb"<(/?)(text:[ph]|draw:[\w-]+)(?:\s[^<>]*)?(?<!/)>")
+_ODF_HIDDEN_STYLE = lazy_pattern(
+    rb'<style:style style:name="([^"<>]*)"[^<>]*>\s*<[^<>]*table:display="false"'
+)
+_ODF_SHEET = lazy_pattern(
+    rb'(?s)<table:table [^<>]*table:style-name="([^"<>]*)"[^<>]*(?<!/)>.*?</table:table>'
+)
 _ODF_EMPTY_ROW = rb"[^<>]*(?:/>|>(?:\s*<(?!/?table:table-row)[^<>]*>)*+\s*</table:table-row>)"
 _EDITS = {
     r"xl/.*\.xml": [(rb'(<(?:row|col)\b[^<>]*) hidden="\w+"', rb"\1")],

@@ -1,0 +1,93 @@
+"""Deferred patterns and methods behave as those of the standard library."""
+
+import dataclasses
+import gc
+import importlib
+import inspect
+import pickle
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tokenmill import deferred
+from tokenmill.native.dependencies import digest_kernel
+
+needs_hook = pytest.mark.skipif(sys.version_info >= (3, 13), reason="nothing is deferred there")
+
+
+@pytest.fixture
+def deferring(monkeypatch):
+    monkeypatch.setattr(dataclasses, "_create_fn", dataclasses._create_fn)  # restores it afterwards
+    deferred.defer_dataclass_methods.__wrapped__()
+
+
+def make_class(module, **options):
+    @dataclasses.dataclass(frozen=True, order=True, **options)
+    class Point:
+        __module__ = module
+        x: int
+        y: int = 2
+
+    return Point
+
+
+def observe(cls):
+    class Child(cls):
+        pass
+
+    child = Child(x=1)
+    point = cls(x=1)
+    found = [repr(child), hash(point), point == cls(x=1), point != child, point < cls(x=3)]
+    for mistake in (cls, lambda: setattr(point, "x", 2), lambda: delattr(child, "y")):
+        with pytest.raises((TypeError, dataclasses.FrozenInstanceError)) as caught:
+            mistake()
+        found.append(repr(caught.value))
+    return found, inspect.signature(cls), repr(dataclasses.replace(point, y=5))
+
+
+@needs_hook
+@pytest.mark.parametrize("options", [{}, {"kw_only": True}, {"slots": True}])
+def test_only_our_dataclasses_are_deferred_and_they_act_as_others(deferring, options):
+    ours = make_class("tokenmill.deferred", **options)
+    foreign = make_class("json", **options)
+    assert not inspect.isfunction(vars(ours)["__eq__"])
+    assert inspect.isfunction(vars(foreign)["__eq__"])
+    assert observe(ours) == observe(foreign)
+    assert inspect.isfunction(vars(ours)["__eq__"])
+
+
+@needs_hook
+def test_deferring_does_not_change_the_digest_of_a_kernel(request):
+    expected = digest_kernel(make_class("tokenmill.deferred"), {})
+    request.getfixturevalue("deferring")
+    assert digest_kernel(make_class("tokenmill.deferred"), {}) == expected
+
+
+def test_a_pattern_can_be_pickled_before_and_after_its_use():
+    pattern = deferred.lazy_pattern(b"a+", re.IGNORECASE)
+    for _ in range(2):
+        assert pickle.loads(pickle.dumps(pattern)).sub(b"", b"bAa") == pattern.sub(b"", b"bAa") == b"b"
+
+
+@pytest.mark.not_quick
+def test_all_lazy_patterns_compile():
+    package = Path(deferred.__file__).parent
+    for path in package.rglob("*.py"):
+        if "import lazy_pattern" in path.read_text("utf-8"):
+            parts = path.relative_to(package.parent).with_suffix("").parts
+            importlib.import_module(".".join(parts).removesuffix(".__init__"))
+    patterns = [value for value in gc.get_objects() if type(value) is deferred._LazyPattern]
+    assert patterns
+    assert all(pattern.groups >= 0 for pattern in patterns)
+
+
+@pytest.mark.not_quick
+def test_a_plan_of_data_jobs_imports_no_driver_or_slurm_executor_or_tls():
+    code = "import sys, tokenmill.cli.plan, tokenmill.data.pipeline; print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    assert not {"tokenmill.executors.control.driver", "tokenmill.backends.slurm.executor", "ssl"} & set(
+        modules
+    )
