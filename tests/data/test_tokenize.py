@@ -1,5 +1,6 @@
 """From documents to token shards: nothing lost, nothing twice, the same bytes on every run."""
 
+import hashlib
 import json
 import random
 from collections.abc import Sequence
@@ -326,7 +327,20 @@ def test_batches_are_bounded_by_their_text(tmp_path: Path, documents: Path) -> N
     tokenizer = Tokenizer.load(str(trained(tmp_path / "tokenizer", documents)))
     given = [Document(id=str(i), text="one " * 600_000) for i in range(4)]
     batches = encode_documents(task, TokenizeConfig(), tokenizer, documents=iter(given))
-    assert [len(batch) for batch, _ in batches] == [2, 2]
+    assert [len(batch) for batch, _ in batches] == [1, 1, 1, 1]
+
+
+def test_neither_the_heldout_minimum_nor_the_check_depends_on_the_readers_batches(tmp_path, documents):
+    tokenizer_file = trained(tmp_path / "tokenizer", documents)
+    few = [Document(id=f"d{index}", text=text) for index, text in enumerate(texts(40))]
+    paths = [documents_file(tmp_path, few[at : at + 5], f"{at}.jsonl.zst") for at in range(0, 40, 5)]
+    task = task_for(tmp_path / "tokens", documents=paths, tokenizer=[tokenizer_file])
+    run(TokenizeConfig(heldout_share=1e-9, min_heldout_documents=3), task)
+    lowest = sorted(few, key=lambda each: hashlib.sha256(f"heldout:{each.id}".encode()).digest())[:3]
+    shard = TokenShard(str(output(task, "heldout/00000.tokens")))
+    decode = Tokenizer.load(str(tokenizer_file)).decode
+    assert {decode(shard.document(k)[:-1].tolist()) for k in range(3)} == {each.text for each in lowest}
+    assert task.counters.values["encoder/checked_texts"] == 32
 
 
 def test_a_training_ends_when_the_end_is_announced(tmp_path: Path, documents: Path) -> None:
@@ -406,7 +420,8 @@ def test_the_sample_is_spread_over_the_input(
     def sample(max_text_bytes: int) -> list[str]:
         seen: list[str] = []
         monkeypatch.setattr(
-            "tokenmill.data.tokenize.train_tokenizer", lambda texts, *_: seen.extend(texts) or tokenizer
+            "tokenmill.data.tokenizer_training.train_tokenizer",
+            lambda texts, *_: seen.extend(texts) or tokenizer,
         )
         config = TrainTokenizerConfig(max_text_bytes=max_text_bytes, report_text_bytes=0)
         run_train(config, task_for(tmp_path / str(max_text_bytes), documents=paths))

@@ -21,6 +21,7 @@ Jobs exchange files in the documents format (``document``).
     stats/, inspect/         corpus statistics, search and HTML views
     selection/               quality buckets, upsampling, topic clusters, prompts for synthetic text
     tokenize, text_index     token shards, or an index for tokenizing on the fly
+    tokenizer_training       from a sample of documents to a tokenizer
     heldout                  the choice of held-out documents
     removal/                 takes documents out of a finished run
     user_values              the columns that a removal and a search read, without our annotations

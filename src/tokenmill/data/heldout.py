@@ -8,14 +8,16 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
+from tokenmill.data.batches import Batch
 from tokenmill.data.document import Document
-from tokenmill.data.selection.copies import original_id
+from tokenmill.data.selection.copies import has_copies, original_id
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.engine import Encoded
 
 __all__ = ["choose_heldout", "is_chosen", "is_heldout"]
 
 _DOCUMENTS_PER_HELDOUT = 10  # a minimum must not take much of a small corpus from the training
+_MAX_GROUP_CHARACTERS = 1 << 22
 
 
 def choose_heldout(
@@ -27,28 +29,62 @@ def choose_heldout(
     num_heldout = 0
     added_ids: set[str] = set()
     for batch, encoded in batches:
-        ids = [original_id(document.id) for document in batch]  # a copy follows its original
+        ids = [document.id for document in batch]
+        if has_copies(ids):
+            ids = list(map(original_id, ids))  # a copy follows its original
         heldout = _mark_chosen("heldout", ids, share)
         if added_ids:
             heldout |= [each in added_ids for each in ids]
         num_documents += len(batch)
         wanted = min(minimum, num_documents // _DOCUMENTS_PER_HELDOUT)
-        if (missing := wanted - num_heldout - int(heldout.sum())) > 0:
+        if (missing := wanted - num_heldout - int(np.count_nonzero(heldout))) > 0:
             # By the hash, and not the first ones, which may all come from one book.
             others = {each.id for each in itertools.compress(batch, ~heldout)}.intersection(ids)
             added_ids.update(sorted(others, key=lambda each: _hash_of("heldout", each))[:missing])
             heldout |= [each in added_ids for each in ids]
-        num_heldout += int(heldout.sum())
+        num_heldout += int(np.count_nonzero(heldout))
         yield batch, encoded, heldout
 
 
-def without_heldout_copies(documents: Iterator[Document], share: float, task: Task) -> Iterator[Document]:
+def group_for_minimum(
+    batches: Iterator[tuple[Batch, Encoded]], max_documents: int
+) -> Iterator[tuple[Batch, Encoded]]:
+    """Yield the documents in the groups from which ``choose_heldout`` fills up a minimum.
+
+    The groups decide which documents are held out, so they must not depend on where a reader or the guard
+    has cut its batches.
+    """
+    group: Batch = []
+    ids = []
+    num_characters = 0
+    for batch, encoded in batches:
+        for index, document in enumerate(batch):
+            group.append(document)
+            ids.append(encoded.text(index))
+            num_characters += len(document.text)
+            if len(group) >= max_documents or num_characters >= _MAX_GROUP_CHARACTERS:
+                yield group, Encoded.of(ids)
+                group = []
+                ids = []
+                num_characters = 0
+    if group:
+        yield group, Encoded.of(ids)
+
+
+def without_heldout_copies(batches: Iterator[Batch], share: float, task: Task) -> Iterator[Batch]:
     """All but the copies of held-out documents, which belong in neither port and are counted."""
-    for document in documents:
-        if original_id(document.id) != document.id and is_heldout(document.id, share):
-            task.counters.add("heldout_copies_left_out", 1)
-        else:
-            yield document
+    for batch in batches:
+        kept = batch
+        if has_copies([document.id for document in batch]):
+            kept = [document for document in batch if not _is_heldout_copy(document.id, share)]
+        if len(kept) < len(batch):
+            task.counters.add("heldout_copies_left_out", len(batch) - len(kept))
+        if kept:
+            yield kept
+
+
+def _is_heldout_copy(document_id: str, share: float) -> bool:
+    return original_id(document_id) != document_id and is_heldout(document_id, share)
 
 
 def is_heldout(document_id: str, share: float) -> bool:
@@ -69,13 +105,20 @@ def _mark_chosen(purpose: str, ids: Sequence[str], share: float) -> NDArray[np.b
     """Return ``is_chosen`` for each id of a batch."""
     if not 0 < share < 1:
         return np.full(len(ids), share > 0)
-    digests = b"".join([_digest(purpose, document_id) for document_id in ids])
-    return np.frombuffer(digests, ">u8") < np.uint64(math.ceil(share * 2**64))
+    hashes = np.frombuffer(_digest(purpose, ids), ">u8")[::4]  # the first 8 bytes of each 32
+    return hashes < np.uint64(math.ceil(share * 2**64))
 
 
 def _hash_of(purpose: str, document_id: str) -> int:
-    return int.from_bytes(_digest(purpose, document_id), "big")
+    return int.from_bytes(_digest(purpose, [document_id])[:8], "big")
 
 
-def _digest(purpose: str, document_id: str) -> bytes:
-    return hashlib.sha256(f"{purpose}:{document_id}".encode("utf-8", "surrogatepass")).digest()[:8]
+def _digest(purpose: str, ids: Sequence[str]) -> bytes:
+    """Return the SHA-256 of ``PURPOSE:ID`` for each id, end to end."""
+    prefix = hashlib.sha256(f"{purpose}:".encode("utf-8", "surrogatepass"))
+    digests = []
+    for document_id in ids:
+        state = prefix.copy()  # a new one costs OpenSSL 3 a search for the algorithm
+        state.update(document_id.encode("utf-8", "surrogatepass"))
+        digests.append(state.digest())
+    return b"".join(digests)

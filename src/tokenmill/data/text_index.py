@@ -108,7 +108,6 @@ def run_index(config: TokenizeConfig, task: Task) -> None:
                 locations[id(document)] = number, position
                 yield document
         account.check_share(config.reader.max_broken_share)
-        count_broken(task, account)
 
     batches = encode_documents(task, config, tokenizer, documents=read_blocks())
     for batch, encoded, heldout in choose_heldout(
@@ -117,6 +116,7 @@ def run_index(config: TokenizeConfig, task: Task) -> None:
         for position, document in enumerate(batch):
             port = "heldout" if heldout[position] else "train"
             indexes[port].add(*locations.pop(id(document)), encoded.text(position))
+    count_broken(task, account)  # only now, since the guard may skip a document of the last batch
     head = {
         "vocab_size": tokenizer.vocab_size,
         "tokenizer": tokenizer.sha256,

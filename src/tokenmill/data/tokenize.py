@@ -9,29 +9,26 @@ documents ──► run_train ──► tokenizer/tokenizer.json ◄── run_i
 import contextlib
 import functools
 import itertools
-import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
-from tokenmill import storage
+from tokenmill.data.batches import Batch, cut_batches
 from tokenmill.data.code.layout import RepositoryLayout, check_tokenizer_input, encode_repositories
 from tokenmill.data.document import Document
 from tokenmill.data.formats.html import is_html
 from tokenmill.data.guard import DocumentGuard
-from tokenmill.data.heldout import choose_heldout, without_heldout_copies
+from tokenmill.data.heldout import choose_heldout, group_for_minimum, without_heldout_copies
 from tokenmill.data.readers import Account, ReaderConfig, account_of, read_batches, report_reading
 from tokenmill.data.removal.later_jobs import without_removed
 from tokenmill.data.source_names import group_by_source
 from tokenmill.data.tokenizer_report import add_to_report
-from tokenmill.data.trained.bpe import train_tokenizer
-from tokenmill.data.trained.text_sample import TextSample
+from tokenmill.data.tokenizer_training import TrainTokenizerConfig, estimate_training, write_trained_tokenizer
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, checker
-from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
+from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import Workload, workload
@@ -40,8 +37,8 @@ from tokenmill.tokens import files
 from tokenmill.tokens.engine import Encoded
 from tokenmill.tokens.provenance import ProvenanceWriter
 from tokenmill.tokens.shards import ShardOutput
-from tokenmill.tokens.special import END_TOKENS, GENERATION_NAME
-from tokenmill.tokens.tokenizer import END_TOKEN, Tokenizer, TrainOptions
+from tokenmill.tokens.special import END_TOKENS, TOKENIZER_NAME
+from tokenmill.tokens.tokenizer import END_TOKEN, Tokenizer
 from tokenmill.values import added, check_range
 
 __all__ = [
@@ -55,49 +52,9 @@ __all__ = [
     "run_train",
 ]
 
-FILE_NAME = "tokenizer.json"
-_MIN_VOCAB_SIZE = 512
-_CHECKED_TEXTS, _CHECKED_CHARACTERS, _BATCH_CHARACTERS = 32, 4000, 1 << 22
-_TYPICAL_COMPRESSION = 3
-"""Bytes of text per stored byte."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class TrainTokenizerConfig:
-    """Options of tokenizer training."""
-
-    vocab_size: int = 8192
-    """Target vocabulary size, special tokens and the 256 bytes included; 0: that of the input ``size``."""
-    min_bytes_per_id: int = added(0)
-    """Minimum bytes of text per id: less text shrinks the vocabulary, to no less than 512; 0: no limit."""
-    special_tokens: tuple[str, ...] = (END_TOKEN,)
-    """Tokens that no text encodes to; the first ends a document."""
-    stop_tokens: tuple[str, ...] = added(())
-    """Further special tokens that end generation, as ``<|im_end|>`` ends a turn of ChatML."""
-    digits: Literal["single", "triples", "whole"] = "single"
-    """Digits that may share a token: none, up to three in a row, or any."""
-    byte_fallback: bool = False
-    """Use characters as the base alphabet, with byte tokens for rare ones; otherwise use bytes."""
-    sample_share: float = 1.0
-    """Share of the documents to train on, chosen by a hash of their ids."""
-    max_text_bytes: int = 1_000_000_000
-    """Text to train on in bytes of UTF-8; of more, equal amounts from places all over the input."""
-    report_text_bytes: int = 20_000_000
-    """Text to encode for the report, from the same documents; 0: none."""
-    documents_input: str = "documents"
-    """Name of the input with documents."""
-    reader: ReaderConfig = field(default_factory=ReaderConfig)
-    """Reader options; its ``input`` is not used."""
-
-    def __post_init__(self) -> None:
-        check_range(self, "sample_share", above=0, at_most=1)
-        if unknown := [token for token in self.stop_tokens if token not in self.special_tokens]:
-            raise ConfigError(
-                "a stop token is no special token",
-                where="stop_tokens",
-                expected=f"among special_tokens: {', '.join(self.special_tokens)}",
-                got=unknown[0],
-            )
+FILE_NAME = TOKENIZER_NAME
+_CHECKED_TEXTS = 32
+_CHECKED_CHARACTERS = 4000
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -158,19 +115,6 @@ class TokenizeConfig:
         check_range(self, "min_heldout_documents", at_least=0)
 
 
-def _training_workload(config: TrainTokenizerConfig) -> Workload:
-    """BPE holds the distinct words of its sample, and with ``byte_fallback`` the sample too."""
-    text_per_byte = _TYPICAL_COMPRESSION * config.sample_share
-    return Workload(
-        over=config.documents_input,
-        seconds_per_gb=30 + 400 * text_per_byte,
-        max_read_bytes=max(1, math.ceil(config.max_text_bytes / text_per_byte)),
-        memory_bytes=1_000_000_000,
-        memory_per_byte=(10 if config.byte_fallback else 7) * text_per_byte,
-        outputs={"tokenizer": 0},
-    )
-
-
 @role("tokenizer")
 @ports(
     lambda config: Ports(
@@ -179,7 +123,7 @@ def _training_workload(config: TrainTokenizerConfig) -> Workload:
         gives=("tokenizer",),
     )
 )
-@workload(_training_workload)
+@workload(estimate_training)
 @Preloads(("tokenizers", "gigatoken"))
 def run_train(config: TrainTokenizerConfig, task: Task) -> None:
     """Train a tokenizer on a sample of the documents. The job runs as one shard (``mode: whole``).
@@ -189,61 +133,7 @@ def run_train(config: TrainTokenizerConfig, task: Task) -> None:
         InputError: there are no documents.
         TaskStopped: a stop was requested; the next attempt starts over.
     """
-    options = TrainOptions(
-        vocab_size=_vocab_size(config, task),
-        special_tokens=config.special_tokens,
-        digits=config.digits,
-        byte_fallback=config.byte_fallback,
-    )
-    texts = _sample(task, config, config.max_text_bytes)
-    meter = task.progress_meter()
-
-    def check() -> None:
-        # Neither the amount of text nor the time of the merges is known ahead, so there is no ETA.
-        meter.update(f"learning {options.vocab_size:,} ids from {texts.num_bytes / 1e6:,.1f} MB of text")
-        if task.stop_requested():
-            raise TaskStopped
-
-    def read_texts() -> Iterator[str]:
-        yield from (document.text for document in texts)
-        if texts.whole_account is not None:
-            count_broken(task, texts.whole_account)
-
-    tokenizer = train_tokenizer(read_texts(), options, check)
-    with task.output(f"tokenizer/{FILE_NAME}") as file:
-        file.write(tokenizer.data)
-    if config.stop_tokens:
-        stops = [tokenizer.end_id, *map(tokenizer.backend().token_to_id, config.stop_tokens)]
-        generation = {GENERATION_NAME: storage.dump_json({"eos_token_id": stops})}
-        tokenizer = Tokenizer(tokenizer.data, end_token=config.special_tokens[0], files=generation)
-    if config.special_tokens[0] != END_TOKEN or config.stop_tokens:  # readers could not infer these
-        for name, data in tokenizer.companions().items():
-            with task.output(f"tokenizer/{name}") as file:
-                file.write(data)
-    task.log.info("tokenizer of %d ids from %d bytes of text", tokenizer.vocab_size, texts.num_bytes)
-    task.counters.add("tokenizer_documents", texts.num_documents)
-    task.counters.add("tokenizer_text_bytes", texts.num_bytes)
-    seen = [["documents trained on", texts.num_documents], ["bytes of text trained on", texts.num_bytes]]
-    sample = _sample(task, config, config.report_text_bytes)
-    add_to_report(task.report, tokenizer, sample, seen)
-
-
-def _vocab_size(config: TrainTokenizerConfig, task: Task) -> int:
-    """Size of the vocabulary; smaller for little text, since a model hardly learns rare ids."""
-    most = config.vocab_size or int(storage.read_json(task.inputs("size")[0].url)["vocab_size"])
-    if not config.min_bytes_per_id:
-        return most
-    texts = _sample(task, config, config.max_text_bytes)
-    for _ in texts:
-        if texts.num_bytes >= most * config.min_bytes_per_id:
-            return most
-    return min(most, max(_MIN_VOCAB_SIZE, texts.num_bytes // config.min_bytes_per_id))
-
-
-def _sample(task: Task, config: TrainTokenizerConfig, max_bytes: int) -> TextSample:
-    return TextSample(
-        task, task.inputs(config.documents_input), config.reader, config.sample_share, max_bytes
-    )
+    write_trained_tokenizer(config, task, functools.partial(count_broken, task))
 
 
 def _check_tokenizer(config: TokenizeConfig | TokenizerImportConfig, request: EstimateRequest) -> Findings:
@@ -309,13 +199,13 @@ def run(config: TokenizeConfig, task: Task) -> None:
     """
     tokenizer = load_document_tokenizer(task, config)
     if not config.by_source or not task.inputs(config.documents_input):  # a port needs a file
-        _write_shards(config, task, tokenizer, task.shard_name, _documents(task, config))
+        _write_shards(config, task, tokenizer, task.shard_name, _read_shard(task, config))
         return
     sources = group_by_source(task, config.documents_input, as_listed=config.sources_as_listed)
     account = account_of(task)
     for source, pieces in sources.items():
-        documents = itertools.chain.from_iterable(read_batches(pieces, config.reader, account))
-        _write_shards(config, task, tokenizer, f"{source}/{task.shard_name}", documents)
+        batches = read_batches(pieces, config.reader, account, max_documents=config.batch_documents)
+        _write_shards(config, task, tokenizer, f"{source}/{task.shard_name}", batches)
     count_broken(task, account)
 
 
@@ -339,7 +229,7 @@ def _end_of_text(tokenizer: Tokenizer) -> str:
 
 
 def _write_shards(
-    config: TokenizeConfig, task: Task, tokenizer: Tokenizer, name: str, documents: Iterator[Document]
+    config: TokenizeConfig, task: Task, tokenizer: Tokenizer, name: str, batches: Iterator[Batch]
 ) -> None:
     # Other bytes after a repair would cost the trainings on an earlier release's shards their checkpoints.
     has_provenance = config.provenance and open_job_folder(task).revision > 1
@@ -356,9 +246,9 @@ def _write_shards(
                 has_mask=bool(config.loss_spans_key),
                 provenance=ProvenanceWriter(sources) if has_provenance else None,
             )
-        batches = encode_documents(task, config, tokenizer, documents)
+        with_ids = _encode_batches(task, config, tokenizer, batches)
         for batch, encoded, heldout in choose_heldout(
-            batches, config.heldout_share, config.min_heldout_documents
+            with_ids, config.heldout_share, config.min_heldout_documents
         ):
             mask = label_mask(batch, encoded, config, tokenizer) if config.loss_spans_key else None
             _add_chosen(outputs["train"], batch, encoded, mask, ~heldout)
@@ -384,7 +274,7 @@ def _add_chosen(
 ) -> None:
     if not chosen.any():
         return
-    lengths = np.diff(encoded.ends, prepend=0)
+    lengths = encoded.count_ids()
     chosen = chosen & (lengths > 0)  # the ends in a shard must rise
     selected = encoded if chosen.all() else encoded.select(chosen)
     selected_mask = None if mask is None else mask[np.repeat(chosen, lengths)]
@@ -398,35 +288,75 @@ def encode_documents(
 ) -> Iterator[tuple[list[Document], Encoded]]:
     """Batches of ``documents`` (default: the shard's) with their ids, begin and end tokens included.
 
-    The fast encoder is compared with ``tokenizers`` on a sample of the first batch.
+    The fast encoder is compared with ``tokenizers`` on a sample of the first documents.
     """
-    documents = _documents(task, config) if documents is None else documents
-    documents = without_removed(task, documents)
-    num_bytes = 0
-    num_slow_bytes = 0
-    is_checked = False
-    layout = config.repositories
-    end = [tokenizer.end_id] if config.append_end_token else _find_appended_ids(tokenizer)
-    documents = without_heldout_copies(_encodable(documents, task), config.heldout_share, task)
+    if documents is None:
+        batches = _read_shard(task, config)
+    else:
+        batches = cut_batches(without_removed(task, documents), config.batch_documents)
+    yield from _encode_batches(task, config, tokenizer, batches)
 
-    def encode(admitted: Iterator[Document]) -> Iterator[tuple[list[Document], Encoded]]:
-        nonlocal is_checked, num_slow_bytes
-        for batch in _batches(admitted, config.batch_documents):
-            texts = [document.text for document in batch]
-            if not is_checked:
-                _check_encoder(tokenizer, texts, task)
-                is_checked = True
-            slow_before = tokenizer.num_slow_bytes
-            ids = encode_repositories(batch, layout, tokenizer) if layout else tokenizer.encode_flat(texts)
-            num_slow_bytes += tokenizer.num_slow_bytes - slow_before
-            yield batch, ids.between(tokenizer.special.begin, end)
 
-    for batch, encoded in DocumentGuard(task, "tokenizer").stream(documents, encode):
-        num_bytes += sum(document.num_bytes for document in batch)
-        if num_pages := _count_raw_pages(batch):
-            task.counters.add("html_documents", num_pages)
-        yield batch, encoded
-    _report_encoders(task, tokenizer, num_bytes, num_slow_bytes)
+def _encode_batches(
+    task: Task, config: TokenizeConfig, tokenizer: Tokenizer, batches: Iterator[Batch]
+) -> Iterator[tuple[Batch, Encoded]]:
+    encoder = _BatchEncoder(task, config, tokenizer)
+    batches = without_heldout_copies(batches, config.heldout_share, task)
+    results = DocumentGuard(task, "tokenizer").batches(batches, encoder.encode)
+    with_ids = ((valid, encoded) for _, (valid, encoded) in results if valid)
+    if config.min_heldout_documents:
+        yield from group_for_minimum(with_ids, config.batch_documents)
+    else:
+        yield from with_ids
+    _report_encoders(task, tokenizer, encoder.num_bytes, encoder.num_slow_bytes)
+
+
+class _BatchEncoder:
+    """Encodes the batches of one stream of documents, and counts their text."""
+
+    def __init__(self, task: Task, config: TokenizeConfig, tokenizer: Tokenizer) -> None:
+        self._task = task
+        self._tokenizer = tokenizer
+        self._layout = config.repositories
+        self._end = [tokenizer.end_id] if config.append_end_token else _find_appended_ids(tokenizer)
+        self._num_checked = 0
+        self.num_bytes = 0
+        self.num_slow_bytes = 0
+
+    def encode(self, batch: Batch) -> tuple[Batch, Encoded]:
+        """Return the documents whose text is valid Unicode, and their ids."""
+        tokenizer = self._tokenizer
+        valid, utf8, errors = _encode_utf8(batch)
+        texts = [document.text for document in valid]
+        if texts and self._num_checked < _CHECKED_TEXTS:
+            self._check(texts)
+        slow_before = tokenizer.num_slow_bytes
+        if self._layout:
+            ids = encode_repositories(valid, self._layout, tokenizer)
+        else:
+            ids = tokenizer.encode_flat(texts, utf8=utf8)
+        ids = ids.between(tokenizer.special.begin, self._end)
+        # The counts come last, since the guard repeats a batch that fails.
+        if num_pages := _count_raw_pages(valid):
+            self._task.counters.add("html_documents", num_pages)
+        self.num_bytes += sum(map(len, utf8))
+        self.num_slow_bytes += tokenizer.num_slow_bytes - slow_before
+        for error in errors:
+            self._task.log.warning("broken: %s", error)
+            self._task.counters.add("broken/lone_surrogate", 1)
+        return valid, ids
+
+    def _check(self, texts: Sequence[str]) -> None:
+        """Compare the encoders on the rest of the sample, which small files spread over several batches."""
+        num_missing = _CHECKED_TEXTS - self._num_checked
+        stride = max(1, len(texts) // num_missing)
+        sample = [text[:_CHECKED_CHARACTERS] for text in texts[::stride][:num_missing]]
+        num_different = self._tokenizer.check(sample)
+        self._task.counters.add("encoder/checked_texts", len(sample))
+        self._task.counters.add("encoder/different_texts", num_different)
+        if num_different or not self._num_checked:
+            _warn_about_encoder(self._tokenizer, self._task)
+        self._num_checked += len(sample)
 
 
 def _report_encoders(task: Task, tokenizer: Tokenizer, num_bytes: int, num_slow_bytes: int) -> None:
@@ -454,12 +384,7 @@ def _count_raw_pages(batch: Sequence[Document]) -> int:
     return sum(is_html(document.text) and "repository" not in document.metadata for document in with_tags)
 
 
-def _check_encoder(tokenizer: Tokenizer, texts: Sequence[str], task: Task) -> None:
-    stride = -(-len(texts) // _CHECKED_TEXTS)
-    sample = [text[:_CHECKED_CHARACTERS] for text in texts[::stride]]
-    different = tokenizer.check(sample)
-    task.counters.add("encoder/checked_texts", len(sample))
-    task.counters.add("encoder/different_texts", different)
+def _warn_about_encoder(tokenizer: Tokenizer, task: Task) -> None:
     if tokenizer.ignored_options:
         task.log.warning(
             "the tokenizer.json holds %s, which is not applied; earlier releases applied it, so token shards "
@@ -470,31 +395,18 @@ def _check_encoder(tokenizer: Tokenizer, texts: Sequence[str], task: Task) -> No
         task.log.warning("encoding with %s, which is slower: %s", tokenizer.encoder, tokenizer.encoder_note)
 
 
-def _encodable(documents: Iterator[Document], task: Task) -> Iterator[Document]:
-    """Documents whose text is valid Unicode; others, which have no UTF-8, are counted."""
-    for document in documents:
-        if not document.text.isascii():
-            try:
-                document.size = (document.text, len(document.text.encode()))  # so it is encoded once
-            except UnicodeEncodeError as error:
-                task.log.warning("broken: %s: %s", document.id, error)
-                task.counters.add("broken/lone_surrogate", 1)
-                continue
-        yield document
-
-
-def _batches(documents: Iterator[Document], max_documents: int) -> Iterator[list[Document]]:
-    """Batches of documents, small enough in characters that memory stays bounded."""
-    batch: list[Document] = []
-    num_characters = 0
-    for document in documents:
-        batch.append(document)
-        num_characters += len(document.text)
-        if len(batch) >= max_documents or num_characters >= _BATCH_CHARACTERS:
-            yield batch
-            batch, num_characters = [], 0
-    if batch:
-        yield batch
+def _encode_utf8(batch: Batch) -> tuple[Batch, list[bytes], list[str]]:
+    """Return the documents whose text has a UTF-8 form, these forms, and a message for each other one."""
+    valid = []
+    utf8 = []
+    errors = []
+    for document in batch:
+        try:
+            utf8.append(document.text.encode())
+            valid.append(document)
+        except UnicodeEncodeError as error:
+            errors.append(f"{document.id}: {error}")
+    return valid, utf8, errors
 
 
 def label_mask(
@@ -540,10 +452,10 @@ def _character_mask(spans: object, document: Document, key: str) -> NDArray[np.b
     return counts
 
 
-def _documents(task: Task, config: TokenizeConfig) -> Iterator[Document]:
+def _read_shard(task: Task, config: TokenizeConfig) -> Iterator[Batch]:
     account = account_of(task)
-    for batch in read_batches(task.inputs(config.documents_input), config.reader, account):
-        yield from batch
+    pieces = task.inputs(config.documents_input)
+    yield from read_batches(pieces, config.reader, account, max_documents=config.batch_documents)
     count_broken(task, account)
 
 

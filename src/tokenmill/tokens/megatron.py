@@ -81,7 +81,7 @@ def run_export(config: MegatronExportConfig, task: Task) -> None:
     with task.output(f"{config.port}/{task.shard_name}.bin") as file:
         for shard in shards:
             for start in range(0, shard.num_tokens, _BLOCK):
-                file.write(shard.read(start, min(start + _BLOCK, shard.num_tokens)).astype(dtype).data)
+                file.write(shard.read(start, start + _BLOCK).astype(dtype, copy=False).data)
     lengths = np.concatenate(
         [np.zeros(0, np.int64), *(np.diff(shard.ends.astype(np.int64), prepend=0) for shard in shards)]
     )

@@ -437,12 +437,15 @@ def _gather(read: Callable[[int, int], NDArray[Any]], spans: Array, gap: int) ->
     rows = np.column_stack([spans, ends])[order]
     is_apart = (rows[1:, 0] - rows[:-1, 1] > gap) | (np.diff(rows[:, 0] // _MAX_READ) > 0)
     gathered = np.empty(ends[-1], read(0, 0).dtype)
+    # A slice of a memoryview costs much less than one of an array, which matters for short documents.
+    target = gathered.view(np.uint8).data
+    size = gathered.itemsize
+    lows, highs, target_ends = (rows.T * size).tolist()
     for first, last in pairwise([0, *(np.flatnonzero(is_apart) + 1).tolist(), len(rows)]):
-        near = rows[first:last].tolist()
-        offset = near[0][0]
-        block = read(offset, near[-1][1])
-        for low, high, end in near:
-            gathered[end - high + low : end] = block[low - offset : high - offset]
+        offset = lows[first]
+        block = read(offset // size, highs[last - 1] // size).view(np.uint8).data
+        for low, high, end in zip(lows[first:last], highs[first:last], target_ends[first:last], strict=True):
+            target[end - high + low : end] = block[low - offset : high - offset]
     return gathered
 
 

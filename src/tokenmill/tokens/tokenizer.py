@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from tokenmill import storage
 from tokenmill.errors import ConfigError, FormatError, InputError, MissingExtraError
 from tokenmill.internals import require_internal
+from tokenmill.native.memory import release_freed_memory
 from tokenmill.object_store.git_lfs import refuse_pointer
 from tokenmill.tokens.chat.defaults import PromptDefaults
 from tokenmill.tokens.engine import Encoded, FastEngine, has_huge_word, is_fast_safe, strip_ascii
@@ -93,6 +94,11 @@ def _parse(kind: Any, data: bytes) -> tuple[Any, str]:
     return backend, ignored
 
 
+@functools.lru_cache(maxsize=1)
+def _find_vocab_size(backend: Any) -> int:
+    return int(max(backend.get_vocab(with_added_tokens=True).values())) + 1
+
+
 _preloaded: dict[bytes, FastEngine | None] = {}
 """The fast encoder of the last ``preload_tokenizer``, until a tokenizer of this process takes it."""
 
@@ -102,10 +108,12 @@ def preload_tokenizer(data: bytes) -> None:
 
     Each fork runs the probes itself, since they start threads.
     """
-    _parse(tokenizers_package().Tokenizer, data)
+    backend, _ = _parse(tokenizers_package().Tokenizer, data)
+    _find_vocab_size(backend)
     if data not in _preloaded:
         _preloaded.clear()
         _preloaded[data] = FastEngine.load(data)
+        release_freed_memory()  # every fork would inherit what the parsers have freed
 
 
 class Tokenizer:
@@ -196,7 +204,7 @@ class Tokenizer:
     @functools.cached_property
     def vocab_size(self) -> int:
         """One more than the largest id."""
-        return int(max(self._tokenizer.get_vocab(with_added_tokens=True).values())) + 1
+        return _find_vocab_size(self._tokenizer)
 
     @functools.cached_property
     def sha256(self) -> str:

@@ -7,7 +7,7 @@ file format and every block that derives ids. Tokenization reads it to keep held
 import heapq
 import itertools
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from tokenmill.data.document import Document
@@ -36,6 +36,11 @@ def original_id(document_id: str) -> str:
     ('book/7', 'book/7')
     """
     return _COPY.sub("", document_id) if _MARK in document_id else document_id
+
+
+def has_copies(ids: Iterable[str]) -> bool:
+    """Return whether any of some ids may be that of a copy, by one search."""
+    return _MARK in "".join(ids)
 
 
 def value_at(document: Document, key: str) -> object:

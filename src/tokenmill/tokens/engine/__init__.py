@@ -60,6 +60,12 @@ class Encoded:
         start = int(self.ends[index - 1]) if index else 0
         return self.ids[start : int(self.ends[index])]
 
+    def count_ids(self) -> NDArray[np.int64]:
+        """Return [D] the length of each text."""
+        lengths = self.ends.copy()
+        lengths[1:] -= self.ends[:-1]
+        return lengths
+
     def with_end(self, end_id: int, begin: Sequence[int] = ()) -> "Encoded":
         """A copy with ``end_id`` after each text and ``begin`` before it."""
         return self.between(begin, (end_id,))
@@ -80,7 +86,7 @@ class Encoded:
 
     def select(self, chosen: NDArray[np.bool_]) -> "Encoded":
         """The texts selected by a mask [D]."""
-        lengths = np.diff(self.ends, prepend=0)
+        lengths = self.count_ids()
         return Encoded(ids=self.ids[np.repeat(chosen, lengths)], ends=np.cumsum(lengths[chosen]))
 
 

@@ -1,0 +1,136 @@
+"""The work of the entry ``tokenize.run_train``: from a sample of documents to the files of a tokenizer."""
+
+import math
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import Literal
+
+from tokenmill import storage
+from tokenmill.data.readers import Account, ReaderConfig
+from tokenmill.data.tokenizer_report import add_to_report
+from tokenmill.data.trained.bpe import train_tokenizer
+from tokenmill.data.trained.text_sample import TextSample
+from tokenmill.errors import ConfigError
+from tokenmill.run_folder.jobs.job import Task, TaskStopped
+from tokenmill.run_folder.jobs.workload import Workload
+from tokenmill.tokens.special import GENERATION_NAME, TOKENIZER_NAME
+from tokenmill.tokens.tokenizer import END_TOKEN, Tokenizer, TrainOptions
+from tokenmill.values import added, check_range
+
+__all__: list[str] = []
+
+_MIN_VOCAB_SIZE = 512
+_TYPICAL_COMPRESSION = 3
+"""Bytes of text per stored byte."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainTokenizerConfig:
+    """Options of tokenizer training."""
+
+    vocab_size: int = 8192
+    """Target vocabulary size, special tokens and the 256 bytes included; 0: that of the input ``size``."""
+    min_bytes_per_id: int = added(0)
+    """Minimum bytes of text per id: less text shrinks the vocabulary, to no less than 512; 0: no limit."""
+    special_tokens: tuple[str, ...] = (END_TOKEN,)
+    """Tokens that no text encodes to; the first ends a document."""
+    stop_tokens: tuple[str, ...] = added(())
+    """Further special tokens that end generation, as ``<|im_end|>`` ends a turn of ChatML."""
+    digits: Literal["single", "triples", "whole"] = "single"
+    """Digits that may share a token: none, up to three in a row, or any."""
+    byte_fallback: bool = False
+    """Use characters as the base alphabet, with byte tokens for rare ones; otherwise use bytes."""
+    sample_share: float = 1.0
+    """Share of the documents to train on, chosen by a hash of their ids."""
+    max_text_bytes: int = 1_000_000_000
+    """Text to train on in bytes of UTF-8; of more, equal amounts from places all over the input."""
+    report_text_bytes: int = 20_000_000
+    """Text to encode for the report, from the same documents; 0: none."""
+    documents_input: str = "documents"
+    """Name of the input with documents."""
+    reader: ReaderConfig = field(default_factory=ReaderConfig)
+    """Reader options; its ``input`` is not used."""
+
+    def __post_init__(self) -> None:
+        check_range(self, "sample_share", above=0, at_most=1)
+        if unknown := [token for token in self.stop_tokens if token not in self.special_tokens]:
+            raise ConfigError(
+                "a stop token is no special token",
+                where="stop_tokens",
+                expected=f"among special_tokens: {', '.join(self.special_tokens)}",
+                got=unknown[0],
+            )
+
+
+def estimate_training(config: TrainTokenizerConfig) -> Workload:
+    """BPE holds the distinct words of its sample, and with ``byte_fallback`` the sample too."""
+    text_per_byte = _TYPICAL_COMPRESSION * config.sample_share
+    return Workload(
+        over=config.documents_input,
+        seconds_per_gb=30 + 400 * text_per_byte,
+        max_read_bytes=max(1, math.ceil(config.max_text_bytes / text_per_byte)),
+        memory_bytes=1_000_000_000,
+        memory_per_byte=(10 if config.byte_fallback else 7) * text_per_byte,
+        outputs={"tokenizer": 0},
+    )
+
+
+def write_trained_tokenizer(
+    config: TrainTokenizerConfig, task: Task, report_account: Callable[[Account], None]
+) -> None:
+    """Train, write and describe a tokenizer; ``report_account`` is called if the whole input was read."""
+    options = TrainOptions(
+        vocab_size=_vocab_size(config, task),
+        special_tokens=config.special_tokens,
+        digits=config.digits,
+        byte_fallback=config.byte_fallback,
+    )
+    texts = _sample(task, config, config.max_text_bytes)
+    meter = task.progress_meter()
+
+    def check() -> None:
+        # Neither the amount of text nor the time of the merges is known ahead, so there is no ETA.
+        meter.update(f"learning {options.vocab_size:,} ids from {texts.num_bytes / 1e6:,.1f} MB of text")
+        if task.stop_requested():
+            raise TaskStopped
+
+    def read_texts() -> Iterator[str]:
+        yield from (document.text for document in texts)
+        if texts.whole_account is not None:
+            report_account(texts.whole_account)
+
+    tokenizer = train_tokenizer(read_texts(), options, check)
+    with task.output(f"tokenizer/{TOKENIZER_NAME}") as file:
+        file.write(tokenizer.data)
+    if config.stop_tokens:
+        stops = [tokenizer.end_id, *map(tokenizer.backend().token_to_id, config.stop_tokens)]
+        generation = {GENERATION_NAME: storage.dump_json({"eos_token_id": stops})}
+        tokenizer = Tokenizer(tokenizer.data, end_token=config.special_tokens[0], files=generation)
+    if config.special_tokens[0] != END_TOKEN or config.stop_tokens:  # readers could not infer these
+        for name, data in tokenizer.companions().items():
+            with task.output(f"tokenizer/{name}") as file:
+                file.write(data)
+    task.log.info("tokenizer of %d ids from %d bytes of text", tokenizer.vocab_size, texts.num_bytes)
+    task.counters.add("tokenizer_documents", texts.num_documents)
+    task.counters.add("tokenizer_text_bytes", texts.num_bytes)
+    seen = [["documents trained on", texts.num_documents], ["bytes of text trained on", texts.num_bytes]]
+    sample = _sample(task, config, config.report_text_bytes)
+    add_to_report(task.report, tokenizer, sample, seen)
+
+
+def _vocab_size(config: TrainTokenizerConfig, task: Task) -> int:
+    """Size of the vocabulary; smaller for little text, since a model hardly learns rare ids."""
+    most = config.vocab_size or int(storage.read_json(task.inputs("size")[0].url)["vocab_size"])
+    if not config.min_bytes_per_id:
+        return most
+    texts = _sample(task, config, config.max_text_bytes)
+    for _ in texts:
+        if texts.num_bytes >= most * config.min_bytes_per_id:
+            return most
+    return min(most, max(_MIN_VOCAB_SIZE, texts.num_bytes // config.min_bytes_per_id))
+
+
+def _sample(task: Task, config: TrainTokenizerConfig, max_bytes: int) -> TextSample:
+    return TextSample(
+        task, task.inputs(config.documents_input), config.reader, config.sample_share, max_bytes
+    )
