@@ -12,7 +12,15 @@ inputs:
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []
 
-options: [text-column, vocab-size, validation-share]
+options:
+  - text-column
+  - vocab-size
+  - validation-share
+  - name: only-merged
+    help: Keep the ids once, in the merged shards.
+    set:
+      jobs.tokens.release: [train]
+      jobs.megatron.release: [megatron]
 
 jobs:
   tokenizer:

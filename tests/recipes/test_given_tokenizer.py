@@ -104,6 +104,28 @@ def test_shards_are_of_the_given_tokenizer(files: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.not_quick
+def test_the_flag_that_the_plan_names_keeps_the_ids_once(files, tmp_path):
+    def invoke(command, *more):
+        flags = [f"--data={files}/text.jsonl", f"--tokenizer={files}/model", f"--run-dir={tmp_path}"]
+        result = CliRunner().invoke(app, [command, "tokens", "--executor=local", *flags, *more])
+        assert result.exit_code == 0, result.output
+        return result.output
+
+    def list_stored():
+        ports = ("tokens/train", "tokens/heldout", "merge/tokens", "megatron/megatron")
+        return [port for port in ports if any((tmp_path / "latest" / port).glob("0*"))]
+
+    assert "--only-merged keeps them once" in invoke("plan")
+    assert "keeps them once" not in invoke("plan", "--only-merged")
+    invoke("run", "--only-merged")
+    assert list_stored() == ["tokens/heldout", "merge/tokens"]
+    training = recipes.load_recipe("llama-1.2b", [f"inputs.tokens={tmp_path}"])
+    assert {name.rpartition(":")[2] for name in training.results} >= {"merge.tokens", "tokens.heldout"}
+    invoke("run", "--only-merged", "--set=jobs.megatron.keep=[megatron]")
+    assert list_stored() == ["tokens/heldout", "merge/tokens", "megatron/megatron"]
+
+
+@pytest.mark.not_quick
 def test_a_pool_loads_the_tokenizer_once_for_all_jobs(files, tmp_path, monkeypatch):
     flags = [f"--data={files}/text.jsonl", f"--tokenizer={files}/model", f"--run-dir={tmp_path}"]
     assert CliRunner().invoke(app, ["run", "tokens", "--executor=local", *flags]).exit_code == 0

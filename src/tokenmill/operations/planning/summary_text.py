@@ -48,6 +48,7 @@ def format_summary(summary: PlanSummary, recipe: Recipe, *, has_details: bool) -
             lines += _wrap("queue", _describe_groups(summary), 1)
         lines += _wrap("repeats", summary.repeats, 2)
         lines += _wrap("disk", _describe_disk(summary, recipe), 1)
+        lines += _wrap("", _describe_copies(recipe), 1)
         lines += _wrap("files", _describe_files(summary), 1)
         lines += _wrap("cost", _describe_cost(summary), 1)
         lines += _wrap("billed", _describe_bill(summary), 2)
@@ -120,6 +121,14 @@ def _describe_disk(summary: PlanSummary, recipe: Recipe) -> str:
     elif any(job.release for job in recipe.jobs):
         text = f"about {size}, less what is released"
     return text if summary.free_bytes is None else f"{text}; {units.size(summary.free_bytes)} free"
+
+
+def _describe_copies(recipe: Recipe) -> str:
+    """Name the flag of the recipe ``tokens`` that saves most of its space, unless something is released."""
+    has_export = any(job.kind.is_built_in_for("tokens_export") for job in recipe.jobs)
+    if recipe.name != "tokens" or not has_export or any(job.release for job in recipe.jobs):
+        return ""
+    return "the ids are stored three times; --only-merged keeps them once"
 
 
 def _describe_files(summary: PlanSummary) -> str:
