@@ -1,21 +1,24 @@
 """The entries that run one rank of a datatrove executor, and that merge the statistics of its ranks."""
 
 import contextlib
+import functools
 import gc
+import importlib.metadata
 import json
 import pickle
 import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.data.datatrove_blocks import speed_up
+from tokenmill.data.datatrove_blocks import preload_splitter, speed_up
 from tokenmill.errors import FormatError
 from tokenmill.object_store.names import PICKLES
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports
+from tokenmill.run_folder.jobs.preloads import Preloads
 
 __all__: list[str] = []
 
@@ -47,13 +50,44 @@ def list_ranks(executor: Any) -> range:
     return range(first, first + getattr(executor, "local_tasks", executor.world_size))
 
 
+@functools.cache
+def speed_up_package_checks() -> None:
+    """Let datatrove find an installed package by its name; any other answer is still its own.
+
+    For each requirement of a block that is made or unpickled, it parses the metadata of all packages.
+    """
+    importlib.import_module("datatrove.pipeline.base")
+    members = getattr(sys.modules.get("datatrove.utils._import_utils"), "__dict__", {})
+    search = members.get("_is_distribution_available")
+    if search is None:  # not every release has this check
+        return
+
+    @functools.cache
+    def is_available(name: str) -> bool:
+        named = importlib.metadata.distributions(name=name)
+        return any(str(each.name).lower() == name for each in named) or bool(search(name))
+
+    members["_is_distribution_available"] = is_available
+
+
+def _read_record(run_url: str, digest: str) -> dict[str, Any]:
+    url = locate_pickle(run_url, digest)
+    record: dict[str, Any] = pickle.loads(storage.read_bytes(url))  # noqa: S301 - a run trusts its folder
+    if record["format"] != FORMAT:
+        raise FormatError("unknown format", where=url, expected=str(FORMAT), got=str(record["format"]))
+    return record
+
+
+def _preload(config: Mapping[str, Any], run_url: str) -> None:
+    """Load spaCy if the pipeline needs it. The executor stays pickled, since it holds the user's code."""
+    if _read_record(run_url, config["executor"])["faster_steps"]:
+        preload_splitter()
+
+
 @contextlib.contextmanager
 def _open_record(config: RanksConfig, task: Task) -> Iterator[dict[str, Any]]:
     """Yield what the script has stored, within the script's working folder."""
-    url = locate_pickle(task.run_url, config.executor)
-    record = pickle.loads(storage.read_bytes(url))  # noqa: S301 - a run trusts its folder
-    if record["format"] != FORMAT:
-        raise FormatError("unknown format", where=url, expected=str(FORMAT), got=str(record["format"]))
+    record = _read_record(task.run_url, config.executor)
     # These come last, so that frozen modules win.
     sys.path.extend(folder for folder in record["import_folders"] if folder not in sys.path)
     with contextlib.chdir(record["working_dir"]):
@@ -61,9 +95,11 @@ def _open_record(config: RanksConfig, task: Task) -> Iterator[dict[str, Any]]:
 
 
 @ports(lambda config: Ports(gives=("stats",), contents={"stats": "numbers"}, writes_outside=True))
+@Preloads(("datatrove.executor",), load_stored=_preload)
 def run(config: RanksConfig, task: Task) -> None:
     """Run a rank with datatrove's own code, which writes its log, statistics and completion."""
     with _open_record(config, task) as record:
+        speed_up_package_checks()
         executor = pickle.loads(record["executor"])  # noqa: S301 - blocks have state, so each rank loads anew
         rank = list_ranks(executor)[task.shard.index]
         if executor.is_rank_completed(rank):
@@ -115,6 +151,7 @@ def save_stats(folder: Any, parts: Iterator[Any]) -> Any:
 
 
 @ports(lambda config: Ports(gives=(), writes_outside=True))
+@Preloads(("datatrove.executor",))
 def merge_stats(config: RanksConfig, task: Task) -> None:
     """Write ``stats.json``, as the job does that datatrove queues behind an array."""
     with _open_record(config, task) as record:

@@ -72,7 +72,8 @@ def exit_task(job: Job, code: int) -> NoReturn:
     To take all modules apart costs more than a small data job's work, since a fork must first copy their
     pages. Only custom code and models may rely on that, as for a file that is never closed.
     """
-    is_data = choose_family(job, has_gpus=False) == "data" and "torch" not in sys.modules
+    uses_torch = "torch" in sys.modules and "torch" not in _inherited_modules  # spaCy imports it unasked
+    is_data = choose_family(job, has_gpus=False) == "data" and not uses_torch
     if not (is_data or _is_small(job)) or _name_custom_packages(job):
         sys.exit(code)
     atexit._run_exitfuncs()
@@ -166,7 +167,10 @@ def preload_inputs(folder: JobFolder) -> None:
 
     with _keeping_objects(), contextlib.suppress(BaseException):  # a panic in Rust is no Exception
         function, _ = values.load_entry(job.entry)
-        getattr(function, "preloads", Preloads()).load_inputs(job.config, list_input)
+        declared = getattr(function, "preloads", Preloads())
+        declared.load_inputs(job.config, list_input)
+        if not job.resources.gpus:
+            declared.load_stored(job.config, folder.run_url)
 
 
 def preload_torch() -> None:

@@ -115,6 +115,12 @@ def speed_up(step: Any) -> BlockVerdict:
     return verdict
 
 
+def preload_splitter() -> None:
+    """Import spaCy and build the splitter's rules, which takes seconds, for the forks of this process."""
+    if not _find_other_release():
+        _shared_cache().split("word")
+
+
 def _load_splitter(step: Any, attribute: str) -> Any:
     value = getattr(step, attribute)
     return (

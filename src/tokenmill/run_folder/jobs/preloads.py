@@ -26,6 +26,8 @@ class Preloads:
     load_inputs: Callable[[Mapping[str, Any], Callable[[str], Sequence[InputFile]]], None] = lambda *_: None
     """The same, with a function that lists an input if it is on disk. A pool that serves several jobs calls
     it too, so it must replace what it has loaded for an earlier job."""
+    load_stored: Callable[[Mapping[str, Any], str], None] = lambda config, run_url: None
+    """Loads what only the run's files show to be needed; not for tasks with GPUs."""
 
     def __call__(self, function: Function) -> Function:
         """Attach the declaration to an entry."""
