@@ -20,6 +20,8 @@ from tokenmill.cli import app
 from tokenmill.data.datatrove_blocks import COMPARED
 from tokenmill.datatrove import arguments
 from tokenmill.errors import ConfigError
+from tokenmill.executors.frozen.snapshot import read_frozen
+from tokenmill.run_folder.reading import folders_of
 
 HEAD = """
 import os, sys
@@ -354,6 +356,91 @@ def test_a_changed_executor_is_refused_while_the_old_one_is_queued(fake_slurm):
     start(body.format(2), "--detach")
     start(body.format(2), "--detach")
     assert "tokenmill cancel" in start(body.format(3), "--detach", code=1)
+
+
+LOOP = """
+import json
+used = []
+sys.addaudithook(lambda event, values: event in ("open", "os.listdir", "os.scandir", "subprocess.Popen")
+    and used and used[-1].append(str(values[0])))
+last = None
+for dump in range(4):
+    last = {}
+    used.append([])
+    last.run()
+with open("used.json", "w") as file:
+    json.dump(used, file)
+"""
+
+
+def run_loop(executor, *words):
+    """Return the files, folders and programs that each call of run() has used."""
+    Path("script.py").write_text(HEAD + LOOP.format(executor))
+    python("-m", "tokenmill.cli", "datatrove", "script.py", *words)
+    return json.loads(Path("used.json").read_text())
+
+
+def list_used_jobs(paths):
+    return set(re.findall(r"/jobs/([\w-]+)-[0-9a-f]{10}/", " ".join(paths)))
+
+
+def test_a_submission_costs_the_same_after_any_number_of_others(fake_slurm):
+    fake_slurm.configure(max_running=0)
+    used = run_loop("Slurm(steps(), job_name=f'dump{dump}')", "--detach")
+    assert list_used_jobs(used[3]) == {"dump3", "dump3-stats"}
+    for name in ("sbatch", "squeue", "scontrol", "/jobs/", "/run.json", "/report"):
+        assert sum(name in each for each in used[2]) == sum(name in each for each in used[3]), name
+    assert len(list(Path("runs/script").glob("jobs/*/submissions/*/receipt0.json"))) == 8
+    assert len(list(Path("runs/script/controllers").iterdir())) == 1
+
+
+def test_local_executors_share_a_fork_server_and_leave_finished_jobs_alone():
+    step = "lambda *_: open(f'parent-{os.getppid()}', 'w').close()"
+    used = run_loop(f"Local([{step}], depends=last)")
+    assert list_used_jobs(used[3]) == {"pipeline-4", "pipeline-4-stats"}
+    assert len(list(Path().glob("parent-*"))) == 1
+
+
+def test_ranks_get_the_variables_of_their_own_call_and_the_report_has_all_jobs():
+    body = "from tokenmill.datatrove import LocalPipelineExecutor as Local\n"
+    start_stock(body + "for os.environ['MARK'] in ('one', 'two'): Local(steps()).run()")
+    assert '"two"' in Path("out/00000.jsonl").read_text()
+    assert "pipeline-2-stats" in Path("runs/script/report.json").read_text()
+
+
+def test_the_gate_gets_the_jobs_and_modules_for_which_the_queue_had_no_room(fake_slurm):
+    fake_slurm.configure(max_running=0)
+    Path("site.yaml").write_text("poll_seconds: 0.2\nsettle_seconds: 0.2\nmax_queued_jobs: 4\n")
+    for name in "ab":
+        Path(f"step_{name}.py").write_text(f"def step(*_): open('{name}.done', 'w').close()")
+    body = """
+from tokenmill.backends.slurm.policy import controllers
+free = {"a": 4, "b": 1}  # the fake cannot count them; the last slot is kept for a gate
+controllers.count_free_slots = lambda *_: free[name]
+for name in "ab":
+    Slurm([__import__(f"step_{name}").step], tasks=1, job_name=name).run()
+os._exit(0)  # before the driver of the whole run
+"""
+    Path("script.py").write_text(HEAD + body)
+    python("-m", "tokenmill.cli", "datatrove", "script.py", "--site", "site.yaml")
+    assert not list(Path("runs/script").glob("jobs/b-*/submissions/*/receipt0.json"))
+    assert list(folders_of("runs/script")) == ["a", "a-stats", "b", "b-stats"]
+    assert {"step_a.py", "step_b.py"} <= {Path(each).name for each in read_frozen("runs/script").files}
+
+
+def test_a_run_resumes_with_the_jobs_of_all_calls():
+    Path("fail1").touch()
+    start("first = Local(steps())\nfirst.run()\nLocal(steps(), 2, depends=first).run()", *HERE, code=1)
+    Path("fail1").unlink()
+    assert take_calls() == "00"
+    assert CliRunner().invoke(app, ["resume", "runs/script"]).exit_code == 0
+    assert take_calls() == "1"
+    assert len(folders_of("runs/script")) == 4
+
+
+def test_a_missing_package_is_still_datatroves_error():
+    body = "class Step(Number): _requires_dependencies = ['numpy', ('json', 'not-installed')]\nStep()"
+    assert "`pip install not-installed`" in start(body, code=1)
 
 
 def test_no_bound_of_datatrove_meets_a_requirement_of_the_base_install():

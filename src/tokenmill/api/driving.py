@@ -6,7 +6,7 @@
 import contextlib
 import shlex
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Annotated
 
@@ -165,6 +165,8 @@ class RecipeRun:
     """
     resumption: Resumption | None = None
     scope: DriverScope = field(default_factory=DriverScope)
+    executor: Executor | None = None
+    """The executor of the placement, if the caller keeps one for several starts."""
 
 
 def load_run(
@@ -232,7 +234,9 @@ def start_run(
         drive_run(work, run_dir, placement, telling, output)
     print_stops(loaded, run_dir)
     if detach:
-        leave_run(run_dir, manner.controller, executor, exceeds_limits=exceeds_limits)
+        leave_run(
+            run_dir, manner.controller, executor, exceeds_limits=exceeds_limits, kept=run.scope.kept_jobs
+        )
 
 
 @contextlib.contextmanager
@@ -312,7 +316,7 @@ def _use_cores(recipe: Recipe, run: RecipeRun, executor: Executor, placement: Pl
 
 
 def _make_checked_executor(run: RecipeRun, manner: RunMode, placement: PlacementOptions) -> Executor:
-    executor = make_executor(placement, run.run_dir, only_look=manner.dry_run)
+    executor = run.executor or make_executor(placement, run.run_dir, only_look=manner.dry_run)
     if freezer := ExecutorAdapter(executor).freezer:
         freezer.code.keeps_snapshot = run.keeps_code
     check_kind(manner.controller, executor)
@@ -336,11 +340,18 @@ def _warn_of_notifications(telling: NotifyOptions, manner: RunMode, executor: Ex
     warn_of_unsaved_targets(telling)
 
 
-def leave_run(run_dir: str, controller: str, executor: Executor, *, exceeds_limits: bool = False) -> None:
-    """Queue the job that continues a run whose driver has detached."""
+def leave_run(
+    run_dir: str,
+    controller: str,
+    executor: Executor,
+    *,
+    exceeds_limits: bool = False,
+    kept: Collection[str] = (),
+) -> None:
+    """Queue the job that continues a run whose driver has detached, and has left ``kept`` jobs alone."""
     sentence = ""
     if controller == "process":
-        sentence = leave_gate(run_dir, executor)
+        sentence = leave_gate(run_dir, executor, kept)
     elif job_id := hand_over(run_dir, controller, executor):
         sentence = Promise(f"the run continues to its end: its controller is SLURM job {job_id}")
     if exceeds_limits and isinstance(sentence, Promise):
@@ -348,7 +359,8 @@ def leave_run(run_dir: str, controller: str, executor: Executor, *, exceeds_limi
             "the run is queued, but the jobs that exceed a limit may never start. "
             f"Check with: tokenmill status {shlex.quote(run_dir)}"
         )
-    if sentence:
+    is_repeated = kept and isinstance(sentence, Promise)
+    if sentence and not is_repeated:
         print(sentence, file=sys.stderr)
 
 
@@ -437,17 +449,22 @@ def _drive_and_report(
 ) -> None:
     watcher: Watcher | None = None
     latest: list[JobStatus] = []
+    # A driver that adds to a run reads the other jobs only after an error, or to notify of its end.
+    skipped = work.scope.kept_jobs if work.detach or not notifier.has_targets else {}
+    only_submits = bool(skipped) and work.detach
 
     def on_change(statuses: Sequence[JobStatus]) -> None:
         nonlocal watcher
-        notifier.follow(statuses)
+        if not only_submits:
+            notifier.follow(statuses)
         if watcher is None:  # the run folder exists from the first call on
             watcher = Watcher(run_dir)
         latest[:] = statuses
         views = None
         if (display.wants_views or notifier.wants_views) and watcher.is_due():
-            views = watcher.poll(statuses)
-            notifier.tick(views)
+            views = watcher.poll(statuses, skipped=skipped)
+            if not skipped:
+                notifier.tick(views)
         display.tick(statuses, views)
 
     error: BaseException | None = None
@@ -467,14 +484,15 @@ def _drive_and_report(
                 ),
             )
             if watcher is not None and display.wants_views:  # a board stays, so it must show the end
-                display.tick(latest, watcher.poll(latest))
+                display.tick(latest, watcher.poll(latest, skipped=skipped))
     except BaseException as raised:
         error = raised
         if isinstance(error, KeyboardInterrupt):  # the tasks have stopped since the driver's last poll
             latest.clear()
         raise
     finally:
-        if watcher is not None and (final := watcher.poll(latest)):
+        needs_report = error is not None or not skipped
+        if needs_report and watcher is not None and (final := watcher.poll(latest)):
             notifier.tick(final)
             page = reports.write_report(run_dir, notifier.redactor)
             notifier.count_warnings()

@@ -235,6 +235,11 @@ class Notifier:
         """Whether ``tick`` needs views."""
         return bool(self.options.prometheus)
 
+    @property
+    def has_targets(self) -> bool:
+        """Whether anything is sent or written, for which the state of the whole run is needed."""
+        return bool(self._channels) or self.wants_views
+
     def follow(self, statuses: Sequence[JobStatus]) -> None:
         """Keep the states of the jobs for the end, and send alerts in the background from now on."""
         self._statuses = list(statuses)

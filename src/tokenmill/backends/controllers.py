@@ -13,6 +13,7 @@ time as well: the driver lock admits only one. Submitting them is the capability
 
 import contextlib
 import shlex
+from collections.abc import Collection
 
 from tokenmill.backends.slurm.commands.unattended import report_obstacles
 from tokenmill.config import unknown
@@ -67,11 +68,11 @@ def hand_over(run_url: str, kind: str, executor: Executor) -> str:
     return job_id
 
 
-def leave_gate(run_url: str, executor: Executor) -> str:
+def leave_gate(run_url: str, executor: Executor, skipped: Collection[str] = ()) -> str:
     """Queue a gate behind a detached run, unless it has one; return what the user can expect."""
     if not nodes_can_submit(executor):
         run = shlex.quote(run_url)
-        report_obstacles(run_url)
+        report_obstacles(run_url, skipped)
         return (
             "warning: the queued jobs run, but this run will NOT continue after a failure or its last time "
             "limit, and sends no alerts, since the site has nodes_can_submit: false. When it has stopped, "
@@ -80,7 +81,7 @@ def leave_gate(run_url: str, executor: Executor) -> str:
         )
     if controllers := ExecutorAdapter(executor).controllers:
         outlook = controllers.leave_gate(run_url)
-        report_obstacles(run_url)
+        report_obstacles(run_url, skipped)
         return outlook
     return (
         f"warning: this run will NOT continue after a failure, since the executor {executor.name} cannot "

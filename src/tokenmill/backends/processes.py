@@ -68,6 +68,9 @@ class ProcessesExecutor:
 
     Args:
         workers: maximum concurrent processes; a gang may have more, since its ranks start together.
+
+    Attributes:
+        keeps_servers: the fork servers also serve later drivers, and end with this object.
     """
 
     name = "processes"
@@ -77,6 +80,7 @@ class ProcessesExecutor:
 
     def __init__(self, workers: int) -> None:
         self.workers = workers
+        self.keeps_servers = False
         self._started: dict[str, list[TaskProcess]] = {}
         self._gangs: dict[str, Launch] = {}
         self._pools: dict[str, Launch] = {}
@@ -141,7 +145,7 @@ class ProcessesExecutor:
 
     def end_helpers(self) -> None:
         """As ``KeepsProcesses.end_helpers``."""
-        if not self._started:
+        if not (self._started or self.keeps_servers):
             self._servers.close()
 
     def live(self, launches: Sequence[Launch]) -> set[str]:

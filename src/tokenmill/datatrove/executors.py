@@ -1,5 +1,6 @@
 """datatrove's two executors on tokenmill: as classes to import, or exchanged while a script runs."""
 
+import atexit
 import contextlib
 import functools
 import inspect
@@ -29,9 +30,9 @@ from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import output_of_function, print_warning
 from tokenmill.api.running import build_placement
 from tokenmill.datatrove.arguments import find_stock_class, is_for_slurm
-from tokenmill.datatrove.ranks import list_ranks
+from tokenmill.datatrove.ranks import list_ranks, speed_up_package_checks
 from tokenmill.datatrove.script_run import ScriptOptions, ScriptRun, ScriptStage
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.frozen.pickles import Digester, pickle_value
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.values import missing_package
@@ -160,6 +161,11 @@ class DatatroveScript:
         if not (manner.dry_run or self.options.output.quiet):
             print_warning("the script's outputs are in its own folders; the run holds only statistics")
 
+    def close(self) -> None:
+        """End the processes that the runs have kept for further executors."""
+        for run in self.runs.values():
+            run.close()
+
 
 def _warn_of_patches() -> None:
     """Name the parts of datatrove that the script has replaced, since workers do not run the script."""
@@ -214,6 +220,18 @@ _scripts: dict[str, DatatroveScript] = {}
 _of_command: list[DatatroveScript] = []
 
 
+@atexit.register
+def _update_reports() -> None:
+    for script in _scripts.values():
+        for run in script.runs.values():
+            try:
+                run.update_report()
+            except (TokenmillError, OSError) as error:
+                print_warning(
+                    f"warning: `tokenmill report {run.options.run_dir}` must update the report: {error}"
+                )
+
+
 def _find_script(given: Mapping[str, Any]) -> DatatroveScript:
     options = ScriptOptions(
         run_dir=storage.absolute(path_text(given.get("run_dir") or name_run_dir(sys.argv), "run_dir")),
@@ -256,6 +274,7 @@ def exchange_executors(script: DatatroveScript) -> Iterator[None]:
     """Give datatrove's own executors, and their subclasses, to a script's runs within the block."""
     from datatrove.executor import LocalPipelineExecutor, SlurmPipelineExecutor
 
+    speed_up_package_checks()
     methods = (
         (LocalPipelineExecutor, "run"),
         (SlurmPipelineExecutor, "run"),
@@ -264,6 +283,7 @@ def exchange_executors(script: DatatroveScript) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         _of_command.append(script)
         stack.callback(_of_command.pop)
+        stack.callback(script.close)
         for cls, name in methods:
             stack.callback(setattr, cls, name, getattr(cls, name))
             setattr(cls, name, _run)

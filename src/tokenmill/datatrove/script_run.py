@@ -1,4 +1,8 @@
-"""The run of a script. Each call of an executor's ``run`` adds jobs to its recipe, and starts the driver."""
+"""The run of a script.
+
+Each call of an executor's ``run`` adds jobs to the run, and drives only these and the unfinished jobs that
+they wait for. The whole run is driven once, when the script has ended.
+"""
 
 import contextlib
 import copy
@@ -13,7 +17,7 @@ import sys
 import tempfile
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, cast
 
 from tokenmill import config, recipes, storage
 from tokenmill.api.driving import RecipeRun, RunMode, start_run
@@ -21,17 +25,24 @@ from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import Output, print_warning
 from tokenmill.api.placement import PlacementOptions, make_executor, uses_sbatch
 from tokenmill.api.run_notices import warn_of_stale_modules
+from tokenmill.backends.processes import ProcessesExecutor
 from tokenmill.data.datatrove_blocks import assess
 from tokenmill.datatrove import arguments, ranks
 from tokenmill.datatrove.completions import RankCompletions
+from tokenmill.environment import variables
 from tokenmill.errors import ConfigError
+from tokenmill.executors.control.polling import DriverScope
 from tokenmill.executors.control.trust import confirm_pickles, confirm_run
 from tokenmill.executors.frozen.pickles import Digester, hash_bytes, pickle_value
 from tokenmill.executors.launch import launches_of
 from tokenmill.executors.main_module import without_main_module
+from tokenmill.executors.worker import redactor
 from tokenmill.object_store.names import PICKLES
+from tokenmill.operations.report import write_report
 from tokenmill.recipes.loading import recipe_of_values
+from tokenmill.run_folder.files.paths import has_manifest, is_run
 from tokenmill.run_folder.graph import refuse_foreign
+from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.jobs.ports import entry_name
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder, input_files
@@ -67,6 +78,8 @@ class ScriptStage:
     jobs: dict[str, Any] = field(default_factory=dict)
     """Its part of the recipe; none if all was done before this run."""
     section: dict[str, Any] = field(default_factory=dict)
+    section_name: str = ""
+    """The first stage with an equal section, so that the site does not grow with a loop."""
     record: dict[str, Any] = field(default_factory=dict)
     """The values that its tasks load; empty once they are stored."""
 
@@ -80,6 +93,9 @@ class ScriptRun:
         self._url = storage.absolute(options.run_dir)
         self.is_on_slurm = uses_sbatch(options.placement)
         self._names: set[str] = set()
+        self._started: dict[str, Job] = {}
+        self._executor: ProcessesExecutor | None = None
+        self._environment: object = None
 
     def add(self, executor: Any, parent: ScriptStage | None, outside_job: str) -> ScriptStage:
         """Check an executor, say what becomes of it, and add its jobs; nothing is written."""
@@ -196,7 +212,9 @@ class ScriptRun:
                 recipes.load_site(site).for_kind(has_gpus=bool(resources.get("gpus"))).setup if site else None
             )
             stage.section = arguments.build_section(executor, setup, outside_job)
-            placed = {"section": name}
+            equal = (each.name for each in self.stages if each.jobs and each.section == stage.section)
+            stage.section_name = next(equal, name)
+            placed = {"section": stage.section_name}
         stage.jobs[name] = {
             "entry": entry_name(ranks.run),
             "config": values | {"code_names": code_names},
@@ -212,7 +230,7 @@ class ScriptRun:
             "resources": {
                 "memory_bytes": 2**30,
                 "time_seconds": min(resources.get("time_seconds", 3600), 3600),
-                "section": f"{name}-stats" if placed else "",
+                "section": f"{stage.section_name}-stats" if placed else "",
             },
         }
 
@@ -232,7 +250,7 @@ class ScriptRun:
             yield "even with one worker, ranks cannot change the script's variables"
 
     def start(self, *, detach: bool, is_last: bool = False) -> None:
-        """Drive the jobs so far, or show their plan. The last start prints results, and retries nothing."""
+        """Drive the new jobs. The last start has all jobs, retries none, and prints results or the plan."""
         options = self.options
         jobs = {name: job for stage in self.stages for name, job in stage.jobs.items()}
         if not jobs:
@@ -240,7 +258,9 @@ class ScriptRun:
         manner = replace(options.manner, detach=detach and self.is_on_slurm)
         if not (is_last and self.is_on_slurm):
             manner = replace(manner, controller="process")
-        values = config.Values(mapping={"name": "datatrove", "jobs": jobs}, place=Place("the script"))
+        driven = jobs if is_last else self._select_new(jobs)
+        kept = {name: self._started[name] for name in jobs if name not in driven}
+        values = config.Values(mapping={"name": "datatrove", "jobs": driven}, place=Place("the script"))
         with without_main_module(), tempfile.TemporaryDirectory() as scratch:
             recipe = recipe_of_values(values)
             refuse_foreign(recipe, self._url)
@@ -249,9 +269,58 @@ class ScriptRun:
                 confirm_run(self._url)
                 self._store()
             placement = self._place(scratch if manner.dry_run else storage.join(self._url, PICKLES))
-            run = RecipeRun(recipe=recipe, run_dir=self._url, retry_failed=not is_last, shows_results=is_last)
-            # The usual notice says that a changed job begins anew, but here the completions decide.
-            start_run(replace(run, shows_changes=False), manner, placement, options.telling, options.output)
+            run = RecipeRun(
+                recipe=recipe,
+                run_dir=self._url,
+                keeps_code=bool(kept) and not _needs_snapshot(driven),
+                retry_failed=not is_last,
+                shows_results=is_last,
+                shows_changes=False,  # the completions decide whether a changed job starts again
+                scope=DriverScope(kept_jobs=kept),
+                executor=self._reuse_executor(),
+            )
+            start_run(run, manner, placement, options.telling, options.output)
+        self._started |= {job.name: job for job in recipe.jobs}
+
+    def _select_new(self, jobs: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the jobs that the run lacks, and their unfinished ancestors."""
+        # A gate that had read the run before our last start has written it back without those jobs.
+        recorded = folders_of(self._url) if is_run(self._url) else {}
+        known = self._started.keys() & recorded.keys()
+        needed = jobs.keys() - known
+        selected = {}
+        for name in reversed(list(jobs)):
+            if name in needed:
+                parents = jobs[name]["after"]
+                after = [each for each in parents if not (each in known and has_manifest(recorded[each].url))]
+                selected[name] = jobs[name] | {"after": after}
+                needed.update(after)
+        return dict(reversed(selected.items()))
+
+    def _reuse_executor(self) -> ProcessesExecutor | None:
+        """Return the executor whose fork servers have loaded datatrove; None for any other placement."""
+        if self.options.placement.executor_name != ProcessesExecutor.name:
+            return None
+        # Servers have the environment of their start, and would pile up in a loop that changes it.
+        environment = (os.getpid(), os.getcwd(), variables(), list(sys.path))
+        if self._executor is None or environment != self._environment:
+            self.close()
+            self._executor = cast(ProcessesExecutor, make_executor(self.options.placement))
+            self._executor.keeps_servers = True
+            self._environment = environment
+        return self._executor
+
+    def close(self) -> None:
+        """End the fork servers."""
+        if self._executor:
+            self._executor.keeps_servers = False
+            self._executor.end_helpers()
+            self._executor = None
+
+    def update_report(self) -> None:
+        """Write the report, which only the first and the last start do; for a script without a last one."""
+        if len(self.stages) > 1 and is_run(self._url):
+            write_report(self._url, redactor())
 
     def _store(self) -> None:
         for stage in self.stages:
@@ -278,7 +347,7 @@ class ScriptRun:
             fix = "put the URL into a file, and write notify: [file:PATH]"
             raise ConfigError(what, where=f"site {placement.site}", fix=fix)
         sections = {}
-        for stage in (each for each in self.stages if each.jobs):
+        for stage in (each for each in self.stages if each.section_name == each.name):
             sections[stage.name] = stage.section
             flags = dict(stage.section.get("flags", {}))
             flags.pop("dependency", None)
@@ -301,6 +370,14 @@ class ScriptRun:
             return ranks.read_stats(folder, rank)  # its task died between completion and commit
 
         return ranks.save_stats(folder, map(read, stage.completions.remaining))
+
+
+def _needs_snapshot(jobs: Mapping[str, Any]) -> bool:
+    """Return whether jobs bring modules of the user, or a new section with perhaps another Python."""
+    return any(
+        job["config"].get("code_names") or job["resources"].get("section") == name
+        for name, job in jobs.items()
+    )
 
 
 def _save_executor(executor: Any) -> None:

@@ -8,7 +8,7 @@ A poll lists the commit records and reads only those that are new.
 import re
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
@@ -98,7 +98,11 @@ class Watcher:
         return self._clock() >= self._due
 
     def poll(
-        self, statuses: Sequence[JobStatus] | None = None, *, queue: QueueAnswer | None = None
+        self,
+        statuses: Sequence[JobStatus] | None = None,
+        *,
+        queue: QueueAnswer | None = None,
+        skipped: Collection[str] = (),
     ) -> list[JobView]:
         """Views of all jobs in topological order; given ``statuses`` and ``queue`` are not read again.
 
@@ -111,8 +115,9 @@ class Watcher:
         known = {status.folder: status for status in statuses or ()}
         views = []
         run = read_run(self._run_url)
-        self._watch_new_jobs(run["jobs"])
-        for row in run["jobs"]:
+        rows = [row for row in run["jobs"] if row["name"] not in skipped]
+        self._watch_new_jobs(rows)
+        for row in rows:
             url = storage.join(self._run_url, row["folder"])
             job = self._jobs[url]
             status = known.get(url) or job.status(driven=driven, queue=self.queue)

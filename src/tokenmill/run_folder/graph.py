@@ -4,7 +4,7 @@ import contextlib
 import functools
 import hashlib
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
@@ -362,8 +362,14 @@ def _describe_contents(recipe: Recipe, before: Mapping[str, Any]) -> dict[str, A
     }
 
 
-def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
-    """Record the run and its jobs.
+def _merge_rows(old: Sequence[Any], new: Sequence[Any], kept: Collection[str]) -> list[Any]:
+    """Return the rows of kept and new jobs. One that is written again stays before its children."""
+    names = {*kept, *(row["name"] for row in new)}
+    return list({row["name"]: row for row in (*old, *new) if row["name"] in names}.values())
+
+
+def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node], kept: Collection[str] = ()) -> None:
+    """Record the run and its jobs; of the jobs that the recipe lacks, only those in ``kept`` stay.
 
     Raises:
         IdentityError: the folder holds a run of another recipe, or something that is no run.
@@ -385,6 +391,9 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
         for node in nodes.values()
     ]
     recorded = asdict(recipe) | {"jobs": [nodes[job.name].job.recorded() for job in recipe.jobs]}
+    if kept:
+        rows = _merge_rows(before["jobs"], rows, kept)
+        recorded["jobs"] = _merge_rows(before["recipe"]["jobs"], recorded["jobs"], kept)
     if recipe.budget is None:  # earlier releases refuse the key
         del recorded["budget"]
     if not recipe.edits:  # the same

@@ -274,6 +274,7 @@ def test_no_end_is_promised_beyond_the_time_limit(minutes: int, monkeypatch: pyt
     monkeypatch.setattr("tokenmill.api.driving.drive_run", lambda *_: None)
     monkeypatch.setattr("tokenmill.backends.controllers.report_obstacles", lambda *_: None)
     monkeypatch.setattr("tokenmill.backends.slurm.controller._awaited_ids", lambda *_: ["7"])
+    monkeypatch.setattr("tokenmill.backends.slurm.controller._has_open_job", lambda *_: True)
     monkeypatch.setattr("tokenmill.backends.slurm.controller._has_pending_gate", lambda *_: True)
     write_recipe(["a", "b"])
     said = CliRunner().invoke(app, ["run", *DATA, "-p", "short", f"--time={minutes}", "--detach"]).stderr

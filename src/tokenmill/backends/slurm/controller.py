@@ -46,6 +46,7 @@ from tokenmill.run_folder.files.events import Event, record_event, warn_once
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import GangPart, Job, Resources
 from tokenmill.run_folder.jobs.kinds import read_kinds
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import excused_jobs, folders_of, read_run
 
 __all__ = ["cancel_controllers", "hand_over", "leave_gate", "with_standby"]
@@ -311,11 +312,11 @@ def _count_recent_standbys(run_url: str) -> int:
 
 def leave_gate(run_url: str, executor: _Submitter) -> str:
     """Queue a gate behind a detached run, unless it has one; return what the user can expect."""
-    after = _awaited_ids(run_url, executor)
-    if after is None:
+    if not _has_open_job(run_url):
         return ""
     try:
         if not _has_pending_gate(run_url):
+            after = _awaited_ids(run_url, executor)
             gate = _new_controller(run_url, "gate", executor)
             # Room may come only when the run's own jobs end, and the user waits for this command.
             submit_with_retries(
@@ -350,9 +351,9 @@ def hand_over(run_url: str, kind: str, executor: _Submitter) -> str:
     Raises:
         SubmissionError: SLURM refused, or does not answer.
     """
-    after = _awaited_ids(run_url, executor)
-    if after is None:
+    if not _has_open_job(run_url):
         return ""
+    after = _awaited_ids(run_url, executor)
     jobs = [folder.job for folder in folders_of(run_url).values() if folder.manifest() is None]
     kind = executor.limit_policy.choose_controller(kind, jobs)
     with contextlib.suppress(SubmissionError):  # the submission waits for a controller that is down
@@ -385,14 +386,20 @@ def _is_on_current_cluster(launch: Launch) -> bool:
     return bool(current_cluster()) and intent.get("cluster") == current_cluster()
 
 
-def _awaited_ids(run_url: str, executor: _Submitter) -> list[str] | None:
-    """Ids of the run's queued and running jobs; None if the run is complete or cancelled."""
+def _list_incomplete(run_url: str) -> Iterator[JobFolder]:
     excused = excused_jobs(run_url)
     needed = [folder for name, folder in folders_of(run_url).items() if name not in excused]
-    folders = [folder for folder in needed if folder.manifest() is None]
-    if all(folder.is_cancelled() for folder in folders):
-        return None
-    launches = [launch for folder in folders for launch in launches_of(folder)]
+    return (folder for folder in needed if folder.manifest() is None)
+
+
+def _has_open_job(run_url: str) -> bool:
+    """Return whether the run is neither complete nor cancelled."""
+    return not all(folder.is_cancelled() for folder in _list_incomplete(run_url))
+
+
+def _awaited_ids(run_url: str, executor: _Submitter) -> list[str]:
+    """Ids of the run's queued and running jobs."""
+    launches = [launch for folder in _list_incomplete(run_url) for launch in launches_of(folder)]
     live = executor.live(launches)
     waited = [launch for launch in launches if live is None or launch.token in live]
     # A job can depend only on those of its own cluster.

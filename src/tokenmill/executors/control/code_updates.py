@@ -12,7 +12,7 @@ import logging
 import os
 import shlex
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from tokenmill import storage
 from tokenmill.child_python import python_command
@@ -40,6 +40,7 @@ from tokenmill.run_folder.changes import describe_changes, record_modules, warn_
 from tokenmill.run_folder.files.events import Event, record_event
 from tokenmill.run_folder.files.paths import has_manifest, is_run
 from tokenmill.run_folder.graph import Node
+from tokenmill.run_folder.jobs.job import Job
 
 __all__ = ["prepare_code", "restart_frozen", "resume_command", "with_source_checks"]
 
@@ -47,17 +48,25 @@ _POLLS_PER_CHECK = 5
 _log = logging.getLogger("tokenmill.driver")
 
 
-def prepare_code(run_url: str, nodes: Mapping[str, Node], executor: Executor, *, is_successor: bool) -> None:
+def prepare_code(
+    run_url: str,
+    nodes: Mapping[str, Node],
+    executor: Executor,
+    *,
+    is_successor: bool,
+    kept: Collection[Job] = (),
+) -> None:
     """Settle and record the code of new launches, and warn of finished work that other code has made.
 
     Args:
         run_url: the run folder, whose driver lock the caller holds.
-        nodes: all jobs of the run.
+        nodes: the jobs to drive.
         executor: only one with the capability freezes code.
         is_successor: this driver takes over from another, so it keeps the snapshot.
+        kept: the other jobs of the run, whose code a new snapshot needs too.
     """
     frozen = read_frozen(run_url)
-    jobs = [node.job for node in nodes.values()]
+    jobs = [*kept, *(node.job for node in nodes.values())]
     freezer = ExecutorAdapter(executor).freezer
     folders = site_folders(freezer.site) if freezer else []
     is_todays_code = True

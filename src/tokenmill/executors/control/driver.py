@@ -109,19 +109,21 @@ def run_recipe(
     nodes = lay_out(recipe, run_url)
     refuse_foreign(recipe, run_url)
     scope = on_change.scope if isinstance(on_change, RunObserver) else DriverScope()
+    kept = scope.kept_jobs
+    is_successor = relay is not None
     with lock_run(run_url, is_brief=detach, after=scope.epoch) as lock:
         refuse_unfinished(run_url, list_input_urls(recipe))
-        if relay is None:
+        if not is_successor:
             withdraw_changed_requests(run_url, nodes, executor, is_resume=retry_failed)
-        prepare_run(recipe, run_url, nodes, retry_failed=retry_failed, is_successor=relay is not None)
-        prepare_code(run_url, nodes, executor, is_successor=relay is not None)
-        complete = refresh_latest(run_url)
+        prepare_run(recipe, run_url, nodes, retry_failed=retry_failed, is_successor=is_successor, kept=kept)
+        prepare_code(run_url, nodes, executor, is_successor=is_successor, kept=kept.values())
+        complete = refresh_latest(run_url, kept)
         failed_before = [] if relay else [name for name, node in nodes.items() if node.folder.quarantined()]
         driver = Driver(nodes, executor, lock)
-        driver.is_gate = detach and relay is not None
+        driver.is_gate = detach and is_successor
 
         def should_leave() -> bool:
-            is_served = (detach and driver.is_queued) or driver.has_served(scope)
+            is_served = (detach and driver.may_detach(scope)) or driver.has_served(scope)
             return is_served or (relay is not None and relay())
 
         poll_until_done(driver, run_url, on_change, should_leave)
@@ -233,6 +235,11 @@ class Driver:
         self.is_queued = self._admission.is_queued(busy, live)
         self.is_queued |= self.is_gate and any(map(self._obstacles.is_refused, busy))
         return bool(busy or self._uncancelled)
+
+    def may_detach(self, scope: DriverScope) -> bool:
+        """Return whether all that fits is queued, which is nothing if kept jobs have filled the queue."""
+        policy = self._adapter.limit_policy
+        return self.is_queued or bool(scope.kept_jobs and policy and policy.leaves_rest_to_gate)
 
     def has_served(self, scope: DriverScope) -> bool:
         """Return whether all remaining work is queued, and is that of other callers."""

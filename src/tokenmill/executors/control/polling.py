@@ -15,6 +15,7 @@ from tokenmill.executors.control.code_updates import with_source_checks
 from tokenmill.executors.control.outage import Outage
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.run_state import JobStatus
+from tokenmill.run_folder.jobs.job import Job
 
 __all__ = ["poll_until_done"]
 
@@ -38,6 +39,8 @@ class DriverScope:
     """The driver after which the caller has made the recipe; None if that does not matter."""
     partial_jobs: Mapping[str, Set[int]] = field(default_factory=dict)
     """Queued jobs of which the caller waits only for these shards."""
+    kept_jobs: Mapping[str, Job] = field(default_factory=dict)
+    """Jobs of the run that the recipe leaves out. They stay in its record, and are not polled."""
 
 
 @dataclass(frozen=True)

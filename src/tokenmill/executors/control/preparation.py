@@ -1,6 +1,6 @@
 """The changes that a driver makes to the run folder before its first poll."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from tokenmill import storage
 from tokenmill.executors.waiting.episodes import forget_refusals
@@ -22,7 +22,13 @@ __all__ = ["prepare_run"]
 
 
 def prepare_run(
-    recipe: Recipe, run_url: str, nodes: Mapping[str, Node], *, retry_failed: bool, is_successor: bool
+    recipe: Recipe,
+    run_url: str,
+    nodes: Mapping[str, Node],
+    *,
+    retry_failed: bool,
+    is_successor: bool,
+    kept: Collection[str] = (),
 ) -> None:
     """Record the run, and clear the cancellations and failures that no longer apply."""
     changed = {name for name, node in nodes.items() if _may_now_succeed(node)}
@@ -35,7 +41,7 @@ def prepare_run(
     record_choices(
         run_url, recipe.choices
     )  # first, or a new run that is interrupted would pass for an old one
-    write_run(recipe, run_url, nodes)
+    write_run(recipe, run_url, nodes, kept)
     if not is_successor and not find_original(run_url):  # a repetition leaves its original as it is
         register_reader(run_url, [*list_input_urls(recipe), *_list_earlier_inputs(recipe, run_url)])
         hold_for_jobs(JobFolder(node.folder.url) for node in nodes.values())

@@ -1,6 +1,6 @@
 """The submissions that a run folder records, and the answer of a scheduler's queue about them."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
@@ -132,9 +132,10 @@ def controllers_of(run_url: str) -> list[Submission]:
     ]
 
 
-def list_open_submissions(run_url: str) -> list[Submission]:
+def list_open_submissions(run_url: str, skipped: Collection[str] = ()) -> list[Submission]:
     """Return the submissions of a run's incomplete jobs, and its controllers."""
-    incomplete = [folder for folder in folders_of(run_url).values() if not has_manifest(folder.url)]
+    folders = [folder for name, folder in folders_of(run_url).items() if name not in skipped]
+    incomplete = [folder for folder in folders if not has_manifest(folder.url)]
     return [*submissions_of(incomplete), *controllers_of(run_url)]
 
 

@@ -12,7 +12,7 @@ import contextlib
 import logging
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 from tokenmill import storage
 from tokenmill.object_store.names import MANIFEST_JSON
@@ -46,16 +46,16 @@ def pinned(url: str) -> str:
     return f"{os.path.realpath(link)}/{path.inner}" if os.path.islink(link) else url
 
 
-def refresh_latest(run_url: str) -> set[str]:
+def refresh_latest(run_url: str, skipped: Collection[str] = ()) -> set[str]:
     """Add missing links of complete jobs and remove all others; returns the names of complete jobs."""
     if not storage.is_local(run_url):
         return set()
     current = _current_folders(run_url)
-    complete = {name for name, url in current.items() if has_manifest(url)}
+    complete = {name for name, url in current.items() if name not in skipped and has_manifest(url)}
     latest = os.path.join(storage.local_path(run_url), "latest")
     with _log_os_errors(latest):
         for name in os.listdir(latest) if storage.exists(latest) else ():
-            if name not in complete:  # or hidden: left by a process that died
+            if name not in complete and name not in skipped:  # or hidden: left by a process that died
                 _remove_links(os.path.join(latest, name))
     for name in complete:
         if _linked_folder(os.path.join(latest, name)) != current[name].rpartition("/")[2]:

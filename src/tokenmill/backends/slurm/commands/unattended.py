@@ -3,6 +3,7 @@
 import contextlib
 import math
 import subprocess
+from collections.abc import Collection
 
 from tokenmill.backends.slurm.commands.queue_access import SlurmQueue
 from tokenmill.child_python import python_command
@@ -17,15 +18,17 @@ __all__: list[str] = []
 _SEND_SECONDS = 20.0
 
 
-def check_queue(run_url: str, long_wait_seconds: float) -> None:
+def check_queue(run_url: str, long_wait_seconds: float, skipped: Collection[str] = ()) -> None:
     """Record why the jobs and controllers of a run wait, unless it has a driver to do so."""
     if driver_of(run_url) is not None:
         return
-    queue = SlurmQueue().view_queue(lambda: list_open_submissions(run_url))
+    queue = SlurmQueue().view_queue(lambda: list_open_submissions(run_url, skipped))
     if not queue.submissions:
         return
     tokens: dict[str, list[str]] = {}
     for name, folder in folders_of(run_url).items():
+        if name in skipped:
+            continue
         newest = folder.launch_order()[-1:]
         # As in the driver, the first incomplete job of a shared allocation stands for all.
         if newest not in tokens.values() and folder.manifest() is None:
@@ -42,10 +45,10 @@ def check_queue(run_url: str, long_wait_seconds: float) -> None:
             episode.end()
 
 
-def report_obstacles(run_url: str) -> None:
+def report_obstacles(run_url: str, skipped: Collection[str] = ()) -> None:
     """Send alerts for the obstacles that a driver leaves behind; the next driver may wait behind them."""
     num_before = count_events(run_url)["obstacle"]
-    check_queue(run_url, math.inf)
+    check_queue(run_url, math.inf, skipped)
     if count_events(run_url)["obstacle"] > num_before:
         send_alerts(run_url)
 
