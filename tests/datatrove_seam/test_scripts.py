@@ -16,6 +16,7 @@ from packaging.requirements import Requirement
 from typer.testing import CliRunner
 
 import tokenmill
+from tokenmill.backends.pool.preload import preload_inputs
 from tokenmill.cli import app
 from tokenmill.data.datatrove_blocks import COMPARED
 from tokenmill.datatrove import arguments
@@ -436,6 +437,20 @@ def test_a_run_resumes_with_the_jobs_of_all_calls():
     assert CliRunner().invoke(app, ["resume", "runs/script"]).exit_code == 0
     assert take_calls() == "1"
     assert len(folders_of("runs/script")) == 4
+
+
+def test_the_pool_loads_spacy_only_for_a_pipeline_that_splits_words(monkeypatch):
+    require_compared_release()
+    body = "from datatrove.pipeline.filters import GopherQualityFilter\n"
+    body += "Local([lambda *_: [], GopherQualityFilter()], depends=Local(steps())).run()"
+    if "with tokenmill's word splitting" not in start(body, *HERE):
+        pytest.skip("this release of spaCy was not compared")
+    loads = []
+    monkeypatch.setattr("tokenmill.datatrove.ranks.preload_splitter", lambda: loads.append(1))
+    monkeypatch.setattr("gc.freeze", lambda: None)
+    for name, expected in (("pipeline", []), ("pipeline-2", [1])):
+        preload_inputs(folders_of("runs/script")[name])
+        assert loads == expected
 
 
 def test_a_missing_package_is_still_datatroves_error():

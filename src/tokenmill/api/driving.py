@@ -467,6 +467,7 @@ def _drive_and_report(
                 notifier.tick(views)
         display.tick(statuses, views)
 
+    observer = RunObserver(lambda: _save_options(work, run_dir, placement, notifier), on_change, work.scope)
     error: BaseException | None = None
     ranks = work.executor if isinstance(work.executor, TorchrunExecutor) else contextlib.nullcontext()
     silent = output.quiet or output.json
@@ -479,9 +480,7 @@ def _drive_and_report(
                 retry_failed=work.retry_failed,
                 detach=work.detach,
                 relay=work.relay,
-                on_change=RunObserver(
-                    lambda: _save_options(work, run_dir, placement, notifier), on_change, work.scope
-                ),
+                on_change=observer,
             )
             if watcher is not None and display.wants_views:  # a board stays, so it must show the end
                 display.tick(latest, watcher.poll(latest, skipped=skipped))
