@@ -355,7 +355,7 @@ def _placement_url(run_dir: str) -> str:
 
 def save_placement(run_dir: str, placement: PlacementOptions) -> None:
     """Save the options and the site's prices in the run folder, for later commands."""
-    site = storage.absolute(recipes.find("site", placement.site, _SLURM)) if placement.site else ""
+    site = storage.absolute(recipes.find("site", placement.site, "slurm")) if placement.site else ""
     if storage.exists(_placement_url(run_dir)):
         _warn_of_queued_jobs(run_dir, placement)
     _save_sbatch_options(run_dir, placement)
@@ -463,7 +463,7 @@ def use_frozen_code(run_dir: str, placement: PlacementOptions, command: str) -> 
         )
     if placement.site:
         # the name of a site may be of a file in the checkout, which the frozen code does not know
-        site = storage.absolute(recipes.find("site", placement.site, _SLURM))
+        site = storage.absolute(recipes.find("site", placement.site, "slurm"))
         _warn_of_older_code(run_dir, site)
         restart_frozen(run_dir, command, ["--site", site])
     elif words or placement.executor_name == _SLURM:

@@ -183,6 +183,6 @@ def main() -> None:
     use_utf8()
     adapt_streams()
     defer_dataclass_methods()
-    set_threshold(100_000)  # imports create many objects and no garbage
+    set_threshold(200_000)  # imports create many objects and no garbage
     atexit.register(freeze)  # skips the collection at exit
     app(prog_name="tokenmill")

@@ -30,7 +30,7 @@ from tokenmill.child_python import python_command
 from tokenmill.environment import variable
 from tokenmill.errors import MissingExtraError
 from tokenmill.native import claims
-from tokenmill.native.cache import is_stored, list_files, start_numba
+from tokenmill.native.cache import is_stored, list_files
 from tokenmill.native.compiling import ForkingCache, start_child, wait_for_child
 from tokenmill.native.signature_lines import kernel_and_types
 
@@ -88,11 +88,8 @@ def is_listed(recipe: object) -> bool:
     return all(_find_variants(name.partition(" ")[0]) for name in name_sections(recipe))
 
 
-def load_kernels(recipe: object) -> None:
-    """Load the stored kernels of a recipe for the forks of this process; nothing is compiled or awaited."""
-    lines = signatures(name_sections(recipe))
-    if lines:
-        start_numba()
+def load_kernels(lines: Iterable[str]) -> None:
+    """Load the stored kernels of some lines for the forks of this process; nothing is compiled or awaited."""
     for kernel, types in import_kernels(lines).values():
         if types not in kernel.overloads and kernel._cache.read(types, kernel.targetctx):
             kernel.compile(types)

@@ -18,6 +18,7 @@ from tokenmill.child_python import python_command
 from tokenmill.data import preloading
 from tokenmill.data.words.characters import character_tables
 from tokenmill.executors.control.driver import run_recipe
+from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.jobs.job import Job, Recipe
 
 pytestmark = pytest.mark.skipif(not system.CAN_FORK, reason="macOS spawns its tasks")
@@ -130,22 +131,26 @@ print({module!r} in sys.modules, find_fork_hazard())
 
 
 @pytest.mark.not_quick
-@pytest.mark.parametrize("is_stored", [True, False])
-def test_a_pool_loads_stored_kernels_and_tables_but_compiles_nothing(is_stored, tmp_path):
-    code = """
-from tokenmill.backends.pool.preload import Job, find_fork_hazard, preload
-from tokenmill.data import preloading
+@pytest.mark.parametrize(("jobs", "is_stored", "count"), [("ab", True, 1), ("ab", False, 0), ("a", True, 0)])
+def test_a_pool_loads_shared_kernels_and_tables_but_compiles_nothing(jobs, is_stored, count, tmp_path):
+    (tmp_path / "a.jsonl").write_text('{"text": "A text."}\n')
+    config = {"blocks": [{"kind": "fineweb_quality"}]}
+    options = {"entry": "tokenmill.data.pipeline.run", "config": config, "inputs": {"documents": "texts"}}
+    inputs = {"texts": (str(tmp_path / "a.jsonl"),)}
+    recipe = Recipe(name="r", inputs=inputs, jobs=tuple(Job(name=name, **options) for name in jobs))
+    nodes = lay_out(recipe, str(tmp_path / "run"))
+    write_run(recipe, str(tmp_path / "run"), nodes)
+    nodes["a"].folder.ensure_plan()
+    code = f"""
+from tokenmill.backends.pool.fork_server import _preload
+assert _preload({nodes["a"].folder.url!r}, False)
 from tokenmill.data.words import characters
-config = {"blocks": [{"kind": "fineweb_quality"}]}
-preload(Job(name="j", entry="tokenmill.data.pipeline.run", config=config), has_gpus=False)
-preloading.build_word_tables()
-print(len(characters.form_slot.signatures), end=" ")
-print(characters.character_tables.cache_info().misses, find_fork_hazard())
+print(len(characters.form_slot.signatures), characters.character_tables.cache_info().misses)
 """
     character_tables()  # stores its kernels
-    variables = os.environ | ({} if is_stored else {"NUMBA_CACHE_DIR": str(tmp_path)})
+    variables = os.environ | ({} if is_stored else {"NUMBA_CACHE_DIR": str(tmp_path / "empty")})
     printed = subprocess.check_output(python_command("-c", code), env=variables, text=True)
-    assert printed == ("1 1 \n" if is_stored else "0 0 \n")
+    assert printed == f"{count} {count}\n"
 
 
 def test_the_modules_of_an_extraction_exist():

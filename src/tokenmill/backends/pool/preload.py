@@ -22,11 +22,12 @@ from tokenmill.deferred import defer_dataclass_methods
 from tokenmill.environment import variables
 from tokenmill.executors.frozen.modules import list_code_names
 from tokenmill.listing.input_files import InputFile
-from tokenmill.native.ahead import is_listed, load_kernels
-from tokenmill.native.cache import preload_kernels
+from tokenmill.native import ahead
+from tokenmill.native.cache import preload_kernels, start_numba
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import read_run
 
 __all__: list[str] = []
 
@@ -133,7 +134,8 @@ def choose_family(job: Job, *, has_gpus: bool) -> str:
 def preload(job: Job, *, has_gpus: bool, with_tables: bool = False) -> None:
     """Load a built-in entry, what it declares by ``Preloads``, and the stored kernels of all that.
 
-    Tables are only for a process that serves this one job, since they are never freed.
+    Tables are only for a process that serves this one job, since they are never freed. That is a pool
+    on a cluster, which also reads the kernels that are not listed for the job, to spare the file system.
     """
     family = choose_family(job, has_gpus=has_gpus)
     with _keeping_objects():
@@ -145,16 +147,18 @@ def preload(job: Job, *, has_gpus: bool, with_tables: bool = False) -> None:
         declared = getattr(function, "preloads", Preloads())
         modules = [*declared.modules, *declared.list_modules(job.config)]
         _import_all(modules)
-        if family == "data":
-            _preload_data_kernels(job, reads_all=with_tables)
-        elif "numba" in modules:  # most jobs of models call no kernel
+        needs = (job.entry, job.config)
+        if family == "data" and ahead.is_listed(needs) and not with_tables:
+            if ahead.signatures(ahead.name_sections(needs)):
+                start_numba()
+        elif family == "data" or "numba" in modules:  # most jobs of models call no kernel
             preload_kernels()
         if with_tables:
             declared.load_tables(job.config)
 
 
 def preload_inputs(folder: JobFolder) -> None:
-    """Load the inputs that a built-in data job declares by ``Preloads``, such as its tokenizer."""
+    """Load the kernels of a built-in data job, and the inputs that it declares, such as its tokenizer."""
     job = folder.job
     if choose_family(job, has_gpus=False) != "data":
         return
@@ -165,6 +169,8 @@ def preload_inputs(folder: JobFolder) -> None:
             return []  # a store's client has threads
         return folder.list_input(name)
 
+    with _keeping_objects():
+        ahead.load_kernels(_list_shared_kernels(folder))
     with _keeping_objects(), contextlib.suppress(BaseException):  # a panic in Rust is no Exception
         function, _ = values.load_entry(job.entry)
         declared = getattr(function, "preloads", Preloads())
@@ -179,13 +185,16 @@ def preload_torch() -> None:
         _import_all(["torch"])
 
 
-def _preload_data_kernels(job: Job, *, reads_all: bool) -> None:
-    """Load the kernels that are listed for a job. To read the others too spares a cluster's file system."""
-    needs = (job.entry, job.config)
-    if reads_all or not is_listed(needs):
-        preload_kernels()
-    with contextlib.suppress(AttributeError):  # the list lags behind the source
-        load_kernels(needs)
+def _list_shared_kernels(folder: JobFolder) -> list[str]:
+    """Return a job's listed kernels that several tasks may call; a lone task loads only what it calls."""
+    job = folder.job
+    lines = ahead.signatures(ahead.name_sections((job.entry, job.config)))
+    if not lines or job.layout == "gang" or not storage.is_local(folder.url) or folder.num_shards() != 1:
+        return lines
+    rows = read_run(folder.run_url)["recipe"]["jobs"]
+    others = [(row["entry"], row["config"]) for row in rows if row["name"] != job.name]
+    shared = ahead.signatures(set(ahead.name_sections(others)))
+    return [line for line in lines if line in shared]
 
 
 def preload_libraries(job: Job) -> None:
