@@ -141,9 +141,9 @@ def list_of(domains: Iterable[str], urls: Iterable[str]) -> UrlList:
 
 def build_list(entries: dict[str, list[str]]) -> UrlList:
     """Build a list in memory from the normalized entries of each kind."""
-    hashes = {kind: np.fromiter(map(name_hash, entries.get(kind, ())), np.uint64) for kind in HASHED}
+    hashes = {kind: np.fromiter(set(map(name_hash, entries.get(kind, ()))), np.uint64) for kind in HASHED}
     return UrlList(
-        hashes={kind: np.unique(values) for kind, values in hashes.items()},
+        hashes={kind: np.sort(values) for kind, values in hashes.items()},  # np.unique imports numpy.ma
         words={kind: frozenset(entries.get(kind, ())) for kind in WORDS},
         counted={kind: names for kind, names in entries.items() if len(names) <= MAX_COUNTED},
     )

@@ -11,7 +11,7 @@ _Bytes = npt.NDArray[np.uint8]
 _STRIDE = 256
 """Bytes that are ruled out together, by a loop without branches that becomes vector instructions."""
 _OPEN, _LOWER_CASE = np.uint8(ord("<")), np.uint8(0x20)
-_C, _E, _I, _L, _M, _V = np.frombuffer(b"ceilmv", np.uint8)
+_C, _L, _M, _N, _V = np.frombuffer(b"clmnv", np.uint8)
 _LICENSE = np.frombuffer(b"license", np.uint8)
 _PUBLIC_DOMAIN = np.frombuffer(b"creativecommons.org/publicdomain/", np.uint8)
 _BEFORE_VEC = len("creati")
@@ -30,9 +30,9 @@ def find_places(page: _Bytes) -> list[int]:
     places = []
     size = len(page)
     for start in range(0, size, _STRIDE):
-        if start + _STRIDE + 3 <= size and not _may_have_place(page, start):
+        if start + _STRIDE + 4 <= size and not _may_have_place(page, start):
             continue
-        for place in range(start, min(start + _STRIDE, size - 3)):
+        for place in range(start, min(start + _STRIDE, size - 4)):
             if _may_begin(page, place) and _is_place(page, place):
                 places.append(place)  # noqa: PERF401 - Numba has no generator expressions
     return places
@@ -40,11 +40,12 @@ def find_places(page: _Bytes) -> list[int]:
 
 @compiled_inline
 def _may_begin(page: _Bytes, place: int) -> bool:
-    """Whether ``<m``, ``lic`` or ``vec`` is at a place, in any case."""
+    """Whether ``<m``, ``l?c?n`` or ``v?c?m`` is at a place, in any case."""
     byte = page[np.uint64(place)]
     first = byte | _LOWER_CASE
     second, third = page[np.uint64(place + 1)] | _LOWER_CASE, page[np.uint64(place + 2)] | _LOWER_CASE
-    is_word = (third == _C) & (((first == _L) & (second == _I)) | ((first == _V) & (second == _E)))
+    fifth = page[np.uint64(place + 4)] | _LOWER_CASE
+    is_word = (third == _C) & (((first == _L) & (fifth == _N)) | ((first == _V) & (fifth == _M)))
     return bool(is_word | ((byte == _OPEN) & (second == _M)))
 
 

@@ -119,8 +119,9 @@ class ArchiveStream:
         Raises:
             DAMAGE: a member within the range is damaged.
         """
-        parts: list[bytes] = []
-        while num_bytes > 0 and (part := self.peek(min(num_bytes, _READ_BYTES))):
+        parts: list[memoryview] = []
+        while num_bytes > 0 and self.peek(1):
+            part = memoryview(self._data)[self._at : self._at + num_bytes]
             parts.append(part)
             self._at += len(part)
             num_bytes -= len(part)

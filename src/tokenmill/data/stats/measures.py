@@ -203,17 +203,12 @@ def _of_lines(text: str) -> dict[str, float]:
 @functools.lru_cache(maxsize=1)
 def _classes() -> npt.NDArray[np.uint8]:
     """Class bits of each character in the first two Unicode planes."""
-    classes = np.zeros(0x20000, np.uint8)
-    for code in range(len(classes)):
-        letter = chr(code)
-        kind = unicodedata.category(letter)
-        classes[code] = (
-            _BLANK * letter.isspace()
-            | _DIGIT * (kind == "Nd")
-            | _UPPER * letter.isupper()
-            | _MARK * (kind[0] in "PS")
-        )
-    return classes
+    letters = list(map(chr, range(0x20000)))
+    kinds = np.frombuffer("".join(map(unicodedata.category, letters)).encode(), "S1")[::2]
+    classes = ((kinds == b"P") | (kinds == b"S")) * np.uint8(_MARK)
+    for bit, has_class in ((_BLANK, str.isspace), (_DIGIT, str.isdecimal), (_UPPER, str.isupper)):
+        classes[np.frombuffer(bytes(map(has_class, letters)), np.bool_)] |= bit
+    return np.asarray(classes, np.uint8)
 
 
 @compiled

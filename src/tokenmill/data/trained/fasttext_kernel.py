@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill.data.words.hashes import ONE
-from tokenmill.native import compiled, compiled_lean
+from tokenmill.native import compiled, compiled_inline, compiled_lean
 from tokenmill.native.arrays import copy_into
 
 __all__: list[str] = []
@@ -205,7 +205,7 @@ def _same(left: Bytes, left_start: int, right: Bytes, right_start: int, length: 
     return pos == length
 
 
-@compiled_lean
+@compiled_inline
 def _find(words: Dictionary, chunk: Bytes, value: int) -> int:
     """Index of a word or label; -1 if unknown."""
     mask = len(words.slots) - 1
@@ -220,7 +220,7 @@ def _find(words: Dictionary, chunk: Bytes, value: int) -> int:
     return -1
 
 
-@compiled_lean
+@compiled_inline
 def _rows_of_buckets(words: Dictionary, shape: Shape, row_ids: Longs, start: int, end: int) -> int:
     """Replace the buckets ``row_ids[start:end]`` by rows, dropping pruned ones; return the new end."""
     num_words, is_pruned, bits, kept = shape.num_words, shape.is_pruned, words.kept_bits, words.kept
@@ -249,7 +249,7 @@ def _remainder(number: int, divisor: int, inverse: float) -> int:
     return rest - (divisor if rest >= divisor else 0)
 
 
-@compiled_lean
+@compiled_inline
 def _add_rows(rows: FastTextMatrix, row_ids: Longs, count: int, total: Floats) -> None:
     """Add the rows ``row_ids[:count]`` to ``total`` [dim]."""
     dense, codes, centroids, norm_codes, norms = rows
@@ -290,8 +290,8 @@ def _letter_buckets(chunk: Bytes, shape: Shape, row_ids: Longs, count: int) -> i
             continue
         mixed, letters = _HASH_START, 0
         for pos in range(start, size):
-            mixed = _mix(mixed, chunk[pos])
-            if pos + 1 < size and (chunk[pos + 1] & 0xC0) == 0x80:
+            mixed = _mix(mixed, chunk[np.uint64(pos)])
+            if pos + 1 < size and (chunk[np.uint64(pos + 1)] & 0xC0) == 0x80:
                 continue
             letters += 1
             if letters >= shortest and (letters > 1 or (start > 0 and pos + 1 < size)):
@@ -302,7 +302,7 @@ def _letter_buckets(chunk: Bytes, shape: Shape, row_ids: Longs, count: int) -> i
     return count
 
 
-@compiled_lean
+@compiled_inline
 def _rows_of(chunk: Bytes, value: int, words: Dictionary, shape: Shape, marked: Bytes, row_ids: Longs) -> int:
     """Write a chunk's word and character n-gram rows; return their number, or -1 for a label.
 
@@ -363,9 +363,12 @@ def _next_batch(text: Bytes, run: ScanState) -> tuple[bool, int]:
         while pos < size and text[pos] <= 32 and _is_blank(text[pos]):
             pos += 1
         start, mixed, key = pos, _HASH_START, _KEY_START
-        while pos < size and (text[pos] > 32 or not _is_blank(text[pos])):
-            mixed = _mix(mixed, text[pos])
-            key = (key ^ np.uint64(text[pos])) * _KEY_FACTOR
+        while pos < size:
+            byte = text[np.uint64(pos)]
+            if byte <= 32 and _is_blank(byte):
+                break
+            mixed = _mix(mixed, byte)
+            key = (key ^ np.uint64(byte)) * _KEY_FACTOR
             pos += 1
         value = np.int64(mixed)
         ended = pos == start or (value == _END_HASH and pos - start == 4)
@@ -392,7 +395,7 @@ def _cache_lookup(key: np.uint64, slots: Ints, known: Hashes) -> tuple[int, int]
     return int(slots[slot]), int(slot)
 
 
-@compiled_lean
+@compiled_inline
 def _cache_sum(key: np.uint64, slot: int, count: int, cache: ChunkCache, row_sum: Floats) -> None:
     """Cache the sum of a chunk's ``count`` rows, unless it would overflow. A full cache is cleared first."""
     slots, records, keys, used = cache
