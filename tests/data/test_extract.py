@@ -201,7 +201,7 @@ def test_a_job_records_each_failure_with_its_url_and_reason(
 
 def test_a_failure_of_fast_is_recorded(monkeypatch):
     block = Extract(ExtractConfig(extractor="fast"))
-    monkeypatch.setattr(block, "_fast", int)
+    monkeypatch.setattr("tokenmill.data.extract.main_text", lambda html, **_: int(html))
     document = Document(id="a", text=PAGE)
     assert block.judge(document) == "error_ValueError"
     assert "invalid literal" in document.metadata["error"]

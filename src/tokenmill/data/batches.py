@@ -25,7 +25,7 @@ def cut_batches(documents: Iterable[Document], max_documents: int = MAX_BATCH_DO
     for document in documents:
         batch.append(document)
         if len(batch) < max_documents:
-            size += len(document.text)  # characters are close enough, and need no encoding
+            size += len(document.content)  # characters are close enough, and need no encoding
             if document.metadata:
                 size += _measure_metadata(document)
             if size < MAX_BATCH_BYTES:

@@ -16,15 +16,15 @@ Seek table: github.com/facebook/zstd, contrib/seekable_format/zstd_seekable_comp
 import io
 import struct
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from itertools import islice
+from operator import attrgetter
 from typing import Any, BinaryIO, Protocol
 
 import orjson
 import zstandard
 
 from tokenmill.data.row_layout import LAYOUT_KEY, RowLayout, dump_layout, find_free_name, find_owners
-from tokenmill.data.text.utf8 import encode_utf8
 from tokenmill.errors import FormatError, VersionError
 
 __all__ = [
@@ -88,6 +88,8 @@ class Document:
     """The text divided into prose and structure, cached by ``prose.prose_of``. Not stored."""
     row_layout: RowLayout | None = field(default=None, compare=False, repr=False, kw_only=True)
     """The columns of the row that it was made from, if it was one."""
+    scanned: tuple[str | bytes, Any] | None = field(default=None, compare=False, repr=False, kw_only=True)
+    """A content and its parsed page, which the block ``page_language`` leaves for ``extract``. Not stored."""
 
     def annotate(self, values: Mapping[str, Any]) -> None:
         """Add to the metadata. A user's column of the same name moves to ``input_NAME``, and is restored."""
@@ -100,13 +102,18 @@ class Document:
             self.metadata[key] = value
 
     @property
+    def content(self) -> str | bytes:
+        """The text, or its UTF-8 bytes if the reader has not decoded them."""
+        return self.text
+
+    @property
     def num_bytes(self) -> int:
         """Bytes of the text in UTF-8, counted once for all blocks; a lone surrogate has three."""
         text = self.text
         if text.isascii():
             return len(text)
         if self.size is None or self.size[0] is not text:
-            self.size = (text, len(encode_utf8(text, "surrogatepass")))
+            self.size = (text, len(text.encode("utf-8", "surrogatepass")))
         return self.size[1]
 
     @property
@@ -114,6 +121,41 @@ class Document:
         """Number that is unique within the input and independent of the sharding."""
         assert self.position < 1 << _POSITION_BITS
         return self.file_index << _POSITION_BITS | self.position
+
+
+class EncodedDocument(Document):  # noqa: PLW1641 - no document has a hash
+    """A document that keeps valid UTF-8 until its text is read, since our parser of HTML needs only bytes."""
+
+    __slots__ = ("_is_encoded", "content")
+    content: Any
+
+    def set_utf8(self, data: bytes) -> None:
+        """Replace the text by that of some bytes."""
+        self.content = data
+        self._is_encoded = True
+
+    @property
+    def text(self) -> str:
+        """The text, which is decoded once."""
+        if self._is_encoded:
+            self.text = self.content.decode()
+        text: str = self.content
+        return text
+
+    @text.setter
+    def text(self, text: str) -> None:
+        self.content = text
+        self._is_encoded = False
+
+    @property
+    def num_bytes(self) -> int:
+        """Bytes of the text in UTF-8."""
+        return len(self.content) if self._is_encoded else super().num_bytes
+
+    def __eq__(self, other: object) -> bool:
+        """Compare with any document; a dataclass equals only instances of its own class."""
+        values = attrgetter(*(item.name for item in fields(Document) if item.compare))
+        return values(self) == values(other) if isinstance(other, Document) else NotImplemented
 
 
 def first_key(file_index: int) -> int:

@@ -5,11 +5,12 @@ The result never depends on the clock or on the load of the machine; see ``token
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Literal
+from typing import Any, Literal
 
 from tokenmill.data.document import Document
 from tokenmill.data.extraction.budget import Budget
-from tokenmill.data.extraction.extractors import fast
+from tokenmill.data.extraction.fast import NEWEST_VERSION
+from tokenmill.data.extraction.fast.text import find_size_breach, main_text
 from tokenmill.data.extraction.worker import Extraction, Worker
 from tokenmill.data.filters import dclm_rules
 from tokenmill.data.filters.base import Filter
@@ -61,7 +62,7 @@ class ExtractConfig:
     """Data memory limit of that process, in bytes."""
 
 
-class Extract(Filter):
+class Extract(Filter, takes_batches=True):
     """Replaces HTML by its main text; pages without one, or that the extractor fails on, are dropped."""
 
     def __init__(self, config: ExtractConfig) -> None:
@@ -78,7 +79,7 @@ class Extract(Filter):
         )
         chosen = frozenset(name for name, is_on in options.items() if is_on)
         self._config, self._budget = config, budget
-        self._fast = fast(chosen, config.version)
+        self.takes_batches &= config.extractor == "fast"  # ``process`` would end a child after each batch
         self._worker = Worker(config.extractor, chosen, budget)  # starts with its first page
 
     def process(self, documents: Iterator[Document]) -> Iterator[Document]:
@@ -88,14 +89,19 @@ class Extract(Filter):
 
     def judge(self, document: Document) -> str | None:
         """Extract; the HTML of a dropped page is not kept, its file and offset are in the metadata."""
+        scanned = document.scanned
+        document.scanned = None
         if document.metadata.keys() & {PAGES_KEY, REVISION_KEY, CONVERTED_KEY}:  # the reader has extracted it
             return None
-        if self._config.only_html and not is_html(document.text):
+        if self._config.only_html and not is_html(document.content):
             return None if document.text.strip() else "no_text"
-        html, document.text = document.text, ""
-        result = (
-            self._extract_here(html) if self._config.extractor == "fast" else self._extract_in_child(html)
-        )
+        try:
+            if self._config.extractor == "fast":
+                result = self._extract_here(document, scanned)
+            else:
+                result = self._extract_in_child(document.text)
+        finally:
+            document.text = ""
         if result.reason:
             document.annotate({"error": result.detail})
             return result.reason
@@ -103,12 +109,17 @@ class Extract(Filter):
         document.text = text.strip()
         return None if document.text else "no_text"
 
-    def _extract_here(self, html: str) -> Extraction:
+    def _extract_here(self, document: Document, scanned: tuple[str | bytes, Any] | None) -> Extraction:
         """Our own parser takes linear time and cannot crash on a page, so it needs no child."""
-        if reason := self._budget.size_breach(html):
+        if reason := find_size_breach(document, self._budget):
+            html = document.text
             return Extraction(reason=reason, detail=f"{len(html)} characters, {html.count('<')} tags")
+        config = self._config
+        page = document.content
+        if scanned and scanned[0] is page and config.version == NEWEST_VERSION:
+            page = scanned[1]
         try:
-            return Extraction(text=self._fast(html))
+            return Extraction(text=main_text(page, tables=config.tables, version=config.version))
         except (ArithmeticError, LookupError, RecursionError, ValueError) as error:
             # As with the other extractors, the page is counted under its error, and does not stop a dump.
             kind = type(error).__name__

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.data.extraction.fast.text import load_models
 from tokenmill.data.trained import language_id
 from tokenmill.data.trained.fasttext_model import load_text_model
 from tokenmill.data.words import characters
@@ -16,7 +17,12 @@ _MODULES = {
     "code_language": ("pygments.lexers", "dulwich.attrs"),
     "code_licence": ("licenseclassifier",),
     "code_source": ("dulwich.repo",),
-    "extract": ("tokenmill.data.consent.places", "fastwarc.stream_io", "resiliparse.parse.encoding"),
+    "extract": (
+        "tokenmill.data.consent.places",
+        "tokenmill.data.text.utf8",
+        "fastwarc.stream_io",
+        "resiliparse.parse.encoding",
+    ),
     "mediawiki": ("mwparserfromhell",),
     "mend_text": ("ftfy",),
     "perplexity": ("kenlm", "sentencepiece"),
@@ -31,8 +37,6 @@ def list_modules(config: Mapping[str, Any]) -> Iterator[str]:
     yield from _MODULES.get(config.get("reader", {}).get("format"), ())
     for block in config.get("blocks", ()):
         yield from _MODULES.get(block["kind"], ())
-        if block.get("extractor") == "fast":  # the others run in a Python of their own
-            yield "tokenmill.data.extraction.fast.text"
 
 
 def build_word_tables(*_: object) -> None:
@@ -45,8 +49,10 @@ def build_word_tables(*_: object) -> None:
 
 
 def load_tables(config: Mapping[str, Any]) -> None:
-    """Load the models of languages, which may be larger than all else that a worker holds."""
+    """Load the models of extraction and of languages, which may be larger than all else in a worker."""
     for block in config.get("blocks", ()):
+        if block["kind"] == "extract" and block.get("extractor") == "fast":
+            load_models(block.get("version", 1))
         if block["kind"] in ("language", "page_language"):
             path = block.get("model_path") or str(language_id.cache_path())
             if storage.is_local(path) and storage.exists(path):  # a store's client has threads

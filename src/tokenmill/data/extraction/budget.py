@@ -7,10 +7,6 @@ are bounded here by counting before parsing.
 import re
 from dataclasses import dataclass
 
-import numpy as np
-
-from tokenmill.data.text.utf8 import encode_utf8
-
 __all__ = ["Budget"]
 
 _TAG = re.compile(r"<(/?)([a-z][a-z0-9:-]*)", re.IGNORECASE | re.ASCII)
@@ -46,8 +42,7 @@ class Budget:
             return "too_long"
         if len(html) <= self.max_tags:
             return None
-        data = np.frombuffer(encode_utf8(html, "replace"), np.uint8)
-        return "too_many_tags" if np.count_nonzero(data == ord("<")) > self.max_tags else None
+        return "too_many_tags" if html.count("<") > self.max_tags else None
 
     def breach(self, html: str) -> str | None:
         """Drop reason for a page that exceeds a limit, or None."""

@@ -9,7 +9,7 @@ from tokenmill.data.document import Document
 from tokenmill.data.extraction.budget import Budget
 from tokenmill.data.extraction.fast.picking import find_longest
 from tokenmill.data.extraction.fast.scan import scan
-from tokenmill.data.extraction.fast.text import block_texts
+from tokenmill.data.extraction.fast.text import block_texts, find_size_breach
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.filters.language import Language, LanguageConfig
 from tokenmill.data.formats.html import is_html
@@ -17,6 +17,7 @@ from tokenmill.values import Place, check_range
 
 __all__ = ["PageLanguage", "PageLanguageConfig"]
 
+_BUDGET = Budget()
 _SAMPLE_CHARACTERS = 200
 """Beginning of a paragraph that is classified."""
 _MIN_BYTES, _MIN_PAGE_BYTES = 40, 300
@@ -60,11 +61,12 @@ class PageLanguage(Filter, takes_batches=True):
 
     def judge(self, document: Document) -> str | None:
         """Classify paragraphs, longest first; these are the text of a dropped page."""
-        if not self._config.languages or Budget().size_breach(document.text):
+        if not self._config.languages or find_size_breach(document, _BUDGET):
             return None
-        if not is_html(document.text):  # a plain text would be one paragraph
+        if not is_html(document.content):  # a plain text would be one paragraph
             return None
-        page = scan(document.text)
+        page = scan(document.content)
+        document.scanned = (document.content, page)
         longest, sizes = np.empty((2, min(self._config.num_paragraphs, len(page.blocks))), np.intp)
         count = find_longest(page.blocks, _MIN_BYTES, longest, sizes)
         if sum(sizes[:count].tolist()) < _MIN_PAGE_BYTES:
@@ -73,4 +75,5 @@ class PageLanguage(Filter, takes_batches=True):
         if any(self._language.judge(Document(id=document.id, text=text)) is None for text in samples):
             return None
         document.text = "\n".join(samples)
+        document.scanned = None
         return "other_language"

@@ -12,7 +12,6 @@ import codecs
 import contextlib
 import re
 
-from tokenmill.data.text.utf8 import decode_utf8
 from tokenmill.deferred import lazy_pattern
 from tokenmill.native import optional
 
@@ -46,6 +45,16 @@ _SUPERSETS = {
 _MIN_ZEROS = 0.1
 """Share of zero bytes that the markup alone makes in UTF-16."""
 _WEAK = frozenset({"cp1252", "ascii", "iso8859-1", "latin-1"})
+
+
+def recode_html(payload: bytes, charset: str | None) -> tuple[bytes, str]:
+    """As ``decode_html``, with the text in UTF-8; most pages are returned as they are."""
+    from tokenmill.data.text.utf8 import is_plain_utf8  # deferred: readers of other files need no Numba
+
+    if is_plain_utf8(payload):
+        return payload, "utf-8"
+    text, encoding = decode_html(payload, charset)
+    return text.encode(), encoding
 
 
 def decode_html(payload: bytes, charset: str | None) -> tuple[str, str]:
@@ -102,7 +111,7 @@ def decode_by_guess(data: bytes) -> tuple[str, str] | None:
 
 def _utf8(payload: bytes) -> str | None:
     try:
-        return decode_utf8(payload)
+        return payload.decode()
     except UnicodeDecodeError:
         pass
     text = payload.decode("utf-8", "replace")

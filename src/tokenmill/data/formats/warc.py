@@ -15,10 +15,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, BinaryIO
 
-from tokenmill.data.document import Document
+from tokenmill.data.document import Document, EncodedDocument
 from tokenmill.data.formats.archives import ArchiveLayout, ArchiveStream, Headers, read_records
 from tokenmill.data.formats.bodies import decode_body, is_binary
-from tokenmill.data.formats.encodings import decode_html
+from tokenmill.data.formats.encodings import decode_html, recode_html
 from tokenmill.data.formats.members import WARC_MARK, MemberReader, RecordMark, find_member
 from tokenmill.data.formats.pdf import pdf_text
 from tokenmill.data.formats.reading import Account, ReadContext, ReaderConfig
@@ -163,18 +163,21 @@ def _document(page: "_Page", headers: Any, where: str, source: ReadContext) -> D
     account = source.account
     url = (headers.get("WARC-Target-URI") or "").strip("<>")
     languages, truncated = headers.get("WARC-Identified-Content-Language"), headers.get("WARC-Truncated")
+    document = EncodedDocument(id=headers.get("WARC-Record-ID") or url, text="", url=url)
     if page.is_pdf:
         found = pdf_text(page.payload, f"{where} ({url})", source, is_cut=bool(truncated))
         if found is None:
             return None
-        text, details = found
+        document.text, details = found
         details = details | source.read_signals(b"", "", page.http_head, url)
-    else:
-        text, encoding = decode_html(page.payload, page.charset)
+    elif wants_text(source):  # a WET file has neither headers nor tags
+        document.text, encoding = decode_html(page.payload, page.charset)
         details = {"encoding": encoding}
-        if not wants_text(source):  # a WET file has neither headers nor tags
-            details |= source.read_signals(page.payload, encoding, page.http_head, url)
-    metadata = {"date": headers.get("WARC-Date") or "", **details}
+    else:
+        data, encoding = recode_html(page.payload, page.charset)
+        document.set_utf8(data)
+        details = {"encoding": encoding} | source.read_signals(page.payload, encoding, page.http_head, url)
+    document.metadata = metadata = {"date": headers.get("WARC-Date") or "", **details}
     if languages:
         metadata["identified_languages"] = languages
     if truncated:
@@ -182,7 +185,7 @@ def _document(page: "_Page", headers: Any, where: str, source: ReadContext) -> D
         account.note("truncated_by_crawler")
     elif not page.is_whole:
         account.note("body_without_end")
-    return Document(id=headers.get("WARC-Record-ID") or url, text=text, url=url, metadata=metadata)
+    return document
 
 
 def wants_text(source: ReadContext) -> bool:
@@ -261,7 +264,7 @@ def _payload_skip_reason(payload: bytes, max_bytes: int, *, is_typed: bool) -> s
     """Reason why a payload is not a usable page; empty if it is."""
     if len(payload) > max_bytes:
         return "too_large"
-    if not payload.strip():
+    if not payload or payload.isspace():
         return "empty"
     if is_binary(payload):
         return "binary"

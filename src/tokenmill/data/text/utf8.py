@@ -1,32 +1,34 @@
-"""The UTF-8 bytes of the latest text.
+"""Validation of UTF-8 without decoding it (RFC 3629, section 4)."""
 
-Counters, limits and the parser each need those of the same page, and encoding it again and again would take a
-twentieth of a recipe's time. The text is recognised by identity, since hashing it would cost as much.
-"""
+import numpy as np
+import numpy.typing as npt
 
-__all__ = ["decode_utf8", "encode_utf8"]
+from tokenmill.native import compiled_lean
 
-_MAX_KEPT_BYTES = 8_000_000
-_latest = [("", b"")]
+__all__: list[str] = []
 
-
-def decode_utf8(data: bytes) -> str:
-    """Return the text of some bytes, and remember both; raises UnicodeDecodeError."""
-    text = data.decode()
-    if len(data) <= _MAX_KEPT_BYTES:
-        _latest[0] = text, data
-    return text
+_ESCAPE = 0x1B
 
 
-def encode_utf8(text: str, errors: str) -> bytes:
-    """Return the bytes of a text; ``errors`` is as in ``str.encode``."""
-    known, data = _latest[0]
-    if known is text:
-        return data
-    try:
-        data = text.encode()
-    except UnicodeEncodeError:
-        return text.encode("utf-8", errors)
-    if len(data) <= _MAX_KEPT_BYTES:
-        _latest[0] = text, data
-    return data
+def is_plain_utf8(data: bytes) -> bool:
+    """Whether bytes are UTF-8 without NUL and ESC, which hint at other encodings, and have ASCII ends."""
+    ends = data[:3] + data[-1:]
+    if not ends.isascii() or 0 in ends or _ESCAPE in ends:
+        return False
+    return not _has_fault(np.frombuffer(data, np.uint8))
+
+
+@compiled_lean
+def _has_fault(data: npt.NDArray[np.uint8]) -> bool:
+    """Judge each byte by the three before it, in a loop without branches that becomes vector instructions."""
+    found = False
+    for place in range(len(data) - 3):
+        byte = data[np.uint64(place + 3)]
+        before = data[np.uint64(place + 2)]
+        is_inside = (before >= 0xC0) | (data[np.uint64(place + 1)] >= 0xE0) | (data[np.uint64(place)] >= 0xF0)
+        is_misplaced = is_inside != ((byte >= 0x80) & (byte < 0xC0))
+        is_banned = (byte == 0) | (byte == _ESCAPE) | (byte == 0xC0) | (byte == 0xC1) | (byte > 0xF4)
+        is_overlong = ((before == 0xE0) & (byte < 0xA0)) | ((before == 0xF0) & (byte < 0x90))
+        is_no_character = ((before == 0xED) & (byte >= 0xA0)) | ((before == 0xF4) & (byte >= 0x90))
+        found |= is_misplaced | is_banned | is_overlong | is_no_character
+    return found

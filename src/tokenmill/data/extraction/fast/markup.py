@@ -44,6 +44,8 @@ _BY_TAG_ONLY = sum(1 << list(GROUPS).index(name) for name in ("link", "bold", "i
 _OPEN, _CLOSE, _SLASH, _EQUALS, _DASH, _BANG = b"<>/=-!"
 _QUOTE, _APOSTROPHE, _COLON, _SPACE = b"\"': "
 _MAX_NAME_BYTES = 300
+_COUNTED_BYTES = 128
+"""A count of so many fits into a byte, so that a vector instruction adds the most."""
 _IS_UPPER = np.array([bytes([byte]).isupper() for byte in range(256)], np.uint8)
 _IS_LOWER = np.array([bytes([byte]).islower() for byte in range(256)], np.uint8)
 _LETTERS = (_IS_UPPER | _IS_LOWER) * (np.arange(256, dtype=np.uint8) & 31)
@@ -91,6 +93,19 @@ def find_byte(data: Data, place: int, size: int, byte: int) -> int:
     return min(place, size)
 
 
+@compiled_lean
+def count_tags(data: Data) -> int:
+    """Return the number of ``<`` in a page."""
+    count = 0
+    for start in range(0, len(data), _COUNTED_BYTES):
+        part = data[start : start + _COUNTED_BYTES]
+        found = np.uint8(0)
+        for place in range(len(part)):
+            found = np.uint8(found + (part[place] == _OPEN))
+        count += int(found)
+    return count
+
+
 @compiled_inline
 def read_name(data: Data, place: int, size: int) -> tuple[int, int]:
     """End and hash of the name of a tag or attribute, whatever its case."""
@@ -114,8 +129,7 @@ def word_groups(data: Data, start: int, end: int, names: Names) -> int:
         if _IS_UPPER[byte] & _IS_LOWER[before]:
             state = steps[state, 0]
             found |= groups[state]
-        following = steps[state, _LETTERS[byte]]
-        state = following if _LETTERS[byte] | _LETTERS[before] else state
+        state = steps[state, _LETTERS[byte]]
         found |= groups[state]
         before = byte
     return int(found | groups[steps[state, 0]])

@@ -158,6 +158,8 @@ PHRASES = {
 
 HASH_MASK = (1 << 55) - 1
 """Keeps a hash times 131 within 63 bits."""
+NUM_TAG_SLOTS = 869
+"""The smallest number by which the keys of all known tags have different remainders."""
 _EDGE = 0
 _ALPHABET = 27
 
@@ -166,7 +168,7 @@ class Names(NamedTuple):
     """The tables."""
 
     keys: npt.NDArray[np.int64]
-    """Sorted ``name_key`` of the known tags."""
+    """The ``name_key`` of each known tag, at its remainder by ``NUM_TAG_SLOTS``."""
     numbers: npt.NDArray[np.int64]
     """Index in ``TAGS`` of each key."""
     kinds: npt.NDArray[np.int64]
@@ -187,10 +189,10 @@ def names() -> Names:
     """The tables, built once."""
     keys = np.array([name_key(tag.encode()) for tag in TAGS], np.int64)
     kinds = [INLINE, *(kind for kind, tags in _KINDS for _ in tags.split())]
-    order = np.argsort(keys)
-    return Names(
-        keys[order], order.astype(np.int64), np.array(kinds, np.int64), *_automaton(_ALL_GROUPS.values())
-    )
+    numbers = np.zeros(NUM_TAG_SLOTS, np.int64)
+    numbers[keys % NUM_TAG_SLOTS] = range(len(keys))
+    assert np.count_nonzero(numbers[1:]) == len(keys) - 1, "two tags have the same slot"
+    return Names(keys[numbers], numbers, np.array(kinds, np.int64), *_automaton(_ALL_GROUPS.values()))
 
 
 @cache
@@ -231,4 +233,6 @@ def _automaton(lists: Iterable[str]) -> tuple[npt.NDArray[np.uint16], npt.NDArra
         groups[state] |= groups[suffix]
         waiting += [(child, other) for child, other in zip(steps[state], steps[suffix], strict=True) if child]
         steps[state] = [child or other for child, other in zip(steps[state], steps[suffix], strict=True)]
+    for state in {row[_EDGE] for row in steps}:  # a run of other characters is one edge
+        steps[state][_EDGE] = state
     return np.array(steps, np.uint16), np.array(groups, np.int64)

@@ -5,7 +5,7 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.data.extraction.fast.markup import Data
+from tokenmill.data.extraction.fast.markup import Data, count_tags
 from tokenmill.data.extraction.fast.names import group_bits
 from tokenmill.native import compiled_inline, compiled_lean
 
@@ -77,7 +77,7 @@ place of the last ``math`` in the text."""
 VERSION, TYPES, NUM_FORMULAS, HAS_TEX_SCRIPTS, _HAS_UNSEEN, _NUM_FIELDS = range(9, 15)
 """Further fields: the extractor's version, the bits of ``PAGE_TYPES``, and the used rows of ``formulas``."""
 _LINK = group_bits("link")
-_OPEN, _SPACE, _NEWLINE, _RETURN, _TAB = b"< \n\r\t"
+_SPACE, _NEWLINE, _RETURN, _TAB = b" \n\r\t"
 _MAY_BEGIN_BLANK = np.array([byte in b"\xc2\xe3&" for byte in range(256)])
 
 
@@ -96,7 +96,7 @@ class PageTree(NamedTuple):
 
 def new_tree(data: Data, version: int) -> PageTree:
     """Return an empty tree with room for a page; no tag writes more text than it has bytes."""
-    capacity = np.count_nonzero(data == _OPEN) + 2
+    capacity = count_tags(data) + 2
     state = np.zeros(_NUM_FIELDS, np.int64)
     state[VERSION] = version
     return PageTree(
@@ -202,6 +202,9 @@ def add_text(data: Data, place: int, end: int, tree: PageTree) -> None:
     block, is_code = tree.blocks[state[NUM_BLOCKS]], state[PRE] > 0
     first = size = state[TEXT_BYTES]
     start, has_text = block["start"], False
+    if not is_code and (text[size - 1] == _SPACE if size > start else not block["indent"]):
+        while place < end and data[np.uint64(place)] <= _SPACE:  # most runs only indent the source
+            place += 1
     while place < end:
         byte = data[np.uint64(place)]
         width = _blank_bytes(data, place) if _MAY_BEGIN_BLANK[byte] else int(byte <= _SPACE)

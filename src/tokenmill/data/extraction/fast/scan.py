@@ -33,6 +33,7 @@ from tokenmill.data.extraction.fast.markup import (
 from tokenmill.data.extraction.fast.names import (
     GROUPS,
     HASH_MASK,
+    NUM_TAG_SLOTS,
     PAGE_TYPES,
     Names,
     group_bits,
@@ -64,7 +65,6 @@ from tokenmill.data.extraction.fast.page_tree import (
     end_block,
     new_tree,
 )
-from tokenmill.data.text.utf8 import encode_utf8
 from tokenmill.native import compiled_inline, compiled_lean
 
 __all__ = ["BLOCK_TYPE", "ELEMENT_TYPE", "NEWEST_VERSION", "Records", "ScannedPage", "scan"]
@@ -107,21 +107,9 @@ class ScannedPage(NamedTuple):
     """Bits of ``PAGE_TYPES``."""
 
 
-_latest: dict[int, tuple[str, ScannedPage]] = {}
-"""By version; the block ``page_language`` scans a page just before the extractor does."""
-
-
-def scan(html: str, version: int = NEWEST_VERSION) -> ScannedPage:
-    """Elements and blocks of a page, as a version of the extractor reads it."""
-    known, page = _latest.get(version, (None, None))
-    if page is None or known is not html:
-        page = _scan_page(html, version)
-        _latest[version] = html, page
-    return page
-
-
-def _scan_page(html: str, version: int) -> ScannedPage:
-    source = encode_utf8(html, "replace")
+def scan(html: str | bytes, version: int = NEWEST_VERSION) -> ScannedPage:
+    """Elements and blocks of a page, as a version of the extractor reads it; bytes must be valid UTF-8."""
+    source = html if isinstance(html, bytes) else html.encode("utf-8", "replace")
     data, tree = _build_tree(source, version)
     if count := tree.state[NUM_FORMULAS]:  # few pages have any, so a second pass costs little
         tags = tree.formulas[:count].tolist()
@@ -138,7 +126,7 @@ def _scan_page(html: str, version: int) -> ScannedPage:
     )
 
 
-scan.cache_clear = _latest.clear  # type: ignore[attr-defined]  # a released name
+scan.cache_clear = lambda: None  # type: ignore[attr-defined]  # a released name
 
 
 def _build_tree(source: bytes, version: int, *, has_tex_scripts: bool = False) -> tuple[Data, PageTree]:
@@ -171,11 +159,8 @@ def _scan(data: Data, size: int, tree: PageTree, names: Names) -> None:
 
 @compiled_inline
 def _tag_of(key: int, names: Names) -> int:
-    low, high = 0, len(names.keys) - 1
-    while low < high:
-        middle = (low + high) >> 1
-        low, high = (middle + 1, high) if names.keys[middle] < key else (low, middle)
-    return int(names.numbers[low]) if names.keys[low] == key else 0
+    slot = np.uint64(key) % np.uint64(NUM_TAG_SLOTS)
+    return int(names.numbers[slot]) if names.keys[slot] == key else 0
 
 
 @compiled_inline

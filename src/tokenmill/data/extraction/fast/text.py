@@ -5,6 +5,10 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
+import numpy as np
+
+from tokenmill.data.document import Document
+from tokenmill.data.extraction.budget import Budget
 from tokenmill.data.extraction.fast.block_text import block_texts
 from tokenmill.data.extraction.fast.choice import choose_blocks, choose_by_score, follow_colons
 from tokenmill.data.extraction.fast.context import NUM_ALL_FEATURES, add_context, to_chances
@@ -14,6 +18,8 @@ from tokenmill.data.extraction.fast.features import (
     describe,
 )
 from tokenmill.data.extraction.fast.layout import write_text
+from tokenmill.data.extraction.fast.markup import count_tags
+from tokenmill.data.extraction.fast.names import phrase_names
 from tokenmill.data.extraction.fast.network import BlockNetwork, network_scores, read_network
 from tokenmill.data.extraction.fast.page_features import add_page_features
 from tokenmill.data.extraction.fast.scan import NEWEST_VERSION, ScannedPage, scan
@@ -50,18 +56,24 @@ class BlockJudge(NamedTuple):
 
 
 def main_text(
-    page_html: str, *, tables: bool = True, judge: BlockJudge | None = None, version: int = NEWEST_VERSION
+    page_html: str | bytes | ScannedPage,
+    *,
+    tables: bool = True,
+    judge: BlockJudge | None = None,
+    version: int = NEWEST_VERSION,
 ) -> str:
     """Main text of a page, a line for each block; empty if it has none.
 
     Args:
-        page_html: the page.
+        page_html: the page, or its scan by the version of the models.
         tables: whether to keep tables of data.
         judge: other models than those of the package.
         version: of the package's models.
     """
     judge = judge or _own_judge(version)
-    page = scan(page_html, 1 if judge.first_forest is None else NEWEST_VERSION)
+    page = page_html
+    if not isinstance(page, ScannedPage):
+        page = scan(page, 1 if judge.first_forest is None else NEWEST_VERSION)
     if not len(page.blocks):
         return ""
     features = describe(page) if judge.first_forest is None else describe_blocks(page)
@@ -92,6 +104,22 @@ def score_blocks(page: ScannedPage, features: Floats, judge: BlockJudge) -> Floa
         is_open = abs(scores) < _SURE
     scores[is_open] = (scores[is_open] + network_scores(judge.network, features[is_open])) / 2
     return scores
+
+
+def find_size_breach(document: Document, budget: Budget) -> str | None:
+    """As ``Budget.size_breach``, without decoding a page that is within the limits."""
+    data = document.content
+    if isinstance(data, bytes) and len(data) <= budget.max_characters:
+        is_short = len(data) <= budget.max_tags
+        if is_short or count_tags(np.frombuffer(data, np.uint8)) <= budget.max_tags:
+            return None
+    return budget.size_breach(document.text)
+
+
+def load_models(version: int) -> None:
+    """Fill the caches that the first page would fill."""
+    _own_judge(version)
+    phrase_names()
 
 
 @cache

@@ -1,0 +1,13 @@
+"""Released functions that once cached the UTF-8 bytes of the latest text."""
+
+__all__: list[str] = []
+
+
+def decode_utf8(data: bytes) -> str:
+    """Return the text of some bytes; raises UnicodeDecodeError."""
+    return data.decode()
+
+
+def encode_utf8(text: str, errors: str) -> bytes:
+    """Return the bytes of a text; ``errors`` is as in ``str.encode``."""
+    return text.encode("utf-8", errors)
