@@ -298,7 +298,7 @@ def test_a_fast_encoder_that_disagrees_on_the_input_is_left_and_reported(
     again.write_bytes(tokenizer_file.read_bytes())
     fast = FastEngine.encode
 
-    def wrong_on_the(self: FastEngine, inputs: Sequence[str], utf8: Sequence[bytes] = ()) -> Encoded:
+    def wrong_on_the(self: FastEngine, inputs: Sequence[str], *_: object) -> Encoded:
         return fast(self, [text.replace(" the ", " teh ") for text in inputs])
 
     monkeypatch.setattr(FastEngine, "encode", wrong_on_the)

@@ -140,16 +140,24 @@ def test_without_gigatoken_the_ids_are_the_same(
     assert slow.encode_batch(ODD) == tokenizer.encode_batch(ODD)
 
 
-@pytest.mark.parametrize("batch", [[], [""], ODD, ["Grüße", "a"], ["a", "\u0c5c.a '\u0c5c x"]])
-def test_texts_with_their_bytes_get_the_same_ids(batch):
-    tokenizer = seeing()
-    encoded = tokenizer.encode_flat(batch, utf8=[text.encode() for text in batch])
-    assert [encoded.text(index).tolist() for index in range(len(encoded))] == tokenizer._encode_exact(batch)
-    assert tokenizer.encoder == "gigatoken"
+@pytest.mark.parametrize("adds_space", [False, True])
+def test_a_text_gets_the_same_ids_whatever_its_neighbours(tokenizer, adds_space):
+    file = json.loads(tokenizer.data)
+    file["pre_tokenizer"] = {"type": "ByteLevel", "add_prefix_space": adds_space, "trim_offsets": True}
+    file["normalizer"] = {"type": "NFC"}
+    fresh = Tokenizer(json.dumps(file).encode())
+    assert adds_space or fresh._fast._may_join
+    parts = ["", " ", "the", " the  ", "\n", "e", "\u0301", "'", "s", "12"]
+    pairs = [text for first in parts for second in parts for text in (first, second)]
+    for batch in ([], [""], ODD, pairs, ["a", "b\U0010ffffc", "ü"]):
+        for end in ([], [0], [7, 0]):
+            encoded = fresh.encode_flat(batch, utf8=[text.encode() for text in batch], end=end)
+            expected = [ids + end for ids in fresh._encode_exact(batch)]
+            assert [encoded.text(index).tolist() for index in range(len(encoded))] == expected
 
 
 def test_an_encoder_that_disagrees_is_not_used(tokenizer: Tokenizer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(FastEngine, "encode", lambda self, inputs, utf8=(): Encoded.of([[1]] * len(inputs)))
+    monkeypatch.setattr(FastEngine, "encode", lambda self, inputs, *_: Encoded.of([[1]] * len(inputs)))
     slow = Tokenizer(tokenizer.data)
     assert slow.encoder == "tokenizers"
     assert "other ids than tokenizers for 7 of 7 texts" in slow.encoder_note
@@ -164,7 +172,7 @@ def test_a_sample_on_which_it_disagrees_ends_the_use_of_the_fast_encoder(
     assert fresh.encoder == "gigatoken"
     fast = FastEngine.encode
 
-    def wrong_on_numbers(self: FastEngine, inputs: Sequence[str], utf8: Sequence[bytes] = ()) -> Encoded:
+    def wrong_on_numbers(self: FastEngine, inputs: Sequence[str], *_: object) -> Encoded:
         return fast(self, [text.replace("37", "38") for text in inputs])
 
     monkeypatch.setattr(FastEngine, "encode", wrong_on_numbers)

@@ -332,10 +332,10 @@ class _BatchEncoder:
             self._check(texts)
         slow_before = tokenizer.num_slow_bytes
         if self._layout:
-            ids = encode_repositories(valid, self._layout, tokenizer)
+            ids = encode_repositories(valid, self._layout, tokenizer).between((), self._end)
         else:
-            ids = tokenizer.encode_flat(texts, utf8=utf8)
-        ids = ids.between(tokenizer.special.begin, self._end)
+            ids = tokenizer.encode_flat(texts, utf8=utf8, end=self._end)
+        ids = ids.between(tokenizer.special.begin, ())
         # The counts come last, since the guard repeats a batch that fails.
         if num_pages := _count_raw_pages(valid):
             self._task.counters.add("html_documents", num_pages)

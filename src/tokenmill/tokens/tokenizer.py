@@ -258,16 +258,18 @@ class Tokenizer:
         encoded = self.encode_flat(texts)
         return [encoded.text(index).tolist() for index in range(len(encoded))]
 
-    def encode_flat(self, texts: Sequence[str], *, utf8: Sequence[bytes] = ()) -> Encoded:
-        """Ids of several texts end to end, without end tokens; the same ids from either package.
+    def encode_flat(
+        self, texts: Sequence[str], *, utf8: Sequence[bytes] = (), end: Sequence[int] = ()
+    ) -> Encoded:
+        """Ids of several texts end to end, each followed by ``end``; the same ids from either package.
 
         A caller that has the bytes of the texts saves time by passing them as ``utf8``.
         """
         if self._lazy_characters > 0:
             self._count_lazy(texts)
         if self._fast is None:
-            return Encoded.of(encode_texts(self._tokenizer, texts))
-        return self._encode_fast(texts, utf8)
+            return Encoded.of(encode_texts(self._tokenizer, texts)).between((), end)
+        return self._encode_fast(texts, utf8, end)
 
     def _count_lazy(self, texts: Sequence[str]) -> None:
         self._lazy_characters -= sum(map(len, texts))
@@ -277,13 +279,15 @@ class Tokenizer:
             checked._load_fast()
             vars(self).update(vars(checked))
 
-    def _encode_fast(self, texts: Sequence[str], utf8: Sequence[bytes] = ()) -> Encoded:
+    def _encode_fast(
+        self, texts: Sequence[str], utf8: Sequence[bytes] = (), end: Sequence[int] = ()
+    ) -> Encoded:
         assert self._fast is not None
         # One check of a batch costs less than one of each short text.
         characters = strip_ascii(b"".join(utf8)) if utf8 else "".join(texts)
-        is_safe = is_fast_safe(characters) and not any(map(has_huge_word, texts))
+        is_safe = is_fast_safe(characters) and not has_huge_word(*texts)
         if is_safe and not self._added.occur_in(*texts):
-            return self._fast.encode(texts, utf8)
+            return self._fast.encode(texts, utf8, end)
         cuts = [self._cut_for_fast_encoder(text, is_safe) for text in texts]
         slow_texts = [text for text, parts in zip(texts, cuts, strict=True) if parts is None]
         slow = iter(encode_texts(self._tokenizer, slow_texts))
@@ -298,7 +302,7 @@ class Tokenizer:
                 ids.append(
                     np.concatenate([next(fast) if isinstance(part, str) else [part] for part in parts])
                 )
-        return Encoded.of(ids)
+        return Encoded.of(ids).between((), end)
 
     def _cut_for_fast_encoder(self, text: str, is_safe: bool) -> list[str | int] | None:
         """Return the parts of a text and the ids between them, or None if it needs ``tokenizers``."""

@@ -34,6 +34,10 @@ _MAX_CACHE_BYTES = 256 << 20
 _MIN_CACHE_BYTES = 64 << 20
 _MAX_CACHE_BYTES_PER_CHARACTER = 2
 """A cache that grows faster holds words that do not repeat, so it gets only the smaller budget."""
+_SEPARATOR = "\U0010ffff"
+"""Unicode never assigns this character, so no text that ``is_fast_safe`` has it."""
+_BORDER_PROBES = (b"a", b"b ", b" c\n", b"", b"\n1", b"2", "\u0301'".encode(), b"s")
+"""Texts whose ids would change if the encoder saw their neighbours, or treated only the first as a start."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,8 +75,10 @@ class Encoded:
         return self.between(begin, (end_id,))
 
     def between(self, begin: Sequence[int], end: Sequence[int]) -> "Encoded":
-        """A copy with these ids before and after each text."""
+        """The texts with these ids before and after each."""
         added = len(begin) + len(end)
+        if not added:
+            return self
         ends = self.ends + added * np.arange(1, len(self) + 1)
         starts = np.concatenate([[0], ends])[:-1]
         ids = np.empty(len(self.ids) + added * len(self), np.uint32)
@@ -122,20 +128,22 @@ def strip_ascii(utf8: bytes) -> str:
     'üß'
     """
     data = np.frombuffer(utf8, np.uint8)
-    return data[data > 0x7F].tobytes().decode()
+    # ``compress`` takes eight bytes for each one that it keeps, so a long text is divided.
+    blocks = (data[start : start + _BLOCK_CHARACTERS] for start in range(0, len(data), _BLOCK_CHARACTERS))
+    return b"".join([block.compress(block > 0x7F).data for block in blocks]).decode()
 
 
-def has_huge_word(text: str) -> bool:
+def has_huge_word(*texts: str) -> bool:
     """Whether a text has a word of millions of letters, for each of which the fast encoder takes 25 bytes.
 
     A run of one letter does not count, since ``windows`` cannot divide it for every tokenizer.
     """
-    if len(text) <= _BLOCK_CHARACTERS:
-        return False
-    for end in range(_BLOCK_CHARACTERS, len(text), _BLOCK_CHARACTERS):
-        start = end - _BLOCK_CHARACTERS
-        if _LETTERS.fullmatch(text, start, end) and text.count(text[start], start, end) < end - start:
-            return True
+    long_texts = [text for text in texts if len(text) > _BLOCK_CHARACTERS]
+    for text in long_texts:
+        for end in range(_BLOCK_CHARACTERS, len(text), _BLOCK_CHARACTERS):
+            start = end - _BLOCK_CHARACTERS
+            if _LETTERS.fullmatch(text, start, end) and text.count(text[start], start, end) < end - start:
+                return True
     return False
 
 
@@ -144,11 +152,19 @@ class FastEngine:
 
     The package keeps every distinct word, and can neither report nor clear that cache. So the encoder is
     replaced by the result of ``renew`` when the process has grown by a budget. That changes no id.
+
+    A batch is encoded as one text, with an added token between its parts. That is twice as fast for short
+    texts as a call for each. The package's own calls for batches import ``awkward``, which takes 0.4 s, and
+    are three times as slow with SentencePiece's models.
     """
 
     def __init__(self, encoder: Any, renew: Callable[[], Any] | None = None) -> None:
         self._encoder = encoder
         self._renew = renew
+        self._separator_id = encoder.vocab_size - 1
+        joined = self._encode_joined(_BORDER_PROBES, (self._separator_id,))
+        single = self._encode_each(_BORDER_PROBES, (self._separator_id,))
+        self._may_join = np.array_equal(joined.ids, single.ids)
         self._start_budget()
 
     def _start_budget(self) -> None:
@@ -177,16 +193,32 @@ class FastEngine:
 
             # Without its added tokens the encoder cannot match them in a text.
             plain = orjson.loads(tokenizer_json) | {"added_tokens": [], "truncation": None, "padding": None}
+            model = plain["model"]
+            if "merges" in model and not model.get("byte_fallback"):  # SentencePiece marks a text's start
+                flags = dict.fromkeys(("single_word", "lstrip", "rstrip", "normalized", "special"), False)
+                separator_id = max(model["vocab"].values()) + 1
+                plain["added_tokens"] = [{"id": separator_id, "content": _SEPARATOR, **flags}]
             make = functools.partial(gigatoken.Tokenizer.from_json, orjson.dumps(plain))
             return cls(make(), make)
         return None
 
-    def encode(self, texts: Sequence[str], utf8: Sequence[bytes] = ()) -> Encoded:
-        """Ids of texts, on the calling thread; ``utf8`` are their bytes, if the caller has them."""
+    def encode(self, texts: Sequence[str], utf8: Sequence[bytes] = (), end: Sequence[int] = ()) -> Encoded:
+        """Ids of texts that ``is_fast_safe``, on the calling thread; see ``Tokenizer.encode_flat``."""
         self._limit_cache()
         self._num_characters += sum(map(len, texts))
-        # The package's calls for batches save a microsecond a text. But they import ``awkward``, which takes
-        # 0.4 s, and they are three times as slow with SentencePiece's models.
-        parts = list(map(self._encoder.backend.encode, utf8 or texts))
-        lengths = np.fromiter(map(len, parts), np.int64, len(parts))
-        return Encoded(ids=np.frombuffer(bytearray().join(parts), np.uint32), ends=lengths.cumsum())
+        encode = self._encode_joined if self._may_join and len(texts) > 1 else self._encode_each
+        encoded = encode(utf8 or [text.encode() for text in texts], end)
+        assert len(encoded) == len(texts)
+        return encoded
+
+    def _encode_each(self, utf8: Sequence[bytes], end: Sequence[int]) -> Encoded:
+        return Encoded.of(list(map(self._encoder.encode, utf8))).between((), end)
+
+    def _encode_joined(self, utf8: Sequence[bytes], end: Sequence[int]) -> Encoded:
+        ids = self._encoder.encode(_SEPARATOR.encode().join([*utf8, b""]))
+        is_separator = ids == self._separator_id
+        places = np.flatnonzero(is_separator)
+        if len(end) == 1:  # the usual case needs no copy
+            ids[places] = end[0]
+            return Encoded(ids=ids, ends=places + 1)
+        return Encoded(ids=ids[~is_separator], ends=places - np.arange(len(places))).between((), end)
