@@ -1,4 +1,4 @@
-"""References to job inputs in block configs: ``model_path: "input:model"``.
+"""The inputs of a job that its reader and its blocks name, as in ``model_path: "input:model"``.
 
 A recipe cannot know the path at which one of its jobs will write a model. ``input:NAME`` resolves to the only
 file of the job's input NAME, and ``input:NAME/END`` to the one whose name ends in END. In a field
@@ -9,8 +9,8 @@ import dataclasses
 from collections.abc import Iterable
 from typing import Any, TypeVar, cast
 
-from tokenmill.errors import ConfigError
-from tokenmill.run_folder.jobs.job import Task
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.run_folder.jobs.job import Piece, Task
 
 __all__: list[str] = []
 
@@ -77,3 +77,25 @@ def _file_of(reference: str, setting: str, task: Task) -> str:
             fix=f"name it: {_PREFIX}{name}/FILE; and cut the job's shards over another input",
         )
     return files[0]
+
+
+def pieces_of(task: Task, name: str) -> tuple[Piece, ...]:
+    """Pieces of the named input, or of the only one.
+
+    Raises:
+        InputError: the job has no such input.
+        ConfigError: the job has several inputs and none is named.
+    """
+    inputs = task.shard.inputs
+    if name in inputs:
+        return task.inputs(name)
+    if name:
+        raise InputError("no such input", where=task.job.name, expected=" ".join(inputs), got=name)
+    if len(inputs) != 1:
+        raise ConfigError(
+            "the input to read is ambiguous",
+            where=task.job.name,
+            got=" ".join(inputs) or "no input",
+            fix="--set jobs.JOB.config.reader.input=NAME, one of these",
+        )
+    return task.inputs(next(iter(inputs)))

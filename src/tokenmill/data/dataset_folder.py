@@ -19,9 +19,9 @@ from typing import Any
 import yaml
 
 from tokenmill import storage
+from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.document import Document
 from tokenmill.data.formats.tables import COLUMNS, TableSink
-from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.publishing.destination import Destination, check_upload, copy_checked
 from tokenmill.data.publishing.layout import build_glob, find_splits, place_files
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading

@@ -192,6 +192,7 @@ class Decontaminate(Filter, takes_batches=True):
             raise ConfigError("decontamination needs an index", where="index_path", fix=fix)
         self.index = NgramIndex(config.index_path)
         self.shown: list[list[str]] = []
+        self.changes_nothing = not len(self.index.ngrams)
 
     def judge(self, document: Document) -> str | None:
         """Record the first matching item in the metadata; drop the document or mask the overlap."""

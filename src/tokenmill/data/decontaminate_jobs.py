@@ -18,10 +18,11 @@ from typing import Any
 
 import numpy as np
 
+from tokenmill.data.block_inputs import pieces_of
+from tokenmill.data.block_runner import run_blocks
 from tokenmill.data.decontaminate import Decontaminate, DecontaminateConfig, IndexedItem, write_index
 from tokenmill.data.document import Document
 from tokenmill.data.formats.lines import text_lines
-from tokenmill.data.pipeline import pieces_of, run_blocks
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.rows import is_table, read_records
 from tokenmill.data.words import Hashes, words_of

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 
 from tokenmill import storage
 from tokenmill.data.block_costs import pipeline_workload
+from tokenmill.data.block_runner import run_blocks
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.filters.fineweb2_languages import rules_of
@@ -15,7 +16,6 @@ from tokenmill.data.filters.fineweb_quality import FineWebQuality, FineWebQualit
 from tokenmill.data.filters.gopher_quality import GopherQuality, GopherQualityConfig
 from tokenmill.data.filters.gopher_repetition import GopherRepetition, GopherRepetitionConfig
 from tokenmill.data.filters.language import Language, LanguageConfig
-from tokenmill.data.pipeline import run_blocks
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.trained.fasttext_model import read_labels
 from tokenmill.data.words import languages

@@ -7,8 +7,8 @@ from itertools import chain, islice
 
 import numpy as np
 
+from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.list_entries import read_entries
-from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.url_lists import HASHED, MAX_COUNTED, WORDS, kind_of, name_hash, write_list
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.paths import is_description

@@ -8,10 +8,10 @@ The counts depend neither on shards nor on compression, so neither do the filter
 from dataclasses import dataclass, field
 
 from tokenmill import storage
+from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.compared import compared_words
 from tokenmill.data.guard import DocumentGuard
-from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.text.plain import plain_of
 from tokenmill.errors import FormatError

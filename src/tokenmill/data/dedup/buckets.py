@@ -16,11 +16,11 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill import storage
+from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.components import Pairs, forest
 from tokenmill.data.dedup.signatures import Band, Ids, Rows, SignatureFile, SignatureFiles
 from tokenmill.data.dedup.tables import write_blocks
-from tokenmill.data.pipeline import pieces_of
 from tokenmill.errors import FormatError
 from tokenmill.native import compiled
 from tokenmill.run_folder.jobs.job import Piece, Task

@@ -5,13 +5,14 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from tokenmill.data.block_inputs import pieces_of
+from tokenmill.data.block_runner import excerpt, run_blocks
 from tokenmill.data.dedup import lines, workloads
 from tokenmill.data.dedup.signatures import Rows
 from tokenmill.data.dedup.survivors import EARLIER, SIZE, SURVIVES
 from tokenmill.data.dedup.tables import rows_of_files
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
-from tokenmill.data.pipeline import excerpt, pieces_of, run_blocks
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.writers import WriterConfig
 from tokenmill.run_folder.jobs.job import Task

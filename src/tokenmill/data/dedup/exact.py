@@ -15,13 +15,13 @@ from dataclasses import dataclass, field
 from typing import Literal
 from urllib.parse import urlsplit
 
+from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.gang import INDEX, cluster_in_gang
 from tokenmill.data.dedup.order import PriorityConfig, content_hash, settings_digest
 from tokenmill.data.dedup.signatures import Rows, write_signatures
 from tokenmill.data.dedup.signing import sign_pieces
 from tokenmill.data.document import Document
-from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.words import bytes_of
 from tokenmill.run_folder.jobs.job import Task

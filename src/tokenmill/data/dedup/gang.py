@@ -11,6 +11,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.dedup.buckets import check_index, index_rows, pairs_of
 from tokenmill.data.dedup.clusters import to_owners, write_clusters
 from tokenmill.data.dedup.components import components, forest
@@ -18,7 +19,6 @@ from tokenmill.data.dedup.order import PriorityConfig
 from tokenmill.data.dedup.signatures import Band, Numbering, Rows, Signatures
 from tokenmill.data.dedup.signing import Hasher, sign_pieces
 from tokenmill.data.dedup.survivors import choose
-from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.plan import is_splittable

@@ -18,6 +18,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill import storage
+from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.buckets import (
     check_index,
@@ -30,7 +31,6 @@ from tokenmill.data.dedup.buckets import (
 )
 from tokenmill.data.dedup.signatures import Band, SignatureFiles, Signatures, write_signatures
 from tokenmill.data.dedup.tables import TableFile
-from tokenmill.data.pipeline import pieces_of
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role

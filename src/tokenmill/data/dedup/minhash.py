@@ -20,6 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from tokenmill import values
+from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.code.headers import strip_licence_header
 from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.buckets import BucketsConfig, run_buckets, settings_of
@@ -32,7 +33,6 @@ from tokenmill.data.dedup.order import PriorityConfig, settings_digest
 from tokenmill.data.dedup.signatures import Rows, write_signatures
 from tokenmill.data.dedup.signing import sign_pieces
 from tokenmill.data.document import Document
-from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.words import lexicon_of
 from tokenmill.data.words.characters import folding_table

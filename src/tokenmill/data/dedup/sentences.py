@@ -18,6 +18,8 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from tokenmill import values
+from tokenmill.data.block_inputs import pieces_of
+from tokenmill.data.block_runner import excerpt, run_blocks
 from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.compared import NUMBERS, PLAIN, compared_words, num_words, sentences_of
 from tokenmill.data.dedup.sentence_ends import Places
@@ -25,7 +27,6 @@ from tokenmill.data.dedup.tables import Rows, comparison_flags, rows_of_files, r
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.guard import DocumentGuard
-from tokenmill.data.pipeline import excerpt, pieces_of, run_blocks
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.text.plain import plain_of, source_pieces
 from tokenmill.data.words import Hashes

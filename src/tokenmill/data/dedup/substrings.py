@@ -24,6 +24,8 @@ from typing import Any, Literal
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.data.block_inputs import pieces_of
+from tokenmill.data.block_runner import excerpt, run_blocks
 from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.compared import PLAIN, num_words
 from tokenmill.data.dedup.suffixes import (
@@ -41,7 +43,6 @@ from tokenmill.data.dedup.tables import Rows, comparison_flags, distinct, rows_o
 from tokenmill.data.document import Document, batched
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.guard import DocumentGuard
-from tokenmill.data.pipeline import excerpt, pieces_of, run_blocks
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.text.plain import plain_of, source_pieces
 from tokenmill.data.writers import WriterConfig

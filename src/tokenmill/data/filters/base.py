@@ -56,6 +56,8 @@ class Block:
 
     takes_batches = False
     """Whether the block may work on a whole batch before the next block sees any of it."""
+    changes_nothing = False
+    """Whether it keeps every document as it is, so that its job need not copy them."""
 
     def __init_subclass__(cls, *, takes_batches: bool = False, **options: object) -> None:
         """Let each class declare it: a user's subclass may be slow, or share state with the next block."""

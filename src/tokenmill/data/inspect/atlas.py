@@ -21,8 +21,8 @@ import numpy as np
 import numpy.typing as npt
 import orjson
 
+from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.document import Document
-from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.stats.groups import domain_of
 from tokenmill.errors import ConfigError, InputError

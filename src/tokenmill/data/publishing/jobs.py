@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 
 from tokenmill import storage
-from tokenmill.data.pipeline import pieces_of
+from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.publishing.card import CardFacts, find_warnings, write_card
 from tokenmill.data.publishing.destination import CARD, Destination, check_upload, list_data_files
 from tokenmill.data.publishing.history import read_history

@@ -22,9 +22,10 @@ import orjson
 from numpy.typing import NDArray
 
 from tokenmill import storage
+from tokenmill.data.block_inputs import pieces_of
+from tokenmill.data.block_runner import run_blocks
 from tokenmill.data.document import Document
 from tokenmill.data.filters.sample import draw
-from tokenmill.data.pipeline import pieces_of, run_blocks
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.selection.budget import BucketPlanConfig, copies_by_group
 from tokenmill.data.selection.copies import Repeat, number_at, value_at

@@ -18,8 +18,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
 
+from tokenmill.data.block_inputs import pieces_of
+from tokenmill.data.block_runner import excerpt
 from tokenmill.data.document import Document, batched
-from tokenmill.data.pipeline import excerpt, pieces_of
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.selection.topic_jobs import topics_of
 from tokenmill.data.selection.topics import Topics

@@ -10,10 +10,10 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+from tokenmill.data.block_runner import run_blocks
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block
 from tokenmill.data.filters.split import parts_of
-from tokenmill.data.pipeline import run_blocks
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.selection.buckets import BUCKET_KEY
 from tokenmill.data.selection.copies import copy_id, number_at

@@ -12,10 +12,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from tokenmill import storage
+from tokenmill.data.block_inputs import pieces_of
+from tokenmill.data.block_runner import run_blocks
 from tokenmill.data.document import Document, batched
 from tokenmill.data.filters.base import Block
 from tokenmill.data.inspect.atlas import sample
-from tokenmill.data.pipeline import pieces_of, run_blocks
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.selection.topics import Topics, TopicsShape, find_topics
 from tokenmill.data.writers import WriterConfig

@@ -13,10 +13,10 @@ from typing import Any
 import numpy as np
 
 from tokenmill import storage
+from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.document import Document
 from tokenmill.data.guard import DocumentGuard
 from tokenmill.data.heldout import is_chosen
-from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.stats.groups import Kind, domain_of, group_of, suffix_of
 from tokenmill.data.stats.largest import Largest, largest_groups

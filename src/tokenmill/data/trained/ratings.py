@@ -10,8 +10,9 @@ import re
 from dataclasses import dataclass, field
 
 from tokenmill import storage
+from tokenmill.data.block_inputs import pieces_of
+from tokenmill.data.block_runner import excerpt
 from tokenmill.data.filters.sample import draw
-from tokenmill.data.pipeline import excerpt, pieces_of
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.selection.prompts import cut
 from tokenmill.data.writers import PortWriter

@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
+from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.document import Document
 from tokenmill.data.filters.perplexity import normalise_line
-from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Task

@@ -20,12 +20,13 @@ import numpy.typing as npt
 
 from tokenmill import storage
 from tokenmill.data.block_costs import pipeline_workload
+from tokenmill.data.block_inputs import pieces_of
+from tokenmill.data.block_runner import run_blocks
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block, Filter
 from tokenmill.data.filters.classifier import ClassifierConfig
 from tokenmill.data.filters.encoder import EncoderClassifier, EncoderConfig
 from tokenmill.data.filters.sample import draw
-from tokenmill.data.pipeline import pieces_of, run_blocks
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.text.plain import plain_of
 from tokenmill.data.trained import encoder_files, train_classifier

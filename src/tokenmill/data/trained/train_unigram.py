@@ -3,7 +3,7 @@
 from collections import Counter
 from dataclasses import dataclass, field
 
-from tokenmill.data.pipeline import pieces_of
+from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.words import split_words
 from tokenmill.errors import InputError

@@ -12,11 +12,11 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.document import Document
 from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.kept_rows import restore_values, spell_cells
 from tokenmill.data.formats.reading import find_text
-from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import choose_row_mode, number_documents
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inference.api.reading import read_body

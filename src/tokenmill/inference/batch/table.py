@@ -3,9 +3,9 @@
 from dataclasses import replace
 from itertools import islice
 
+from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.document import Document
 from tokenmill.data.folder import find_whole_input
-from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import Account, choose_row_mode, number_documents
 from tokenmill.data.row_layout import find_free_name
 from tokenmill.inference.batch.config import BatchConfig

@@ -39,6 +39,8 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill import values
+from tokenmill.data.block_inputs import pieces_of
+from tokenmill.data.block_runner import run_blocks
 from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.bloom import sparse
 from tokenmill.data.dedup.bloom.kernels import (
@@ -56,7 +58,6 @@ from tokenmill.data.dedup.compared import compared_words
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.guard import DocumentGuard
-from tokenmill.data.pipeline import pieces_of, run_blocks
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.text.plain import join_lines, lines_of, plain_of
 from tokenmill.data.words import lexicon_of

@@ -4,11 +4,11 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.bloom import BloomConfig, declare_ports, with_size
 from tokenmill.data.dedup.bloom.sparse import NUM_CELLS, SUFFIX, count_cell_words, write_answers
 from tokenmill.data.dedup.bloom.whole import join_stored
-from tokenmill.data.pipeline import pieces_of
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import ports, role

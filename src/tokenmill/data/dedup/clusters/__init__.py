@@ -15,6 +15,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from tokenmill import storage, values
+from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.clusters.divided import DividedClusters
 from tokenmill.data.dedup.clusters.pair_files import read_pairs
@@ -23,7 +24,6 @@ from tokenmill.data.dedup.signatures import Ids, SignatureFiles
 from tokenmill.data.dedup.survivors import SURVIVES, Clusters, SortKeyBlocks, choose, rows_of
 from tokenmill.data.dedup.sweeps import Sweeps, range_documents
 from tokenmill.data.dedup.tables import table_writer
-from tokenmill.data.pipeline import pieces_of
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import divisible, workload
