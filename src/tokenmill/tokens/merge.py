@@ -49,7 +49,7 @@ _WINDOW_CHUNKS = 1 << 21
 """Chunks that are put in order at once."""
 _LOCAL_BATCH, _REMOTE_BATCH = 1 << 24, 1 << 27
 """Ids of the chunks that are fetched before they are written."""
-_LOCAL_GAP, _REMOTE_GAP, _MAX_READ = 1 << 12, 1 << 20, 1 << 24
+_LOCAL_GAP, _REMOTE_GAP, _MAX_READ = 1 << 16, 1 << 20, 1 << 24
 """Ids between two documents that are cheaper to read than to skip, and ids of one read."""
 
 

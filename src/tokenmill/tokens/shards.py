@@ -23,7 +23,6 @@ Version 1 is read as well: it has no end_id, mask and footer; num_documents, num
 import contextlib
 import functools
 import struct
-import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
@@ -37,6 +36,11 @@ from tokenmill.tokens.foreign import SHARD_MAGIC, Declaration, IdLayout, is_fore
 from tokenmill.tokens.foreign_ids import ForeignIds
 from tokenmill.tokens.provenance import OriginTable, ProvenanceWriter, read_tables
 from tokenmill.tokens.ranges import map_reads, open_ranges
+
+try:
+    from zlib_ng import zlib_ng as zlib  # its CRC-32 is three times as fast
+except ImportError:  # the base install writes shards too
+    import zlib
 
 __all__ = [
     "ShardOutput",
