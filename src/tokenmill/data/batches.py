@@ -12,6 +12,8 @@ Batch = list[Document]
 MAX_BATCH_DOCUMENTS = 1024
 MAX_BATCH_BYTES = 1 << 18
 """A batch ends once it has reached this size, so that it stays in the processor's cache."""
+_PAGE_FACTOR = 4
+"""Batches of undecoded pages are so much larger, or the blocks' tables would leave that cache."""
 
 
 def cut_batches(documents: Iterable[Document], max_documents: int = MAX_BATCH_DOCUMENTS) -> Iterator[Batch]:
@@ -25,7 +27,8 @@ def cut_batches(documents: Iterable[Document], max_documents: int = MAX_BATCH_DO
     for document in documents:
         batch.append(document)
         if len(batch) < max_documents:
-            size += len(document.content)  # characters are close enough, and need no encoding
+            content = document.content  # characters are close enough, and need no encoding
+            size += len(content) if isinstance(content, str) else len(content) // _PAGE_FACTOR
             if document.metadata:
                 size += _measure_metadata(document)
             if size < MAX_BATCH_BYTES:

@@ -262,7 +262,8 @@ def _word_fault(data: Bytes, first: int, last: int, blanks: Bytes, max_length: i
     """Check a line's word lengths and word count; return LONG_WORD, FEW_WORDS or 0."""
     words = length = longest = 0
     pos = first
-    while pos < last:
+    may_have_long_word = 0 < max_length < last - first
+    while pos < last and (may_have_long_word or words < min_words):
         byte = data[pos]
         width = blanks[byte]
         if width and (width == 1 or blank_width(data, pos) > 0):
@@ -283,13 +284,13 @@ def _copy(data: Bytes, first: int, last: int, citations: int, kept: Bytes, size:
     """Append a line to ``kept``, optionally without citations; return the new size."""
     pos = first
     while pos < last:
-        byte = data[pos]
+        byte = data[np.uint64(pos)]
         if byte == 0x5B and citations:
             width = _citation(data, pos, last)
             pos += width
             if width:
                 continue
-        kept[size] = byte
+        kept[np.uint64(size)] = byte
         size += 1
         pos += 1
     return size
@@ -331,7 +332,7 @@ def _phrase(kept: Bytes, first: int, last: int, rules: C4Rules) -> int:
     pairs = rules.pairs
     kept[last] = 0x0A
     for pos in range(first, last):
-        if not pairs[np.int64(kept[pos]) << 8 | np.int64(kept[pos + 1])]:
+        if not pairs[np.int64(kept[np.uint64(pos)]) << 8 | np.int64(kept[np.uint64(pos + 1)])]:
             continue
         index = rules.first[kept[pos]]
         letter = kept[pos] | 0x20

@@ -99,8 +99,8 @@ def count_lines(
     while start <= len(data):
         end = start
         size, blank, value = 0, True, SEED
-        while end < len(data) and data[end] != 0x0A:
-            byte = data[end]
+        while end < len(data) and data[np.uint64(end)] != 0x0A:
+            byte = data[np.uint64(end)]
             size += byte & 0xC0 != 0x80
             value = (value ^ np.uint64(byte)) * PRIME
             if blank and byte & 0xC0 != 0x80:

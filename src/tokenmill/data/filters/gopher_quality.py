@@ -25,6 +25,8 @@ BULLET, ELLIPSIS = 1, 2
 """Marks that lines begin with or end in."""
 _DCLM_BULLETS = "-*•●"
 _DCLM_ELLIPSES = ("…", "...", ". . .")
+_IS_INERT = np.array([0x20 <= byte < 0x80 and byte not in b"#." for byte in range(256)])
+"""Bytes that change no count of ``count_marks`` after a letter."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -150,7 +152,7 @@ def count_marks(data: Bytes, kinds: Bytes) -> tuple[int, int, int, int, int]:
         if 0x23 < byte < 0x80 and byte not in (0x2D, 0x2E):  # most characters
             begun, ending, dots, open_line = True, False, 0, True
             pos += 1
-            while pos < len(data) and 0x2E < data[pos] < 0x80:
+            while pos < len(data) and _IS_INERT[data[np.uint64(pos)]]:
                 pos += 1
             continue
         if byte == 0x20:

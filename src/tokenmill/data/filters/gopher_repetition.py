@@ -138,14 +138,14 @@ def count_repeated(data: Bytes, start: int, end: int, newlines: int) -> tuple[in
     """
     breaks = 1
     for pos in range(start, end):
-        breaks += data[pos] == 0x0A
+        breaks += data[np.uint64(pos)] == 0x0A
     keys = new_set(breaks)
     pieces = repeated = characters = 0
     while start <= end:
         value, size, pos = SEED, 0, start
         row = 0
         while pos < end:
-            byte = data[pos]
+            byte = data[np.uint64(pos)]
             row = row_of_newlines(data, pos, end) if byte == 0x0A else 0
             if row >= newlines:
                 break
@@ -186,7 +186,7 @@ def top_ngram(ids: Ints, lengths: Ints, n: int) -> tuple[int, int]:
     for start in range(num_ngrams):
         value = np.uint64(n)
         for pos in range(start, start + n):
-            value = (value ^ np.uint64(ids[pos])) * np.uint64(0x9FB21C651E98DF25)
+            value = (value ^ np.uint64(ids[np.uint64(pos)])) * np.uint64(0x9FB21C651E98DF25)
             value ^= value >> np.uint64(28)
         values[start] = value
         slot = value & mask
@@ -219,7 +219,7 @@ def longest_ngram(ends: npt.NDArray[np.int64], n: int) -> int:
     """Characters of the longest n-gram."""
     longest = ends[-1] if len(ends) <= n else 0
     for pos in range(n, len(ends)):
-        longest = max(longest, ends[pos] - ends[pos - n])
+        longest = max(longest, ends[np.uint64(pos)] - ends[np.uint64(pos - n)])
     return longest
 
 
@@ -244,8 +244,8 @@ def duplicate_ngram_characters(sums: Hashes, ends: npt.NDArray[np.int64], powers
     mask = np.uint64(len(seen) - 1)
     characters = start = 0
     while start < num_ngrams:
-        length = ends[start + n] - ends[start]
-        value = sums[start + n] - sums[start] * powers[length]
+        length = ends[np.uint64(start + n)] - ends[np.uint64(start)]
+        value = sums[np.uint64(start + n)] - sums[np.uint64(start)] * powers[np.uint64(length)]
         slot = (value ^ (value >> np.uint64(32))) & mask
         while seen[slot] > 0:
             first = seen[slot] - 1
@@ -264,8 +264,8 @@ def duplicate_ngram_characters(sums: Hashes, ends: npt.NDArray[np.int64], powers
 
 @compiled
 def new_slots(size: int) -> Ints:
-    """An empty hash table that is at most half full with ``size`` entries, which are 1-based indices."""
+    """An empty hash table that is at most a quarter full with ``size`` entries: 1-based indices."""
     slots = 4
-    while slots < 2 * size:
+    while slots < 4 * size:
         slots *= 2
     return np.zeros(slots, np.int32)

@@ -71,9 +71,12 @@ class PageLanguage(Filter, takes_batches=True):
         count = find_longest(page.blocks, _MIN_BYTES, longest, sizes)
         if sum(sizes[:count].tolist()) < _MIN_PAGE_BYTES:
             return None
-        samples = [text[:_SAMPLE_CHARACTERS] for text in block_texts(page, longest[:count])]
-        if any(self._language.judge(Document(id=document.id, text=text)) is None for text in samples):
-            return None
+        samples = []
+        for indices in (longest[:1], longest[1:count]):  # the first keeps nearly all pages that are kept
+            texts = [text[:_SAMPLE_CHARACTERS] for text in block_texts(page, indices)]
+            if any(self._language.judge(Document(id=document.id, text=text)) is None for text in texts):
+                return None
+            samples += texts
         document.text = "\n".join(samples)
         document.scanned = None
         return "other_language"

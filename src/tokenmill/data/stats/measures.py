@@ -169,12 +169,12 @@ def _of_words(document: Document) -> dict[str, float]:
     lengths, flags = words.lengths, words.flags
     chunks = document.text.lower().split()
     values |= {
-        "mean_word_length": float(lengths.mean()),
+        "mean_word_length": int(lengths.sum()) / count,
         "distinct_word_share": (1 + int(np.count_nonzero(np.diff(np.sort(words.hashes))))) / count,
-        "symbol_share": float((flags & SYMBOL != 0).mean()),
-        "alphabetic_share": float((flags & ALPHABETIC != 0).mean()),
-        "short_word_share": float((lengths <= _SHORT_WORD).mean()),
-        "long_word_share": float((lengths > _LONG_WORD).mean()),
+        "symbol_share": int(np.count_nonzero(flags & SYMBOL != 0)) / count,
+        "alphabetic_share": int(np.count_nonzero(flags & ALPHABETIC != 0)) / count,
+        "short_word_share": int(np.count_nonzero(lengths <= _SHORT_WORD)) / count,
+        "long_word_share": int(np.count_nonzero(lengths > _LONG_WORD)) / count,
         "stop_word_share": sum(map(_STOP_WORDS.__contains__, chunks)) / len(chunks),
     }
     sentences = int(sentences_per_line(words.flags, np.array([count], np.int64)).sum())

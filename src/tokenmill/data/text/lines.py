@@ -50,7 +50,7 @@ def num_characters(data: Bytes, start: int, end: int) -> int:
     """Number of characters in a span."""
     count = 0
     for pos in range(start, end):
-        count += data[pos] & 0xC0 != 0x80
+        count += data[np.uint64(pos)] & 0xC0 != 0x80
     return count
 
 

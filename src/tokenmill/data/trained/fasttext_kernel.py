@@ -226,18 +226,18 @@ def _rows_of_buckets(words: Dictionary, shape: Shape, row_ids: Longs, start: int
     num_words, is_pruned, bits, kept = shape.num_words, shape.is_pruned, words.kept_bits, words.kept
     count, mask = start, len(kept) - 1
     for i in range(start, end):
-        bucket = row_ids[i]
-        row_ids[count] = bucket
-        count += (bits[bucket >> 3] >> (bucket & 7)) & 1 if is_pruned else 1
+        bucket = row_ids[np.uint64(i)]
+        row_ids[np.uint64(count)] = bucket
+        count += (bits[np.uint64(bucket >> 3)] >> (bucket & 7)) & 1 if is_pruned else 1
     for i in range(start, count):
-        bucket = row_ids[i]
+        bucket = row_ids[np.uint64(i)]
         row = bucket
         if is_pruned:
             slot = (bucket * _SPREAD) & mask
             while (kept[slot] >> 32) != bucket + 1:
                 slot = (slot + 1) & mask
             row = kept[slot] & 0xFFFFFFFF
-        row_ids[i] = num_words + row
+        row_ids[np.uint64(i)] = num_words + row
     return count
 
 
@@ -295,7 +295,7 @@ def _letter_buckets(chunk: Bytes, shape: Shape, row_ids: Longs, count: int) -> i
                 continue
             letters += 1
             if letters >= shortest and (letters > 1 or (start > 0 and pos + 1 < size)):
-                row_ids[count] = _remainder(int(np.int64(mixed)), num_buckets, inverse)
+                row_ids[np.uint64(count)] = _remainder(int(np.int64(mixed)), num_buckets, inverse)
                 count += 1
             if letters == longest:
                 break

@@ -106,6 +106,8 @@ class Words:
         return self.lexicon is lexicon
 
     def __len__(self) -> int:
+        if "ids" in self.__dict__:
+            return len(self.ids)
         table, slots = self._lookup
         return int(counts_of(slots, table.rows, 1).sum())
 

@@ -226,7 +226,7 @@ def expand(slots: Ints, rows: Hashes, column: int, pool: npt.NDArray[Any]) -> np
         span = rows[slot, column]
         start = np.int64(span >> _SHIFT)
         for offset in range(np.int64(span & _COUNT)):
-            values[pos] = pool[start + offset]
+            values[np.uint64(pos)] = pool[np.uint64(start + offset)]
             pos += 1
     return values
 

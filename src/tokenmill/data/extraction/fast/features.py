@@ -317,9 +317,9 @@ def find_firsts(keys: npt.NDArray[np.int64], slots: Indices, firsts: Indices) ->
     """For each key, the first index with the same one."""
     slots[:] = -1
     for index in range(len(keys)):
-        slot = (keys[index] % 2_147_483_647 * 48_271) % len(slots)
+        slot = ((keys[index] % 2_147_483_647 * 2_654_435_761) & 0xFFFFFFFF) * len(slots) >> 32  # no division
         while slots[slot] >= 0 and keys[slots[slot]] != keys[index]:
-            slot = (slot + 1) % len(slots)
+            slot = slot + 1 if slot + 1 < len(slots) else 0
         slots[slot] = index if slots[slot] < 0 else slots[slot]
         firsts[index] = slots[slot]
 

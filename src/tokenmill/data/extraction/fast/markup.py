@@ -143,8 +143,11 @@ def read_attributes(data: Data, place: int, size: int, names: Names) -> tuple[in
     """
     groups = style = 0
     is_streamed = False
-    while place < size and data[place] != _CLOSE:
-        if data[place] <= _SPACE or data[place] in (_SLASH, _EQUALS):
+    while place < size:
+        byte = data[np.uint64(place)]
+        if byte == _CLOSE:
+            break
+        if byte <= _SPACE or byte in (_SLASH, _EQUALS):
             place += 1
             continue
         place, key = read_name(data, place, size)
@@ -279,15 +282,15 @@ def declared_types(data: Data, attributes: int, place: int, end: int, names: Nam
 @compiled_inline
 def _read_value(data: Data, place: int, size: int) -> tuple[int, int, int]:
     """Start and end of an attribute's value, and the place after it."""
-    while place < size and data[place] <= _SPACE:
+    while place < size and data[np.uint64(place)] <= _SPACE:
         place += 1
-    if data[place] != _EQUALS:
+    if data[np.uint64(place)] != _EQUALS:
         return place, place, place
     place += 1
-    while place < size and data[place] <= _SPACE:
+    while place < size and data[np.uint64(place)] <= _SPACE:
         place += 1
-    if data[place] in (_QUOTE, _APOSTROPHE):
-        end = find_byte(data, place + 1, size, data[place])
+    if data[np.uint64(place)] in (_QUOTE, _APOSTROPHE):
+        end = find_byte(data, place + 1, size, data[np.uint64(place)])
         return place + 1, end, min(end + 1, size)
     end = place
     while end < size and data[end] > _SPACE and data[end] != _CLOSE:

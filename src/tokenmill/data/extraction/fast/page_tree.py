@@ -79,6 +79,7 @@ VERSION, TYPES, NUM_FORMULAS, HAS_TEX_SCRIPTS, _HAS_UNSEEN, _NUM_FIELDS = range(
 _LINK = group_bits("link")
 _SPACE, _NEWLINE, _RETURN, _TAB = b" \n\r\t"
 _MAY_BEGIN_BLANK = np.array([byte in b"\xc2\xe3&" for byte in range(256)])
+_IS_ORDINARY = (np.arange(256) > _SPACE) & ~_MAY_BEGIN_BLANK
 
 
 class PageTree(NamedTuple):
@@ -205,8 +206,18 @@ def add_text(data: Data, place: int, end: int, tree: PageTree) -> None:
     if not is_code and (text[size - 1] == _SPACE if size > start else not block["indent"]):
         while place < end and data[np.uint64(place)] <= _SPACE:  # most runs only indent the source
             place += 1
+    is_after_word = False
     while place < end:
         byte = data[np.uint64(place)]
+        # A space after an ordinary byte needs no branch, which would be mispredicted for every word.
+        is_plain = _IS_ORDINARY[byte] | (is_after_word & (byte == _SPACE))
+        is_after_word = _IS_ORDINARY[byte]
+        if is_plain:
+            text[np.uint64(size)] = byte
+            size += 1
+            place += 1
+            has_text = True
+            continue
         width = _blank_bytes(data, place) if _MAY_BEGIN_BLANK[byte] else int(byte <= _SPACE)
         place += max(width, 1)
         has_text |= not width

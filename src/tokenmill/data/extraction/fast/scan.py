@@ -269,8 +269,8 @@ def _set_marks(start: int, tree: PageTree) -> None:
 @compiled_inline
 def _open(key: int, tag: int, kind: int, groups: int, style: int, tree: PageTree) -> None:
     state = tree.state
-    index, parent = state[NUM_ELEMENTS], tree.elements[state[TOP]]
-    element = tree.elements[index]
+    index, parent = state[NUM_ELEMENTS], tree.elements[np.uint64(state[TOP])]
+    element = tree.elements[np.uint64(index)]
     element["key"], element["tag"], element["kind"], element["groups"] = key, tag, kind, groups
     element["parent"], element["depth"] = state[TOP], parent["depth"] + 1
     element["inherited"] = parent["inherited"] | groups
@@ -349,7 +349,9 @@ def _end_link(index: int, tree: PageTree) -> None:
 def _end_tag(data: Data, start: int, size: int, tree: PageTree, names: Names) -> int:
     """Read the end tag whose name begins at ``start``; return the place after it."""
     place, key = read_name(data, start, size)
-    place = min(find_byte(data, place, size, ord(">")) + 1, size)
+    if data[place] != ord(">"):
+        place = find_byte(data, place, size, ord(">"))
+    place = min(place + 1, size)
     tag = _tag_of(key, names)
     kind, elements, index = names.kinds[tag], tree.elements, tree.state[TOP]
     while index and not kind & (_VOID | _RAW):

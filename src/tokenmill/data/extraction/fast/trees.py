@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill.data.extraction.fast.features import Floats
-from tokenmill.native import compiled_lean
+from tokenmill.native import compiled_inline, compiled_lean
 
 __all__ = ["HOPELESS", "TREE_DEPTH", "Forest", "read_forest", "score_rows"]
 
@@ -76,15 +76,22 @@ def _score_tile(forest: Forest, rows: Floats, scores: Floats, active: _Indices, 
     count = len(active)
     for tree in range(len(forest.leaves)):
         columns, thresholds, leaves = forest.columns[tree], forest.thresholds[tree], forest.leaves[tree]
-        nodes[:] = 1
-        for _ in range(TREE_DEPTH):  # level by level, so that no row waits for its last comparison
-            for place in range(count):
-                node = nodes[place]
-                nodes[place] = 2 * node + (rows[active[place], columns[node]] > thresholds[node])
+        # In two halves, since the processor overlaps the rows only if each has few dependent steps.
         for place in range(count):
-            scores[active[place]] += leaves[np.uint64(nodes[place] - _NUM_LEAVES)]
+            nodes[place] = _descend(columns, thresholds, rows[active[place]], 1)
+        for place in range(count):
+            node = _descend(columns, thresholds, rows[active[place]], np.int64(nodes[place]))
+            scores[active[place]] += leaves[np.uint64(node - _NUM_LEAVES)]
         if tree % _CHECK_EVERY == _CHECK_EVERY - 1:
             before, count = count, 0
             for place in range(before):
                 active[count] = active[place]
                 count += scores[active[place]] > HOPELESS
+
+
+@compiled_inline
+def _descend(columns: npt.NDArray[np.uint8], thresholds: Floats, row: Floats, node: int | np.int64) -> int:
+    """Return the node that a row reaches after half the depth of a tree."""
+    for _ in range(TREE_DEPTH // 2):
+        node = 2 * node + (row[columns[np.uint64(node)]] > thresholds[np.uint64(node)])
+    return int(node)
