@@ -94,8 +94,7 @@ def update_together(tensors: Tensors, constants: AdamWConstants) -> None:
         update_reference(tensors, constants)
         return
     for batch in _batches(tensors):
-        masters, means, squares, gradients = map(list, zip(*batch, strict=True))
-        _update_some(Tensors(masters=masters, means=means, squares=squares, gradients=gradients), constants)
+        _update_some(_join(batch), constants)
 
 
 def _batches(tensors: Tensors) -> Iterator[list[tuple[Tensor, ...]]]:
@@ -161,16 +160,19 @@ def update_in_whole_vectors(tensors: Tensors, constants: AdamWConstants) -> None
     The kernel rounds the numbers behind a tensor's last whole vector in another way. So those are updated in
     a padded copy, as is a tensor with gaps.
     """
+    in_place: list[Sequence[Tensor]] = []
     for state in zip(tensors.masters, tensors.means, tensors.squares, tensors.gradients, strict=True):
         count = state[0].numel()
         if not all(each.is_contiguous() for each in state):
             _update_padded(state, constants)
         elif count % _CPU_VECTOR:
             end = count - count % _CPU_VECTOR
-            _update_one([each.view(-1)[:end] for each in state], constants)
+            in_place.append([each.view(-1)[:end] for each in state])
             _update_padded([each.view(-1)[end:] for each in state], constants)
         else:
-            _update_one([each.view(-1) for each in state], constants)
+            in_place.append(state)
+    if in_place:
+        update_fused(_join(in_place), constants)
 
 
 def _update_padded(state: Sequence[Tensor], constants: AdamWConstants) -> None:
@@ -178,14 +180,14 @@ def _update_padded(state: Sequence[Tensor], constants: AdamWConstants) -> None:
     copies = [each.new_zeros(count + -count % _CPU_VECTOR) for each in state]
     for original, copy in zip(state, copies, strict=True):
         copy[:count].view_as(original).copy_(original)
-    _update_one(copies, constants)
+    update_fused(_join([copies]), constants)
     for original, copy in zip(state[:-1], copies[:-1], strict=True):
         original.copy_(copy[:count].view_as(original))
 
 
-def _update_one(state: Sequence[Tensor], constants: AdamWConstants) -> None:
-    master, mean, square, gradient = state
-    update_fused(Tensors(masters=[master], means=[mean], squares=[square], gradients=[gradient]), constants)
+def _join(states: Sequence[Sequence[Tensor]]) -> Tensors:
+    masters, means, squares, gradients = map(list, zip(*states, strict=True))
+    return Tensors(masters=masters, means=means, squares=squares, gradients=gradients)
 
 
 def choose_update(tensors: Tensors) -> Update:

@@ -20,13 +20,15 @@ from torch import Tensor
 from torch.nn import functional
 
 from tokenmill.kernels.checking.fast_paths import is_off, is_on
-from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, tl, use_triton
+from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, tl, use_manual_backward, use_triton
 from tokenmill.kernels.matmuls.wide import add_matmul
 
 __all__ = ["IGNORED", "VocabularyRows", "cross_entropy", "cross_entropy_fused", "cross_entropy_reference"]
 
 IGNORED = -100
 """Label of a position that does not count."""
+ROW_PADDING = 16
+"""Values between rows of scores. Rows that are a power of two apart evict each other from a CPU's cache."""
 
 _CHUNK_VALUES = 1 << 22  # scores held at a time: 16 MiB in float32
 _CACHED_VALUES = 1 << 20  # of a small output layer on a CPU, whose scores should stay in the cache
@@ -141,7 +143,6 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
         rows: VocabularyRows | None,
         claim_gradient: ClaimGradient | None,
     ) -> Tensor:
-        z_loss, soft_cap = options
         exact = torch.promote_types(hidden.dtype, torch.float32)
         total = torch.zeros((), dtype=exact, device=hidden.device)
         wanted = any(ctx.needs_input_grad)
@@ -151,20 +152,14 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
         chunk = max(1, _chunk_values(hidden, weight, rows) // (rows.vocab_size if rows else weight.shape[0]))
         for start in range(0, hidden.shape[0], chunk):
             part = slice(start, start + chunk)
-            scores, slopes = functional.linear(hidden[part], weight), None
-            if soft_cap:
-                bent = (scores.to(exact) / soft_cap).tanh()
-                scores, slopes = (bent * soft_cap).to(scores.dtype), 1 - bent.square()
-                del bent
-            loss, grad_scores = _chunk(scores, labels[part], z_loss, rows)
-            grad_scores = grad_scores if slopes is None else grad_scores * slopes
+            loss, grad_scores = _score_chunk(hidden[part], weight, labels[part], options, rows)
             total += loss
             if grad_hidden is not None:
                 grad_scores = grad_scores.to(hidden.dtype)
                 grad_hidden[part] = grad_scores @ weight
             if grad_weight is not None:
                 add_matmul(grad_weight, grad_scores.T, hidden[part])
-            del scores, slopes, grad_scores  # or two chunks would be held at once
+            del grad_scores  # or two chunks would be held at once
         if wanted:
             ctx.save_for_backward(grad_hidden, grad_weight)
             ctx.weight_dtype = weight.dtype
@@ -191,6 +186,33 @@ def _scale_weight_gradient(ctx: Any, gradient: Tensor, scale: Tensor) -> Tensor 
     return None
 
 
+def linear_softmax(hidden: Tensor, weight: Tensor, padded: Tensor) -> Tensor:
+    """Return softmax(hidden Wᵀ) as a view [T, V] of the buffer ``padded`` [T, V + ``ROW_PADDING``]."""
+    scores = torch.mm(hidden, weight.T, out=padded[:, : len(weight)])
+    padded[:, len(weight) :] = -torch.inf
+    torch.softmax(padded, dim=-1, out=padded)
+    return scores
+
+
+def _score_chunk(
+    hidden: Tensor, weight: Tensor, labels: Tensor, options: tuple[float, float], rows: VocabularyRows | None
+) -> tuple[Tensor, Tensor]:
+    """Return the summed loss of some tokens, and its gradient with respect to their logits."""
+    z_loss, soft_cap = options
+    if rows is None and not z_loss and not soft_cap and use_manual_backward(hidden, weight):
+        padded = hidden.new_empty(len(hidden), len(weight) + ROW_PADDING)
+        if result := _chunk_by_softmax(linear_softmax(hidden, weight, padded), labels):
+            return result
+    scores = functional.linear(hidden, weight)
+    if not soft_cap:
+        return _chunk(scores, labels, z_loss, rows)
+    bent = (scores.to(torch.promote_types(scores.dtype, torch.float32)) / soft_cap).tanh()
+    scores, slopes = (bent * soft_cap).to(scores.dtype), 1 - bent.square()
+    del bent
+    loss, gradient = _chunk(scores, labels, z_loss, rows)
+    return loss, gradient * slopes
+
+
 def _chunk(
     scores: Tensor, labels: Tensor, z_loss: float, rows: VocabularyRows | None
 ) -> tuple[Tensor, Tensor]:
@@ -198,18 +220,19 @@ def _chunk(
         return chunk_triton(scores, labels, z_loss, rows)
     is_eager_cpu = scores.is_cpu and not torch.compiler.is_compiling()
     if is_eager_cpu and rows is None and not z_loss and is_on("cpu_kernels"):
-        return _chunk_by_softmax(scores, labels)
+        exact = torch.promote_types(scores.dtype, torch.float32)
+        if result := _chunk_by_softmax(scores.softmax(dim=-1, dtype=exact), labels):
+            return result
     return chunk_reference(scores, labels, z_loss, rows)
 
 
-def _chunk_by_softmax(scores: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
-    """``chunk_reference`` in one pass over the scores, where that makes seven."""
-    gradient = scores.softmax(dim=-1, dtype=torch.promote_types(scores.dtype, torch.float32))
+def _chunk_by_softmax(softmax: Tensor, labels: Tensor) -> tuple[Tensor, Tensor] | None:
+    """``chunk_reference`` without its seven passes over the scores; None if a label is too improbable."""
     places = labels.clamp(min=0)[:, None]
-    probabilities = gradient.gather(-1, places)
+    probabilities = softmax.gather(-1, places)
     if not probabilities.min() > _MIN_PROBABILITY:
-        return chunk_reference(scores, labels, 0.0, None)
-    gradient.scatter_(-1, places, probabilities - 1)
+        return None
+    gradient = softmax.scatter_(-1, places, probabilities - 1)
     ignored = (labels == IGNORED).nonzero()[:, 0]
     return -probabilities.log().index_fill_(0, ignored, 0.0).sum(), gradient.index_fill_(0, ignored, 0.0)
 

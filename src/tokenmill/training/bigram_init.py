@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional
 
+from tokenmill.kernels.cross_entropy import ROW_PADDING, linear_softmax
 from tokenmill.parallel.collectives import broadcast
 from tokenmill.training.learner import Learner
 from tokenmill.training.loader import Window
@@ -58,12 +59,14 @@ class Bigrams:
 
     def subtract(self, probabilities: Tensor, ids: Tensor) -> Tensor:
         """Subtract, in place, the probabilities [R, V] of the labels after ``ids`` [R] of the CPU."""
-        device, width = probabilities.device, probabilities.shape[1]
+        device = probabilities.device
         probabilities.addr_(self._spare[ids].to(device), self._unseen.to(device), alpha=-1)
-        pairs = [slice(self._starts[number], self._starts[number + 1]) for number in ids.tolist()]
-        places = np.concatenate([row * width + self._labels[each] for row, each in enumerate(pairs)])
-        seen = torch.from_numpy(np.concatenate([self._seen[each] for each in pairs])).to(device)
-        probabilities.view(-1).index_add_(0, torch.from_numpy(places).to(device), seen, alpha=-1)
+        starts = self._starts[ids.numpy()]
+        counts = self._starts[ids.numpy() + 1] - starts
+        rows = np.repeat(np.arange(len(ids)), counts)
+        pairs = np.arange(len(rows)) + (starts + counts - counts.cumsum())[rows]
+        places = torch.from_numpy(rows).to(device), torch.from_numpy(self._labels[pairs]).to(device)
+        probabilities[places] -= torch.from_numpy(self._seen[pairs]).to(device)
         return probabilities
 
 
@@ -104,16 +107,19 @@ def fit_bigrams(
     # Rare tokens are drawn more often than they occur, and weigh less for it.
     num_rows = min(BIGRAM_ROWS, vocab_size)
     chances = (functional.normalize(frequencies.sqrt(), p=1, dim=0) * num_rows).clamp(max=1)
-    for step in range(num_steps):
-        rows = torch.multinomial(frequencies.sqrt(), num_rows, generator=generator)
-        gradients = _gradients(embedding, head, bigrams, rows, (frequencies / chances)[rows, None].to(device))
-        share = min(1, (step + 1) / 3, 2 * (1 - step / num_steps))
-        optimizer.step(gradients, learning_rate=_EMBEDDING_RATE * share)
+    # One thread for all steps: a new one would fault in the buffers of its matmuls again.
+    with ThreadPoolExecutor(1, initializer=torch.set_num_threads, initargs=(1,)) as pool:
+        for step in range(num_steps):
+            rows = torch.multinomial(frequencies.sqrt(), num_rows, generator=generator)
+            weights = (frequencies / chances)[rows, None].to(device)
+            gradients = _gradients(embedding, head, bigrams, rows, weights, pool)
+            share = min(1, (step + 1) / 3, 2 * (1 - step / num_steps))
+            optimizer.step(gradients, learning_rate=_EMBEDDING_RATE * share)
     return functional.rms_norm(embedding, (hidden_size,)), head
 
 
 def _gradients(
-    embedding: Tensor, head: Tensor, bigrams: Bigrams, rows: Tensor, weights: Tensor
+    embedding: Tensor, head: Tensor, bigrams: Bigrams, rows: Tensor, weights: Tensor, pool: ThreadPoolExecutor
 ) -> dict[str, Tensor]:
     """Gradients of the weighted cross-entropy of some tokens against their soft labels."""
     places = rows.to(embedding.device)
@@ -121,22 +127,23 @@ def _gradients(
     scales = vectors.square().mean(dim=1, keepdim=True).rsqrt()
     normed = vectors * scales
     weighted = normed * weights
-    errors = head.new_empty(len(rows), len(head))
+    padded = head.new_empty(len(rows), len(head) + ROW_PADDING)
+    errors = padded[:, : len(head)]
     of_normed = torch.empty_like(normed)
     of_head = torch.empty_like(head)
 
     def predict(part: slice) -> None:
-        probabilities = torch.softmax(normed[part] @ head.T, dim=-1, out=errors[part])
+        probabilities = linear_softmax(normed[part], head, padded[part])
         of_normed[part] = (bigrams.subtract(probabilities, rows[part]) @ head) * weights[part]
 
-    _in_halves(predict, normed)
-    _in_halves(lambda part: torch.mm(errors.T[part], weighted, out=of_head[part]), head)
+    _in_halves(predict, normed, pool)
+    _in_halves(lambda part: torch.mm(errors.T[part], weighted, out=of_head[part]), head, pool)
     of_vectors = (of_normed - normed * (of_normed * normed).mean(dim=1, keepdim=True)) * scales
     of_embedding = torch.zeros_like(embedding).index_copy_(0, places, of_vectors)
     return {"embedding": of_embedding, "head": of_head}
 
 
-def _in_halves(work: Callable[[slice], object], rows: Tensor) -> None:
+def _in_halves(work: Callable[[slice], object], rows: Tensor, pool: ThreadPoolExecutor) -> None:
     """Do some work on all rows. A rank with one thread borrows the core of a rank that waits for it.
 
     More threads of torch would divide the sums too, and so round them differently.
@@ -144,10 +151,9 @@ def _in_halves(work: Callable[[slice], object], rows: Tensor) -> None:
     if not rows.is_cpu or torch.get_num_threads() > 1:
         work(slice(None))
         return
-    with ThreadPoolExecutor(1, initializer=torch.set_num_threads, initargs=(1,)) as pool:
-        other = pool.submit(work, slice(len(rows) // 2, None))
-        work(slice(len(rows) // 2))
-        other.result()
+    other = pool.submit(work, slice(len(rows) // 2, None))
+    work(slice(len(rows) // 2))
+    other.result()
 
 
 @torch.no_grad()

@@ -1,5 +1,6 @@
 """Gradient clipping (arXiv:1211.5063, section 3.2) by one norm over all ranks."""
 
+import functools
 import math
 from collections.abc import Iterable, Mapping, Sequence
 
@@ -68,11 +69,11 @@ def _norms(tensors: list[Tensor]) -> Tensor:
 
 def _sum_squares_on_cpu(tensor: Tensor) -> Tensor:
     """Return the sum of squares by dot products, which use all threads; torch's norm uses one."""
-    total = tensor.new_zeros((), dtype=torch.float64)
-    for part in torch.split(tensor.flatten(), _MAX_CPU_VALUES):
-        wide = part.to(torch.float64, copy=True)  # aligned: the bits of BLAS may depend on the address
-        total += wide.dot(wide)
-    return total
+    flat = tensor.flatten()
+    if flat.numel() > _MAX_CPU_VALUES:
+        return functools.reduce(torch.add, map(_sum_squares_on_cpu, torch.split(flat, _MAX_CPU_VALUES)))
+    wide = flat.to(torch.float64, copy=True)  # aligned: the bits of BLAS may depend on the address
+    return wide.dot(wide)
 
 
 def clip_scale(norm: float, max_norm: float) -> float:
