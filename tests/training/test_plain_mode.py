@@ -107,6 +107,7 @@ def test_a_compiled_model_leaves_its_graphs_and_returns_to_them(monkeypatch):
         with turned_off(off):
             learner.learn(step)
         assert bool(runs) == ("compile" not in off)
+    learner.model.evaluate([learner.read_first_microbatch(1)])
     assert len(graphs) == 1
 
 

@@ -18,7 +18,7 @@ from tokenmill.kernels.attention import (
 )
 from tokenmill.kernels.attention_masks import document_spans, packed_sequences
 from tokenmill.kernels.attention_merge import merge_attention
-from tokenmill.kernels.checking.fast_paths import is_off, is_on
+from tokenmill.kernels.checking.fast_paths import is_off, is_on, turned_off
 from tokenmill.kernels.jit import use_triton
 from tokenmill.kernels.matmuls.wide import passes_wide_check
 from tokenmill.models.attention import ForwardContext, WithinDocuments
@@ -378,7 +378,9 @@ class ParallelModel:
         """Summed loss as in ``backward``, in evaluation mode. All ranks must pass equally many batches."""
         schedule = forward_only(self._parallel.schedule(len(batches)))
         passes = [_ChunkForward(self, chunk, batches, 1) for chunk in self.chunks]
-        with evaluation_mode(self.chunks):
+        # A second graph takes a CPU longer to compile than it saves in the evaluations.
+        skips_graphs = self._parallel.compile and self.device.type == "cpu"
+        with evaluation_mode(self.chunks), turned_off(["compile"] if skips_graphs else []):
             self.run_schedule(schedule, passes)
         return self._local_loss(passes)
 

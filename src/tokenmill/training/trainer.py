@@ -10,7 +10,9 @@ outputs  checkpoint/…  the files of the last checkpoint
          metrics/metrics.jsonl  a line per logged step
 """
 
+from collections.abc import Mapping
 from dataclasses import replace
+from typing import Any
 
 from tokenmill.executors.planning.estimate import (
     EstimateRequest,
@@ -75,12 +77,18 @@ def estimate_with_folders(
     return estimate_training(config, with_folders(request, config.mixture, key), key=key)
 
 
+def _list_compiler_modules(config: Mapping[str, Any]) -> tuple[str, ...]:
+    if config.get("parallel", {}).get("compile"):
+        return ("torch._dynamo", "torch._inductor.compile_fx", "functorch.compile")
+    return ()
+
+
 @role("pretraining")
 @checker(check_with_folders)
 @continues(continued_step)
 @estimator(estimate_with_folders)
 @ports(_ports)
-@Preloads(("tokenmill.training.training_loop",))
+@Preloads(("tokenmill.training.training_loop",), list_modules=_list_compiler_modules)
 def run(config: TrainerConfig, task: Task) -> None:
     """Pretrain a model, or resume a stopped training. Every rank runs this function.
 
