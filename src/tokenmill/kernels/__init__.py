@@ -10,7 +10,7 @@ Recurrent layers consist of ``convolution`` and of ``gated_delta`` or ``ssd``. L
 ``flash_versions``) are used once ``checks`` has compared them with the reference on the job's GPU.
 
 The reference serves CPUs, float64 and torch.compile; Triton kernels serve GPUs. Where Numba is
-installed, single-threaded CPU inference uses Numba kernels for norm, rope and swiglu.
+installed, single-threaded inference and training on a CPU use Numba kernels for norm, rope and swiglu.
 ``packed_products`` multiplies by quantised weights, on a GPU with the kernels of ``packed_triton``.
 
 >>> import torch

@@ -8,13 +8,14 @@ same dtype, outputs and gradients.
 
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.autograd.function import once_differentiable
 from torch.nn import functional
 
 from tokenmill.kernels.checking.fast_paths import is_on
-from tokenmill.kernels.cpu.one_thread import numba_kernels, rows_of
+from tokenmill.kernels.cpu.one_thread import find_training_kernels, numba_kernels, read_rows, rows_of
 from tokenmill.kernels.jit import (
     Value,
     apply,
@@ -130,6 +131,12 @@ def _scales(inputs: Tensor, eps: float) -> Tensor:
 def _gradients(ctx: Any, grad: Tensor) -> tuple[Tensor, Tensor]:
     """Gradients of the sum and the weight: s (g w - u mean(g w u)) and Σ g u, where u = x s."""
     summed, weight, scales = ctx.saved_tensors
+    if kernels := find_training_kernels(summed):
+        grad_inputs = summed.new_empty(summed.shape)
+        total = np.zeros(len(weight))
+        rows = map(read_rows, (grad, summed, scales))
+        kernels.rms_norm_backward(*rows, weight.clone().numpy(), read_rows(grad_inputs), total)
+        return grad_inputs, torch.from_numpy(total).float()
     units = summed * scales
     products = grad * units
     shares = torch.mv(products.flatten(0, -2), weight).div_(-weight.shape[0]).view(scales.shape)

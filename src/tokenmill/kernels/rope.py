@@ -4,6 +4,7 @@ Tolerances of the Triton version against float64: at most twice the error of the
 same dtype.
 """
 
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -11,7 +12,7 @@ from torch import Tensor
 from torch.autograd.function import once_differentiable
 
 from tokenmill.kernels.checking.fast_paths import is_on
-from tokenmill.kernels.cpu.one_thread import numba_kernels, rows_of
+from tokenmill.kernels.cpu.one_thread import find_training_kernels, numba_kernels, read_rows, rows_of
 from tokenmill.kernels.jit import (
     Value,
     apply,
@@ -222,11 +223,30 @@ def _turn(inputs: Tensor, cos: Tensor, signed: Tensor) -> Tensor:
     return swapped.mul_(signed).add_(heads * cos).transpose(1, 2)
 
 
+def _turn_by_kernel(kernels: Any, both: Sequence[Tensor], cos: Tensor, sin: Tensor) -> tuple[Tensor, Tensor]:
+    """Rotate queries and keys with the bits of ``_turn``, in one pass over memory."""
+    tables = read_rows(cos), read_rows(sin)
+    results = []
+    for inputs in both:
+        heads = inputs.transpose(1, 2)
+        turned = heads.new_empty(heads.shape)
+        halves = heads.shape[2], 2, heads.shape[3] // 2
+        kernels.rotate_exactly(read_rows(heads, *halves), *tables, read_rows(turned, *halves))
+        results.append(turned.transpose(1, 2))
+    return results[0], results[1]
+
+
 class _RotationByHand(torch.autograd.Function):
     """Its gradient is the rotation by the opposite angle, because both halves of a table are alike."""
 
     @staticmethod
     def forward(ctx: Any, query: Tensor, key: Tensor, cos: Tensor, sin: Tensor) -> tuple[Tensor, Tensor]:
+        # The kernel checks no bounds, so tables of another shape are left to torch.
+        fits = cos.shape[1:] == (1, *query.shape[2:])
+        ctx.kernels = find_training_kernels(query) if fits and query.requires_grad else None
+        if ctx.kernels:
+            ctx.save_for_backward(cos, sin)
+            return _turn_by_kernel(ctx.kernels, (query, key), cos, sin)
         half = sin.shape[-1] // 2
         signed = torch.cat([-sin[..., :half], sin[..., half:]], dim=-1)
         tables = _wide(cos, query), _wide(signed, query)
@@ -239,6 +259,9 @@ class _RotationByHand(torch.autograd.Function):
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor, Tensor, None, None]:
+        if ctx.kernels:
+            cos, sin = ctx.saved_tensors
+            return *_turn_by_kernel(ctx.kernels, grad_outputs, cos, -sin), None, None
         cos, signed, cos_of_keys, signed_of_keys = ctx.saved_tensors
         grad_query, grad_key = grad_outputs
         return _turn(grad_query, cos, -signed), _turn(grad_key, cos_of_keys, -signed_of_keys), None, None

@@ -13,7 +13,7 @@ from torch.nn import functional
 
 from tokenmill.internals import has_internal
 from tokenmill.kernels.checking.fast_paths import is_on
-from tokenmill.kernels.cpu.one_thread import numba_kernels, rows_of
+from tokenmill.kernels.cpu.one_thread import find_training_kernels, numba_kernels, read_rows, rows_of
 from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, tl, use_manual_backward, use_triton
 
 __all__ = ["scaled_swiglu", "swiglu", "swiglu_reference"]
@@ -162,12 +162,22 @@ class _SwiGLUByHand(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, gate: Tensor, up: Tensor) -> Tensor:
         opened = functional.silu(gate)
+        ctx.kernels = find_training_kernels(gate) if gate.shape == up.shape else None
+        if ctx.kernels:
+            ctx.save_for_backward(gate, up)
+            return opened.mul_(up)
         ctx.save_for_backward(gate, up, opened)
         return opened * up
 
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor, Tensor]:
+        if ctx.kernels:
+            gate, up = ctx.saved_tensors
+            grads = gate.new_empty(gate.shape), up.new_empty(up.shape)
+            arrays = [read_rows(tensor).ravel() for tensor in (*grad_outputs, gate, up, *grads)]
+            ctx.kernels.swiglu_backward(*arrays)
+            return grads
         gate, up, opened = ctx.saved_tensors
         grad_gate = grad_outputs[0] * up
         if has_internal("torch.ops.aten.silu_backward.grad_input"):

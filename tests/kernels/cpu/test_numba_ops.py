@@ -115,6 +115,32 @@ def test_a_row_does_not_depend_on_its_neighbours() -> None:
             )
 
 
+@pytest.mark.usefixtures("alone")
+@pytest.mark.parametrize("num_tables", [1, 2])
+@pytest.mark.parametrize("name", KERNELS)
+def test_training_has_the_same_outputs_and_exact_gradients(
+    name: str, num_tables: int, taken: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def run(dtype: torch.dtype) -> list[Tensor]:
+        *leaves, cos, sin = (part.to(dtype, copy=True) for part in inputs(torch.float32))
+        for leaf in leaves:
+            leaf.requires_grad_()
+        outputs = KERNELS[name](*leaves, cos[:num_tables], sin[:num_tables])
+        strided = torch.randn(outputs.mT.shape, generator=torch.Generator().manual_seed(1)).mT.to(dtype)
+        gradients = torch.autograd.grad(outputs, leaves, strided, materialize_grads=True)
+        leaves[-1].untyped_storage().resize_(0)  # as a sharded weight is freed
+        return [outputs, *gradients]
+
+    by_torch = run(torch.float32)
+    assert not taken
+    monkeypatch.setattr(one_thread, "MIN_TRAINING_VALUES", 1)
+    by_numba = run(torch.float32)
+    assert taken
+    assert torch.equal(by_numba[0], by_torch[0])
+    for got, want in zip(by_numba, run(torch.float64), strict=True):
+        assert (got - want).norm() <= rounding_limit(40, want.norm().item())
+
+
 def test_a_text_is_merged() -> None:
     generator = torch.Generator().manual_seed(0)
     text, mixed = torch.randn(6, 3, 8, generator=generator), torch.randn(9, 3, 8, generator=generator)

@@ -10,11 +10,12 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.native import compiled_numeric
+from tokenmill.native import compiled_lean, compiled_numeric
 
 __all__: list[str] = []
 
 Floats = npt.NDArray[np.float32]
+Doubles = npt.NDArray[np.float64]
 Places = npt.NDArray[np.int64]
 
 # Python floats would promote a kernel's float32 to float64
@@ -54,6 +55,17 @@ def swiglu(gate: Floats, up: Floats) -> None:
 
 
 @compiled_numeric
+def swiglu_backward(grad: Floats, gate: Floats, up: Floats, grad_gate: Floats, grad_up: Floats) -> None:
+    """Write both gradients of SiLU(gate) · up; all arrays are flat."""
+    for place in range(len(gate)):
+        x = gate[place]
+        power = exp_of_negative(-abs(x))
+        sigmoid = (power if x < _ZERO else _ONE) / (_ONE + power)
+        grad_gate[place] = grad[place] * up[place] * sigmoid * (_ONE + x * (_ONE - sigmoid))
+        grad_up[place] = grad[place] * x * sigmoid
+
+
+@compiled_numeric
 def rms_norm(inputs: Floats, weight: Floats, eps: float, outputs: Floats) -> None:
     """Rows [T, H] over their root mean square, times the weight [H]."""
     for row in range(inputs.shape[0]):
@@ -79,6 +91,43 @@ def add_rms_norm(
         scale = np.float32(1 / math.sqrt(total / inputs.shape[1] + eps))
         for column in range(inputs.shape[1]):
             outputs[row, column] = sums[row, column] * scale * weight[column]
+
+
+@compiled_numeric
+def _mean_product(first: Floats, second: Floats, third: Floats) -> Any:
+    total = _ZERO
+    for place in range(len(first)):
+        total += first[place] * second[place] * third[place]
+    return total / np.float32(len(first))
+
+
+# Not ``compiled_numeric``: whether a loop that writes runs in vectors depends on the addresses of small
+# arrays, and the rounding must not.
+@compiled_lean
+def rms_norm_backward(
+    grad: Floats, inputs: Floats, scales: Floats, weight: Floats, grad_inputs: Floats, grad_weight: Doubles
+) -> None:
+    """Write the gradient of rows [T, H] that were scaled by [T, 1], and add that of the weight [H]."""
+    for row in range(inputs.shape[0]):
+        scale = scales[row, 0]
+        share = _mean_product(grad[row], inputs[row], weight) * scale
+        for column in range(inputs.shape[1]):
+            unit = inputs[row, column] * scale
+            grad_weight[column] += grad[row, column] * unit
+            grad_inputs[row, column] = (grad[row, column] * weight[column] - unit * share) * scale
+
+
+@compiled_lean
+def rotate_exactly(inputs: Floats, cos: Floats, sin: Floats, outputs: Floats) -> None:
+    """``rotate`` for heads [T, N, 2, D / 2], rounded as by torch's operations."""
+    for row in range(inputs.shape[0]):
+        place = row % cos.shape[0]
+        for head in range(inputs.shape[1]):
+            for dim in range(inputs.shape[3]):
+                first, second = inputs[row, head, 0, dim], inputs[row, head, 1, dim]
+                cosine, sine = cos[place, dim], sin[place, dim]
+                outputs[row, head, 0, dim] = first * cosine - second * sine
+                outputs[row, head, 1, dim] = second * cosine + first * sine
 
 
 @compiled_numeric
