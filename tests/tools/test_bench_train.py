@@ -1,12 +1,16 @@
-"""tools/bench/train: a step learns, a machine without a GPU is reported, rows are judged."""
+"""Benchmarks of training: a step learns, a machine without a GPU is reported, rows are judged."""
 
+import gzip
 import importlib
 import json
 import os
+import runpy
 import subprocess
 import sys
+from argparse import Namespace
 from pathlib import Path
 from types import ModuleType
+from typing import Any
 
 import pytest
 import torch
@@ -73,52 +77,50 @@ assert (flags["device"], flags["compile"], flags["n_layer"]) == ("cpu", "False",
 assert pickle.load(open(flags["dataset"] + "/meta.pkl", "rb")) == {"vocab_size": 257}
 print("num decayed parameter tensors: 18, with 827,520 parameters")
 print("num non-decayed parameter tensors: 9, with 1,152 parameters")
-for step in range(0, int(flags["max_iters"]) + 1, int(flags["log_interval"])):
-    print(f"iter {step}: loss 4.1234, time 1.50ms, mfu 0.10%")
 """
 
 
 @pytest.fixture
 def nanogpt() -> ModuleType:
     """The module of the comparison with nanoGPT."""
-    return importlib.import_module("bench.train_nanogpt")
-
-
-@pytest.fixture
-def text(tmp_path: Path) -> Path:
-    """A text that lasts for some dozen steps."""
-    path = tmp_path / "input.txt"
-    path.write_text("To be, or not to be, that is the question.\n" * 1000)
-    return path
-
-
-def test_neither_warm_up_nor_the_last_evaluation_is_timed(nanogpt: ModuleType) -> None:
-    times = {0: 0.0, 10: 50.0, 20: 60.0, 30: 61.0, 40: 64.0, 50: 99.0}
-    assert nanogpt.tokens_per_second(times, 50) == pytest.approx(20 * 12 * 64 / 4)
+    return importlib.import_module("bench.commands_nanogpt")
 
 
 def test_models_of_different_sizes_fail_the_comparison(nanogpt: ModuleType) -> None:
-    theirs = [nanogpt.Run(tokens_per_second=100, command_seconds=9, num_parameters=828_672)]
-    for num_parameters, is_equal in ((824_576, True), (468_224, False)):
-        ours = [nanogpt.Run(tokens_per_second=90, command_seconds=12, num_parameters=num_parameters)]
-        row = nanogpt.compare("eager", ours, theirs)
-        assert (row["ratio"], row["ok"]) == (0.9, is_equal)
+    output = "num decayed parameter tensors: 18, with 828,672 parameters"
+    assert nanogpt.compare_sizes("eager", 824_576, output)["ok"]
+    assert not nanogpt.compare_sizes("eager", 468_224, output)["ok"]
+    assert not nanogpt.compare_sizes("eager", 824_576, "")["ok"]
 
 
-def test_a_failure_of_nanogpt_is_reported(nanogpt: ModuleType, tmp_path: Path) -> None:
+@pytest.fixture
+def commands() -> dict[str, Any]:
+    """The names of tools/bench/commands."""
+    return runpy.run_path(str(BENCH / "commands"))
+
+
+@pytest.mark.not_quick
+def test_a_failure_of_nanogpt_is_reported(
+    nanogpt: ModuleType, commands: dict[str, Any], tmp_path: Path
+) -> None:
     (tmp_path / "train.py").write_text("raise SystemExit('no such flag')")
+    bench = commands["Bench"](Namespace(only=["train"]), tmp_path)
     with pytest.raises(SystemExit, match="no such flag"):
-        nanogpt.run_peer(tmp_path, tmp_path, 40, is_compiled=False)
+        bench.measure(nanogpt.build_peer_command(tmp_path, tmp_path, 40, is_compiled=False))
 
 
 @pytest.mark.slow
 def test_the_real_trainer_runs_at_the_size_of_nanogpt(
-    nanogpt: ModuleType, text: Path, tmp_path: Path
+    nanogpt: ModuleType, commands: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(nanogpt, "NUM_STEPS", 3)
     (tmp_path / "train.py").write_text(SCRIPT)
+    (tmp_path / "text").mkdir()
+    line = json.dumps({"text": "To be, or not to be, that is the question.\n" * 1000})
+    (tmp_path / "text/tinyshakespeare.jsonl.gz").write_bytes(gzip.compress(line.encode()))
+    options = Namespace(only=["train"], modes=["eager"], rounds=1, data=tmp_path, nanogpt=tmp_path)
     cores = os.sched_getaffinity(0)
-    [row] = nanogpt.rows(tmp_path, text, work="eager", quick=True)
-    assert row["parameters"] == [824_576, 828_672]
-    assert row["ok"]
-    assert row["value"] > 0
+    size, seconds = commands["compare_training"](commands["Bench"](options, tmp_path))
+    assert (size["value"], size["peer"], size["ok"]) == (824_576, 828_672, True)
+    assert seconds["value"] > 0
     assert os.sched_getaffinity(0) == cores
