@@ -228,6 +228,7 @@ def test_the_error_of_a_repair_does_not_quote_a_removed_document(tmp_path, monke
         return [path for path in files if b"page 7 word" in path.read_bytes()]
 
     monkeypatch.setattr(PortWriter, "write", write_most)
+    monkeypatch.setattr(PortWriter, "try_batch", lambda *_: False)
     run = start(tmp_path, tmp_path / "runs/a")
     assert any(path.suffix == ".log" for path in find_quotes())
     log = Path(run, "controllers/a/4.out")

@@ -146,19 +146,26 @@ class _Outputs:
             _write_rejected(self._rejected, document, {"rejected_by": block, "reason": reason})
 
     def _keep(self, batch: Batch) -> None:
-        counters = self._task.counters
-        for document in batch:
-            try:
-                if self._kept is not None and not self._kept.write(document):
-                    counters.add("writer/dropped/removed", 1)  # no copy goes to the rejected documents
-                    continue
-            except FormatError as error:  # a block has left a value that JSON cannot hold
-                self._guard.skip(document, error)
-                counters.add("writer/dropped/raised", 1)
-                self._drop(document, "writer", "raised")
-            else:
+        if self._kept is not None and not self._kept.try_batch(batch):
+            batch = [document for document in batch if self._write_alone(self._kept, document)]
+        if len(self._samples.kept) < _MAX_KEPT:
+            for document in batch:
                 self._samples.keep(document)
-                _count_kinds(document, "kept", counters)
+        for document in batch:
+            if document.metadata:
+                _count_kinds(document, "kept", self._task.counters)
+
+    def _write_alone(self, kept: PortWriter, document: Document) -> bool:
+        """Write a document and return True, or count why it was not written."""
+        try:
+            if kept.write(document):
+                return True
+            self._task.counters.add("writer/dropped/removed", 1)  # no copy goes to the rejected documents
+        except FormatError as error:  # a block has left a value that JSON cannot hold
+            self._guard.skip(document, error)
+            self._task.counters.add("writer/dropped/raised", 1)
+            self._drop(document, "writer", "raised")
+        return False
 
 
 def _write_rejected(rejected: PortWriter, document: Document, verdict: Mapping[str, str]) -> None:

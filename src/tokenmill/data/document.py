@@ -18,7 +18,7 @@ import struct
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, fields
 from itertools import islice
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from typing import Any, BinaryIO, Protocol
 
 import orjson
@@ -173,13 +173,13 @@ def dump_metadata(document: Document) -> bytes:
     """Return a document's metadata as it is stored; the objects in a row's cells keep their order."""
     if document.row_layout is None:
         return orjson.dumps(document.metadata, option=orjson.OPT_SORT_KEYS)
-    return orjson.dumps(_add_layout(document.metadata, document.row_layout))
+    return orjson.dumps(_add_layout(document.metadata, dump_layout(document.row_layout)))
 
 
-def _add_layout(metadata: dict[str, Any], layout: RowLayout) -> dict[str, Any]:
+def _add_layout(metadata: dict[str, Any], dumped: object) -> dict[str, Any]:
     if not metadata:
-        return {LAYOUT_KEY: dump_layout(layout)}
-    return dict(sorted({**metadata, LAYOUT_KEY: dump_layout(layout)}.items()))
+        return {LAYOUT_KEY: dumped}
+    return dict(sorted([*metadata.items(), (LAYOUT_KEY, dumped)], key=itemgetter(0)))
 
 
 def to_line(document: Document) -> bytes:
@@ -188,24 +188,34 @@ def to_line(document: Document) -> bytes:
     Raises:
         FormatError: a value is not serialisable, such as a lone surrogate.
     """
-    value = {
-        "id": document.id,
-        "metadata": document.metadata,
-        "text": document.text,
-        "url": document.url,
-    }
-    try:
-        if document.row_layout is not None:
-            value["metadata"] = _add_layout(document.metadata, document.row_layout)
-            return orjson.dumps(value, option=orjson.OPT_APPEND_NEWLINE)
-        return orjson.dumps(value, option=orjson.OPT_APPEND_NEWLINE | orjson.OPT_SORT_KEYS)
-    except TypeError as error:
-        raise FormatError(
-            "a document cannot be written as JSON",
-            where=f"document {document.id!r}",
-            got=str(error),
-            fix="fix or drop it in the block that produced the value",
-        ) from error
+    return to_lines([document])[0]
+
+
+def to_lines(documents: Iterable[Document]) -> list[bytes]:
+    """Return the ``to_line`` of each document. Neighbours mostly share a layout, which is encoded once."""
+    lines = []
+    layout = None
+    dumped = None
+    for document in documents:
+        value = {"id": document.id, "metadata": document.metadata, "text": document.text, "url": document.url}
+        option = orjson.OPT_APPEND_NEWLINE
+        try:
+            if document.row_layout is None:
+                option |= orjson.OPT_SORT_KEYS
+            else:
+                if document.row_layout is not layout:
+                    layout = document.row_layout
+                    dumped = orjson.Fragment(orjson.dumps(dump_layout(layout)))
+                value["metadata"] = _add_layout(document.metadata, dumped)
+            lines.append(orjson.dumps(value, option=option))
+        except TypeError as error:
+            raise FormatError(
+                "a document cannot be written as JSON",
+                where=f"document {document.id!r}",
+                got=str(error),
+                fix="fix or drop it in the block that produced the value",
+            ) from error
+    return lines
 
 
 class DocumentWriter:
@@ -222,12 +232,17 @@ class DocumentWriter:
 
     def write(self, document: Document) -> int:
         """Add a document; returns the bytes of its line."""
-        line = to_line(document)
-        if self._pending_bytes + len(line) > FRAME_BYTES:
-            self._flush()
-        self._lines.append(line)
-        self._pending_bytes += len(line)
-        return len(line)
+        return self.write_batch([document])
+
+    def write_batch(self, documents: Iterable[Document]) -> int:
+        """Add all documents, or none if one cannot be written as JSON; returns the bytes of their lines."""
+        lines = to_lines(documents)
+        for line in lines:
+            if self._pending_bytes + len(line) > FRAME_BYTES:
+                self._flush()
+            self._lines.append(line)
+            self._pending_bytes += len(line)
+        return sum(map(len, lines))
 
     def write_frame(self, stored: bytes, raw_bytes: int) -> None:
         """Add a frame that is compressed already."""

@@ -1,7 +1,7 @@
 """Writing documents to the output ports of a task."""
 
 import zlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Literal
@@ -11,7 +11,7 @@ from tokenmill.data.formats.kept_rows import drop_outdated_cells
 from tokenmill.data.formats.tables import TableSink
 from tokenmill.data.removal.frames import LayoutWriter, read_layout
 from tokenmill.data.removal.later_jobs import read_run_rules
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, FormatError
 from tokenmill.run_folder.jobs.job import Task, TaskOutput
 from tokenmill.values import check_range
 
@@ -131,6 +131,18 @@ class PortWriter:
             self._number, self._bytes = self._number + 1, 0
             self._open()
         self._bytes += self._sink.write(drop_outdated_cells(document))
+        return True
+
+    def try_batch(self, batch: Sequence[Document]) -> bool:
+        """Add all documents at once. Return False instead if ``write`` has to decide on each of them."""
+        if self._removals or self._config.max_file_bytes or not self._has_file:
+            return False
+        if type(self._sink) is not DocumentWriter:
+            return False
+        try:
+            self._bytes += self._sink.write_batch(map(drop_outdated_cells, batch))
+        except FormatError:
+            return False
         return True
 
     def _open(self) -> None:

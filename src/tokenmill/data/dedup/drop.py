@@ -1,10 +1,14 @@
 """The last deduplication job: keep the survivors, drop the rest, and report examples."""
 
 import bisect
+import itertools
+from collections import defaultdict
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 import numpy as np
 
+from tokenmill.data.batches import Batch
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.block_runner import excerpt, run_blocks
 from tokenmill.data.dedup import lines, workloads
@@ -23,6 +27,7 @@ from tokenmill.telemetry import Report
 __all__ = ["DuplicateFilterConfig", "run_filter"]
 
 _MAX_PAIRS_SHOWN, _MAX_REMEMBERED, _MAX_DOMAINS = 8, 2000, 50
+_NO_DOMAIN = "(no domain)"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,26 +67,38 @@ class DropDuplicates(Filter, takes_batches=True):
     def __init__(self, rows: Rows) -> None:
         super().__init__("dedup")
         self._rows = rows
-        self._keys = np.ascontiguousarray(rows[:, 0], np.uint64).data  # its items are Python's integers
-        self._gap = range(0)
-        """Keys that belong to no cluster. Keys ascend, so most documents are in the gap of the one before."""
+        self._keys = np.ascontiguousarray(rows[:, 0], np.uint64)
         self._kept: dict[int, str] = {}
         self._waiting: dict[int, str] = {}
         self._pairs: list[list[str]] = []
         self._sizes: dict[int, int] = {}
-        self._domains: dict[str, list[int]] = {}
+        self._read_by_domain: defaultdict[str, int] = defaultdict(int)
+        self._dropped_by_domain: defaultdict[str, int] = defaultdict(int)
+
+    def choose_judged(self, batch: Batch) -> Batch:
+        """Return the members of clusters, and count the other documents."""
+        keys = np.array([document.key for document in batch], np.uint64)
+        is_member = self._keys.searchsorted(keys, "left") < self._keys.searchsorted(keys, "right")
+        self._count(itertools.compress(batch, (~is_member).tolist()))
+        return list(itertools.compress(batch, is_member.tolist()))
+
+    def _count(self, documents: Iterable[Document]) -> None:
+        num_rows = 0
+        for document in documents:
+            self._read_by_domain[domain_of(document.url) if document.url else _NO_DOMAIN] += 1
+            if document.row_layout is not None and document.row_layout.is_whole:
+                num_rows += 1
+                if not document.content:
+                    self.tally.event("rows_without_text")
+        if num_rows:
+            self.tally.event("rows", num_rows)
 
     def judge(self, document: Document) -> str | None:
         """Keep survivors and write their cluster into the metadata."""
-        if document.row_layout is not None and document.row_layout.is_whole:
-            self.tally.event("rows")
-            if not document.text:
-                self.tally.event("rows_without_text")
-        counts = self._domains.setdefault(domain_of(document.url), [0, 0])
-        counts[0] += 1
-        key = document.key
-        row = None if key in self._gap else self._find_row(key)
-        if row is None:
+        self._count([document])
+        keys = self._keys.data  # its items are Python's integers
+        row = bisect.bisect_right(keys, document.key) - 1
+        if row < 0 or keys[row] != document.key:
             return None
         _, cluster, outcome = self._rows[row].tolist()
         size = outcome & SIZE
@@ -90,17 +107,11 @@ class DropDuplicates(Filter, takes_batches=True):
             self._sizes[size] = self._sizes.get(size, 0) + 1
             self._remember(cluster, document, self._kept)
             return None
-        counts[1] += 1
+        self._dropped_by_domain[domain_of(document.url)] += 1
         if outcome & EARLIER:
             return "duplicate_of_earlier"
         self._remember(cluster, document, self._waiting)
         return "duplicate"
-
-    def _find_row(self, key: int) -> int | None:
-        """Return the row of a cluster's member, and note the gap that follows the key."""
-        after = bisect.bisect_right(self._keys, key)
-        self._gap = range(key + 1, self._keys[after] if after < len(self._keys) else 1 << 64)
-        return after - 1 if after and self._keys[after - 1] == key else None
 
     def _remember(self, cluster: int, document: Document, texts: dict[int, str]) -> None:
         """Keep a text until the other half of a pair comes."""
@@ -113,9 +124,11 @@ class DropDuplicates(Filter, takes_batches=True):
 
     def show(self, report: Report) -> None:
         """Add figures on the dropped documents."""
-        domains = sorted(self._domains.items(), key=lambda item: (-item[1][1], -item[1][0], item[0]))
-        for title, column in (("Duplicates by domain", 1), ("Documents of these domains", 0)):
-            rows = [(name, counts[column]) for name, counts in domains[:_MAX_DOMAINS] if counts[1]]
+        read = self._read_by_domain
+        dropped = self._dropped_by_domain
+        domains = sorted(dropped, key=lambda name: (-dropped[name], -read[name], name))[:_MAX_DOMAINS]
+        for title, counts in (("Duplicates by domain", dropped), ("Documents of these domains", read)):
+            rows = [(name, counts[name]) for name in domains]
             if rows:
                 report.bars(title, unit="documents", rows=rows, by_value=True)
         if self._sizes:
@@ -131,4 +144,4 @@ def domain_of(url: str) -> str:
     >>> domain_of("https://www.Example.org:80/a"), domain_of("")
     ('example.org', '(no domain)')
     """
-    return lines.domain_of(url) or "(no domain)"
+    return lines.domain_of(url) or _NO_DOMAIN

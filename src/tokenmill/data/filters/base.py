@@ -21,6 +21,10 @@ def _ignore(document: Document, block: str, reason: str) -> None:
     """Default ``on_drop``, for a block outside a pipeline."""
 
 
+def _count_bytes(batch: Batch) -> int:
+    return sum(document.num_bytes for document in batch)
+
+
 @dataclass(kw_only=True)
 class Tally:
     """Counters of one block."""
@@ -143,20 +147,30 @@ class Filter(Block):
         """Yield what is kept of each batch, even if that is nothing; the clock is read once for a batch."""
         return map(self._filter_batch, batches) if self.takes_batches else super().run_batches(batches)
 
+    def choose_judged(self, batch: Batch) -> Batch:
+        """Return the documents of a batch that need ``judge``. All others are kept as they are."""
+        return batch
+
     def _filter_batch(self, batch: Batch) -> Batch:
         if not batch:
             return batch
         tally = self.tally
         started = time.thread_time()
         tally.documents_in += len(batch)
-        tally.bytes_in += sum(document.num_bytes for document in batch)
+        num_bytes = _count_bytes(batch)
+        tally.bytes_in += num_bytes
+        judged = self.choose_judged(batch)
+        num_spared_bytes = 0 if judged is batch else num_bytes - _count_bytes(judged)
         try:
-            kept = list(self.process(iter(batch)))
+            kept = list(self.process(iter(judged)))
         except TokenmillError as error:
             self._scope_fix(error)
             raise
+        tally.bytes_out += num_spared_bytes + _count_bytes(kept)
+        if judged is not batch:
+            dropped = set(map(id, judged)).difference(map(id, kept))
+            kept = [document for document in batch if id(document) not in dropped]
         tally.documents_out += len(kept)
-        tally.bytes_out += sum(document.num_bytes for document in kept)
         tally.seconds += time.thread_time() - started
         return kept
 

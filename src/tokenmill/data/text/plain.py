@@ -81,13 +81,20 @@ def encode_plain_forms(documents: Sequence[Document]) -> list[bytes]:
     for blank in NO_BREAK_SPACES:
         texts = [text.replace(blank, " ") for text in texts]
     encoded = [text.encode("utf-8", "surrogatepass") for text in texts]
-    if not may_change(np.frombuffer(b"\n".join(encoded), np.uint8)):
-        return encoded
-    for index, text in enumerate(encoded):
-        data = np.frombuffer(text, np.uint8)
-        if may_change(data):
-            encoded[index] = make_plain(data).tobytes()
+    ends = np.cumsum(list(map(len, encoded)), dtype=np.int64)
+    is_changing = np.empty(len(encoded), np.bool_)
+    _mark_changing(np.frombuffer(b"".join(encoded), np.uint8), ends, is_changing)
+    for index in np.flatnonzero(is_changing).tolist():
+        encoded[index] = make_plain(np.frombuffer(encoded[index], np.uint8)).tobytes()
     return encoded
+
+
+@compiled_lean
+def _mark_changing(data: Bytes, ends: npt.NDArray[np.int64], is_changing: npt.NDArray[np.bool_]) -> None:
+    start = 0
+    for index in range(len(ends)):
+        is_changing[index] = may_change(data[start : ends[index]])
+        start = ends[index]
 
 
 def plain(text: str) -> str:

@@ -33,8 +33,11 @@ from tokenmill.data.words.characters import (
     SENTENCE_END,
     SYMBOL,
     SYMBOLS,
+    Characters,
     character_tables,
     flags_of,
+    fold_digits,
+    folding_table,
     with_numbers,
 )
 from tokenmill.data.words.counting import (
@@ -45,6 +48,7 @@ from tokenmill.data.words.counting import (
     sentences_per_line,
 )
 from tokenmill.data.words.hashes import (
+    BLANKS,
     HASH_BASE,
     Bytes,
     Hashes,
@@ -220,10 +224,14 @@ class Lexicon:
         self.segment = languages.segmenter(segmentation) if self._mode == WHOLE else None
         """Segmenter of whole texts: for scripts without spaces, or spaCy's."""
         self.is_english, self.numbers = self._mode == ENGLISH, numbers
-        self.characters, self._scratch = character_tables(), new_scratch()
-        if numbers:
-            self.characters = with_numbers(self.characters)
+        self._scratch = new_scratch()
+        self._folded = fold_digits(folding_table()) if numbers else folding_table()
         self._table = new_table(MAX_CHUNKS)
+
+    @functools.cached_property
+    def characters(self) -> Characters:
+        """The tables for splitting chunks. They are slow to build, and ``normals`` does without them."""
+        return with_numbers(character_tables()) if self.numbers else character_tables()
 
     def __len__(self) -> int:
         return int(self._table.sizes[0])
@@ -236,7 +244,7 @@ class Lexicon:
         """Hashes of a text's normalised words without the table; None if the kernel cannot handle it."""
         if self.segment is not None:
             return None
-        hashes, is_complete = normals_of(data, self.characters.folded, self.characters.bytes)
+        hashes, is_complete = normals_of(data, self._folded, BLANKS)
         return hashes if is_complete else None
 
     def normalised(self, text: str) -> list[str]:

@@ -117,10 +117,15 @@ def folding_table() -> npt.NDArray[np.int32]:
 
 def with_numbers(facts: Characters) -> Characters:
     """A copy of the tables that folds the digits of all scripts to ASCII digits instead of to NUMERAL."""
-    folded = facts.folded.copy()
+    return facts._replace(folded=fold_digits(facts.folded))
+
+
+def fold_digits(folded: npt.NDArray[np.int32]) -> npt.NDArray[np.int32]:
+    """Return a copy of a ``folding_table`` with ASCII digits in place of NUMERAL."""
+    folded = folded.copy()
     for code in np.flatnonzero(folded == NUMERAL).tolist():
         folded[code] = ord("0") + unicodedata.decimal(chr(code))
-    return facts._replace(folded=folded)
+    return folded
 
 
 def _forms(known: Mapping[str, tuple[str, ...]]) -> tuple[Hashes, npt.NDArray[np.int32]]:
