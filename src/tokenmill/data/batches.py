@@ -27,8 +27,10 @@ def cut_batches(documents: Iterable[Document], max_documents: int = MAX_BATCH_DO
     for document in documents:
         batch.append(document)
         if len(batch) < max_documents:
-            content = document.content  # characters are close enough, and need no encoding
-            size += len(content) if isinstance(content, str) else len(content) // _PAGE_FACTOR
+            if type(document) is Document:
+                size += len(document.text)  # characters are close enough, and need no encoding
+            else:
+                size += _measure_page(document)
             if document.metadata:
                 size += _measure_metadata(document)
             if size < MAX_BATCH_BYTES:
@@ -38,6 +40,11 @@ def cut_batches(documents: Iterable[Document], max_documents: int = MAX_BATCH_DO
         size = 0
     if batch:
         yield batch
+
+
+def _measure_page(document: Document) -> int:
+    content = document.content
+    return len(content) if isinstance(content, str) else len(content) // _PAGE_FACTOR
 
 
 def _measure_metadata(document: Document) -> int:

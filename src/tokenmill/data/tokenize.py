@@ -55,6 +55,9 @@ __all__ = [
 FILE_NAME = TOKENIZER_NAME
 _CHECKED_TEXTS = 32
 _CHECKED_CHARACTERS = 4000
+_FULLY_CHECKED_BYTES = 200_000_000
+"""Smaller shards, but for the first, compare the encoders on shorter parts of the texts. Otherwise a job of
+many small shards would spend much of its time in the slow encoder."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -320,6 +323,7 @@ class _BatchEncoder:
         self._layout = config.repositories
         self._end = [tokenizer.end_id] if config.append_end_token else _find_appended_ids(tokenizer)
         self._num_checked = 0
+        self._checked_characters = _choose_checked_characters(task)
         self.num_bytes = 0
         self.num_slow_bytes = 0
 
@@ -350,13 +354,21 @@ class _BatchEncoder:
         """Compare the encoders on the rest of the sample, which small files spread over several batches."""
         num_missing = _CHECKED_TEXTS - self._num_checked
         stride = max(1, len(texts) // num_missing)
-        sample = [text[:_CHECKED_CHARACTERS] for text in texts[::stride][:num_missing]]
+        sample = [text[: self._checked_characters] for text in texts[::stride][:num_missing]]
         num_different = self._tokenizer.check(sample)
         self._task.counters.add("encoder/checked_texts", len(sample))
         self._task.counters.add("encoder/different_texts", num_different)
         if num_different or not self._num_checked:
             _warn_about_encoder(self._tokenizer, self._task)
         self._num_checked += len(sample)
+
+
+def _choose_checked_characters(task: Task) -> int:
+    """Return the length up to which each text of the sample goes through both encoders."""
+    num_bytes = sum(piece.end - piece.start for pieces in task.shard.inputs.values() for piece in pieces)
+    if task.shard.index == 0 or num_bytes >= _FULLY_CHECKED_BYTES:
+        return _CHECKED_CHARACTERS
+    return max(_CHECKED_CHARACTERS // 10, _CHECKED_CHARACTERS * num_bytes // _FULLY_CHECKED_BYTES)
 
 
 def _report_encoders(task: Task, tokenizer: Tokenizer, num_bytes: int, num_slow_bytes: int) -> None:
