@@ -397,29 +397,64 @@ def _normalise(codes: Ints, size: int, folded: Ints, normals: Hashes) -> int:
 
 @compiled
 def _fold_ascii(folded: Ints, kinds: Bytes) -> Ints:
-    """Return ``folded`` for ASCII, with blanks as separators; ``np.where`` is slow to compile."""
-    plain = np.empty(128, np.int32)
-    for letter in range(len(plain)):
+    """Return ``folded`` for each byte, with blanks as separators, and UNSURE for all but ASCII."""
+    plain = np.full(256, UNSURE, np.int32)
+    for letter in range(0x80):
         plain[letter] = SEPARATOR if kinds[letter] else folded[letter]
     return plain
+
+
+@compiled_lean
+def _hash_ascii(
+    data: Bytes, plain: Ints, hashes: Hashes, value: np.uint64, in_word: bool
+) -> tuple[np.uint64, np.uint64, np.uint64, bool]:
+    """Hash the words at the start of ``data``, up to a byte that is no ASCII letter or separator.
+
+    Arithmetic replaces the branch at the end of a word, which a processor would mostly predict wrongly.
+
+    Returns:
+        The numbers of bytes and of finished words, and the new ``value`` and ``in_word``.
+    """
+    pos = np.uint64(0)
+    count = np.uint64(0)
+    was_letter = np.uint64(in_word)
+    while pos < np.uint64(len(data)) and plain[data[pos]] >= SEPARATOR:
+        fold = np.int64(plain[data[pos]])
+        at_separator = np.uint64(fold >> 21)  # all bits or none, since a code point has 21
+        hashes[count] = value
+        count += was_letter & at_separator
+        was_letter = ONE & ~at_separator
+        value = (value ^ np.uint64(fold)) * (PRIME & ~at_separator) + (SEED & at_separator)
+        pos += ONE
+    return pos, count, value, bool(was_letter)
+
+
+@compiled_lean
+def _find_chunk_limit(data: Bytes, kinds: Bytes, start: np.uint64, end: np.uint64) -> np.uint64:
+    """Return where the chunk after the last blank of some ASCII must end; 0 if there is no blank."""
+    while end > start and not kinds[data[end - ONE]]:
+        end -= ONE
+    return end + np.uint64(MAX_CHUNK_BYTES) if end > start else np.uint64(0)
 
 
 @compiled
 def normals_of(data: Bytes, folded: Ints, kinds: Bytes) -> tuple[Hashes, bool]:
     """Hashes of the normalised words of UTF-8 text, without a table; False if the caller must fall back.
 
-    ``folded`` is ``Characters.folded`` and ``kinds`` is BLANKS. Inlined by hand, like ``_known_chunks``.
+    ``folded`` is ``Characters.folded`` and ``kinds`` is BLANKS.
     """
-    hashes, count = np.empty(len(data) // 2 + 2, np.uint64), 0
+    hashes, count = np.empty(len(data) // 2 + len(data) // MAX_CHUNK_BYTES + 2, np.uint64), np.int64(0)
     pos, size, last = np.uint64(0), np.uint64(len(data)), np.uint64(0)
     value, in_word = SEED, False
     plain = _fold_ascii(folded, kinds)
     while pos < size:
-        byte, end = data[pos], min(last, size - ONE)
-        while pos < end and byte < 0x80 and plain[byte] >= 0:  # most characters
-            value, in_word = (value ^ np.uint64(plain[byte])) * PRIME, True
-            pos += ONE
-            byte = data[pos]
+        if data[pos] < 0x80:
+            run = data[pos : min(last, size - ONE)]
+            num_bytes, num_words, value, in_word = _hash_ascii(run, plain, hashes[count:], value, in_word)
+            last = max(last, _find_chunk_limit(data, kinds, pos, pos + num_bytes))
+            pos += num_bytes
+            count += np.int64(num_words)
+        byte = data[pos]
         fold = folded[byte & 0x7F]
         width = np.uint64(kinds[byte])
         if width > ONE and blank_width(data, np.int64(pos)) == 0:
@@ -441,16 +476,16 @@ def normals_of(data: Bytes, folded: Ints, kinds: Bytes) -> tuple[Hashes, bool]:
         if fold >= 0:
             value, in_word = (value ^ np.uint64(fold)) * PRIME, True
         elif fold == SEPARATOR:
-            if in_word:
-                hashes[count] = mix_hash(value)
-                count += 1
+            hashes[count] = value
+            count += in_word
             value, in_word = SEED, False
         elif fold == UNSURE:
             return hashes[:0], False
-    if in_word:
-        hashes[count] = mix_hash(value)
-        count += 1
-    return hashes[:count].copy(), True
+    hashes[count] = value
+    mixed = np.empty(count + in_word, np.uint64)
+    for index in range(len(mixed)):
+        mixed[index] = mix_hash(hashes[index])
+    return mixed, True
 
 
 @compiled_lean
