@@ -53,6 +53,8 @@ _HEADER = struct.Struct("<6sH")
 _HEADER_MAGIC, _TABLE_MAGIC, _FOOTER_MAGIC = 0x184D2A50, 0x184D2A5E, 0x8F92EAB1
 _ENTRY, _FOOTER = struct.Struct("<II"), struct.Struct("<IBI")
 _NAME = b"TMDOCS"
+_ESCAPES = ((b"\\", rb"\\"), (b'"', rb"\""), (b"\n", rb"\n"), (b"\r", rb"\r"), (b"\t", rb"\t"))
+_RARE_CONTROLS = bytes(code for code in range(0x20) if code not in b"\n\r\t")
 
 
 class ByteSink(Protocol):
@@ -124,20 +126,20 @@ class Document:
 
 
 class EncodedDocument(Document):  # noqa: PLW1641 - no document has a hash
-    """A document that keeps valid UTF-8 until its text is read, since our parser of HTML needs only bytes."""
+    """A document that keeps valid UTF-8 until its text is read. Extraction, hashing and writing need none."""
 
-    __slots__ = ("_is_encoded", "content")
+    __slots__ = ("content", "is_encoded")
     content: Any
 
     def set_utf8(self, data: bytes) -> None:
         """Replace the text by that of some bytes."""
         self.content = data
-        self._is_encoded = True
+        self.is_encoded = True
 
     @property
     def text(self) -> str:
         """The text, which is decoded once."""
-        if self._is_encoded:
+        if self.is_encoded:
             self.text = self.content.decode()
         text: str = self.content
         return text
@@ -145,12 +147,12 @@ class EncodedDocument(Document):  # noqa: PLW1641 - no document has a hash
     @text.setter
     def text(self, text: str) -> None:
         self.content = text
-        self._is_encoded = False
+        self.is_encoded = False
 
     @property
     def num_bytes(self) -> int:
         """Bytes of the text in UTF-8."""
-        return len(self.content) if self._is_encoded else super().num_bytes
+        return len(self.content) if self.is_encoded else super().num_bytes
 
     def __eq__(self, other: object) -> bool:
         """Compare with any document; a dataclass equals only instances of its own class."""
@@ -182,6 +184,16 @@ def _add_layout(metadata: dict[str, Any], dumped: object) -> dict[str, Any]:
     return dict(sorted([*metadata.items(), (LAYOUT_KEY, dumped)], key=itemgetter(0)))
 
 
+def _quote(document: EncodedDocument) -> object:
+    """Return the text for orjson: if its bytes need only the usual escapes, then as finished JSON."""
+    data = document.content
+    if not document.is_encoded or data.translate(None, _RARE_CONTROLS) != data:
+        return document.text
+    for character, escape in _ESCAPES:
+        data = data.replace(character, escape)
+    return orjson.Fragment(b'"%b"' % data)
+
+
 def to_line(document: Document) -> bytes:
     """A document as one line of JSON.
 
@@ -197,7 +209,8 @@ def to_lines(documents: Iterable[Document]) -> list[bytes]:
     layout = None
     dumped = None
     for document in documents:
-        value = {"id": document.id, "metadata": document.metadata, "text": document.text, "url": document.url}
+        text = _quote(document) if type(document) is EncodedDocument else document.text
+        value = {"id": document.id, "metadata": document.metadata, "text": text, "url": document.url}
         option = orjson.OPT_APPEND_NEWLINE
         try:
             if document.row_layout is None:

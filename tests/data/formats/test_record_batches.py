@@ -11,15 +11,26 @@ from tokenmill.data.document import to_line
 from tokenmill.data.formats import columns, jsonl
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
 from tokenmill.data.rows import find_whole_piece
+from tokenmill.data.text.plain import encode_plain_forms
 
 CELLS = {
-    "text": ["é", "", "a" * 40, None, 5],
+    "text": ["é", "", 'a "b"\\\r\n\t\x7f\u2028😀' * 20, "\x0c\x01", None, 5],
     "id": ["x", 0, 7, "", None, 1.5, True],
     "url": ["http://a.org", "", None, 3],
     "metadata": [{"a": 1}, {"url": "http://b.org"}, {"n": 2}, None, '{"a": 1}'],
     "n": [1, None, [1.5], 1e30],
 }
 CONFIGS = [{}, {}, {"metadata_keys": ("n", "a")}, {"id_key": "n"}, {"id_key": "url"}, {"url_key": ""}]
+
+
+def test_long_texts_of_a_table_are_hashed_and_written_without_decoding(tmp_path):
+    texts = ['"é"\\\tx\n' * 300, "a\u00a0b\u202fc \r\n" * 300, "\x01" * 2000, ""]
+    pq.write_table(pa.table({"text": texts}), tmp_path / "a.parquet")
+    piece = find_whole_piece(str(tmp_path / "a.parquet"))
+    found = list(read_documents([piece], None, Account(row_mode=lambda: "whole")))
+    assert [json.loads(to_line(document))["text"] for document in found] == texts
+    assert encode_plain_forms(found) == [texts[0].encode(), b"a b c\n" * 300, texts[2].encode(), b""]
+    assert found[0].is_encoded
 
 
 def draw_rows(draw):

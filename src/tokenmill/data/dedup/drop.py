@@ -21,6 +21,7 @@ from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.writers import WriterConfig
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import workload
 from tokenmill.telemetry import Report
 
@@ -49,6 +50,7 @@ class DuplicateFilterConfig:
     )
 )
 @workload(lambda config: workloads.removal(config.reader.input, "documents", config.writer))
+@Preloads(("pyarrow.parquet",))
 def run_filter(config: DuplicateFilterConfig, task: Task) -> None:
     """Entry: keep the documents that are in no cluster or survive theirs, drop the others as duplicates."""
     pieces = pieces_of(task, config.clusters)

@@ -42,6 +42,7 @@ from tokenmill.native import compiled, compiled_lean, optional
 from tokenmill.native.arrays import copy_into
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import workload
 from tokenmill.values import check_range
 
@@ -201,6 +202,7 @@ def _is_prose(words: Hashes) -> bool:
 @role("minhash")
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("signatures",)))
 @workload(lambda config: workloads.minhash(config.reader.input, config.num_bands, config.rows_per_band))
+@Preloads(("pyarrow.parquet",))
 def run_signatures(config: SignaturesConfig, task: Task) -> None:
     """Entry: band hashes of the shard's documents, sorted by band, hash and key."""
     hasher = MinHasher(config)

@@ -11,15 +11,15 @@ import math
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, cast
 
 import orjson
 
 from tokenmill import storage
-from tokenmill.data.document import Document
+from tokenmill.data.document import Document, EncodedDocument
 from tokenmill.data.formats.cells import HEXADECIMAL
 from tokenmill.data.formats.reading import ReadContext
-from tokenmill.data.formats.record_batches import build_uniform, is_uniform, list_records
+from tokenmill.data.formats.record_batches import Columns, build_uniform, is_uniform, list_records
 from tokenmill.data.row_layout import LAYOUT_KEY, RowLayout, find_layout
 from tokenmill.errors import FOR_ONE_JOB, InputError
 from tokenmill.native import optional
@@ -27,6 +27,8 @@ from tokenmill.native import optional
 __all__ = ["object_of", "read_arrow", "read_parquet"]
 
 _BATCH_BYTES, _MAX_ROWS = 4 << 20, 1024
+_MIN_UNDECODED_BYTES = 1000
+"""Mean size from which texts are worth keeping as bytes."""
 _ZERO_FRACTION = re.compile(r"\.0+(?=Z?$)")
 """Zero fraction of a timestamp, which other formats omit."""
 _TEXT_NAMES = ("content", "raw_content", "body", "document", "article", "code", "prompt", "question")
@@ -309,11 +311,15 @@ def _arrow_errors() -> tuple[type[Exception], ...]:
 def _documents(batch: Any, row: int, source: ReadContext) -> Iterator[Document]:
     """Documents of the rows of a batch."""
     names = number_names(batch.schema.names) if source.account.reads_whole_files() else batch.schema.names
-    head = source.config.text_key.partition(".")[0]
-    columns = [
-        _values(column, source.repair if name in (head, source.config.text_key) else None, source.repair)
-        for name, column in zip(names, batch.columns, strict=True)
-    ]
+    text_key = source.config.text_key
+    utf8 = _read_long_texts(batch.column(names.index(text_key)), source) if text_key in names else []
+    columns = []
+    for name, column in zip(names, batch.columns, strict=True):
+        if utf8 and name == text_key:
+            columns.append([""] * len(utf8))
+        else:
+            is_text = name in (text_key, text_key.partition(".")[0])
+            columns.append(_values(column, source.repair if is_text else None, source.repair))
     if source.row_mode == "whole":
         types = [orjson.dumps(_describe_type(kind)).decode() for kind in batch.schema.types]
         source = replace(source, layout=RowLayout(types=tuple(zip(names, types, strict=True))))
@@ -321,20 +327,49 @@ def _documents(batch: Any, row: int, source: ReadContext) -> Iterator[Document]:
             if re.search("binary|float|double", types[index]):
                 columns[index] = _keep_column_exact(column, columns[index])
     named = dict(zip(names, columns, strict=True))
-    if is_uniform(named, source):
-        yield from build_uniform(named, range(row, row + batch.num_rows), source)
-        return
-    has_bad_values = any(_BAD in column for column in columns)
-    for number, value in enumerate(list_records(named, batch.num_rows)):
+    positions = range(row, row + batch.num_rows)
+    if not is_uniform(named, source):
+        if utf8:
+            named[text_key] = [data.decode() for data in utf8]
+        yield from _build_each(named, positions, source)
+    elif utf8:
+        for document, data in zip(
+            build_uniform(named, positions, source, EncodedDocument), utf8, strict=True
+        ):
+            cast(EncodedDocument, document).set_utf8(data)
+            yield document
+    else:
+        yield from build_uniform(named, positions, source)
+
+
+def _read_long_texts(column: Any, source: ReadContext) -> list[bytes]:
+    """Return the bytes of long and valid texts for a job that only selects rows; otherwise nothing."""
+    arrow = optional("pyarrow", "reading tables")
+    binary = {arrow.string(): arrow.binary(), arrow.large_string(): arrow.large_binary()}
+    is_text = column.type in list(binary)  # not all types have a hash
+    if source.row_mode != "whole" or not is_text or column.null_count:
+        return []
+    if not _MIN_UNDECODED_BYTES * len(column) <= column.nbytes <= source.config.max_line_bytes:
+        return []
+    try:
+        column.validate(full=True)
+    except _arrow_errors():  # ``_values`` repairs and counts them
+        return []
+    return list(column.view(binary[column.type]).to_pylist())
+
+
+def _build_each(columns: Columns, positions: range, source: ReadContext) -> Iterator[Document]:
+    has_bad_values = any(_BAD in column for column in columns.values())
+    for row, value in zip(positions, list_records(columns, len(positions)), strict=True):
         if has_bad_values and _BAD in value.values():
             bad = [name for name, item in value.items() if item is _BAD]
-            source.fault("value", f"row {row + number}", f"an unreadable value in {' '.join(bad)}")
+            source.fault("value", f"row {row}", f"an unreadable value in {' '.join(bad)}")
             continue
         metadata = value.get("metadata")
         if isinstance(metadata, str) and (source.form != "rows" or LAYOUT_KEY in metadata):
             value["metadata"] = object_of(metadata)
         cells = None if metadata is None else {"metadata": metadata}
-        document = source.document(value, row + number, "row", cells)
+        document = source.document(value, row, "row", cells)
         if document is not None:
             yield document
 

@@ -1,8 +1,8 @@
 """The documents of a batch of records.
 
 Most batches are uniform: their records have the same keys, and a text and an id of the same type. Then
-``ReadContext.document`` builds the first document, and the others are made like it, a column at a time. Any
-other batch goes through ``ReadContext.document`` record by record, which also counts what is broken.
+``ReadContext.document`` sees only the first record, and all documents are made like its own, a column at a
+time. Any other batch goes through that method record by record, which also counts what is broken.
 """
 
 import itertools
@@ -94,17 +94,20 @@ def _find_other_columns(columns: Columns, source: ReadContext) -> Columns:
     return {name: column for name, column in columns.items() if name not in taken}
 
 
-def build_uniform(columns: Columns, positions: Sequence[int], source: ReadContext) -> Iterator[Document]:
+def build_uniform(
+    columns: Columns, positions: Sequence[int], source: ReadContext, kind: type[Document] = Document
+) -> Iterator[Document]:
     """Yield the documents of columns for which ``is_uniform`` holds."""
     config = source.config
-    first = source.document({name: column[0] for name, column in columns.items()}, positions[0], "record")
-    assert first is not None
-    layout = first.row_layout  # before a block can change it
-    yield first
+    first_record = {name: column[0] for name, column in columns.items()}
+    model = source.document(first_record, positions[0], "record")
+    assert model is not None
+    account = source.account
+    account.documents -= 1  # it only gives the layout
 
     ids = columns.get(config.id_key) or [f"{source.piece.name}/{position}" for position in positions]
     documents = map(
-        Document,
+        kind,
         map(str, ids),
         columns[config.text_key],
         columns.get(config.url_key) or itertools.repeat(""),
@@ -112,9 +115,8 @@ def build_uniform(columns: Columns, positions: Sequence[int], source: ReadContex
         itertools.repeat(source.piece.file_index),
         positions,
     )
-    account = source.account
-    for document in itertools.islice(documents, 1, None):
-        document.row_layout = layout
+    for document in documents:
+        document.row_layout = model.row_layout
         account.documents += 1  # one at a time, since the caller may stop early
         yield document
 

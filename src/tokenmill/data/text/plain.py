@@ -77,15 +77,15 @@ def plain_of(document: Document) -> Plain:
 
 def encode_plain_forms(documents: Sequence[Document]) -> list[bytes]:
     """Return the plain forms of a batch in UTF-8; one call of a kernel shows that most need no change."""
-    texts = [document.text for document in documents]
-    for blank in NO_BREAK_SPACES:
-        texts = [text.replace(blank, " ") for text in texts]
-    encoded = [text.encode("utf-8", "surrogatepass") for text in texts]
+    contents = [document.content for document in documents]
+    encoded = [
+        text if isinstance(text, bytes) else text.encode("utf-8", "surrogatepass") for text in contents
+    ]
     ends = np.cumsum(list(map(len, encoded)), dtype=np.int64)
     is_changing = np.empty(len(encoded), np.bool_)
     _mark_changing(np.frombuffer(b"".join(encoded), np.uint8), ends, is_changing)
     for index in np.flatnonzero(is_changing).tolist():
-        encoded[index] = make_plain(np.frombuffer(encoded[index], np.uint8)).tobytes()
+        encoded[index] = Plain(documents[index].text).data.tobytes()
     return encoded
 
 
@@ -93,8 +93,20 @@ def encode_plain_forms(documents: Sequence[Document]) -> list[bytes]:
 def _mark_changing(data: Bytes, ends: npt.NDArray[np.int64], is_changing: npt.NDArray[np.bool_]) -> None:
     start = 0
     for index in range(len(ends)):
-        is_changing[index] = may_change(data[start : ends[index]])
+        text = data[start : ends[index]]
+        is_changing[index] = may_change(text) or _may_have_no_break_space(text)
         start = ends[index]
+
+
+@compiled_lean
+def _may_have_no_break_space(data: Bytes) -> bool:
+    """Whether a text in UTF-8 has the last two bytes of one of ``NO_BREAK_SPACES``."""
+    before = data[:-1]
+    here = data[1:]
+    found = False
+    for pos in range(len(here)):  # without branches, so that it is vectorised
+        found |= ((before[pos] == 0xC2) & (here[pos] == 0xA0)) | ((before[pos] == 0x80) & (here[pos] == 0xAF))
+    return found
 
 
 def plain(text: str) -> str:
