@@ -6,6 +6,7 @@ import pickle
 from dataclasses import replace
 from unittest.mock import Mock
 
+import orjson
 import pytest
 
 from tokenmill.data.document import Document, EncodedDocument, to_line
@@ -57,6 +58,7 @@ def test_bytes_are_html_if_their_text_is():
         copy.deepcopy,
         replace,
         to_line,
+        orjson.dumps,
         lambda document: pickle.loads(pickle.dumps(document)),
         lambda document: (document.num_bytes, document.text, document.num_bytes),
     ],

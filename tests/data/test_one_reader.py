@@ -330,6 +330,13 @@ def test_a_list_of_words_keeps_those_above_a_usual_name(save, words):
             read(piece)
 
 
+@pytest.mark.parametrize("title", [b"Export 2024\n", b"Cities\n", b"My notes\nMay 2024\n\n"])
+def test_a_list_of_words_may_have_a_title(save, title):
+    piece = save("a.csv", title + b"text\n" + b"Rome\n" * 20)
+    with pytest.warns(UserWarning, match="title"):
+        assert of_documents(piece) == of_items(piece) == [{"text": "Rome"}] * 20
+
+
 def test_a_named_column_is_found_below_a_title_that_begins_with_a_usual_name(save):
     piece = save("a.csv", b"Question\nMay 2024\nid,body\n1,x\n")
     assert [row.values for row in read_rows([piece], ReaderConfig(text_key="body"))] == [

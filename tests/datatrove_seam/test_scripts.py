@@ -453,6 +453,18 @@ def test_the_pool_loads_spacy_only_for_a_pipeline_that_splits_words(monkeypatch)
         assert loads == expected
 
 
+def test_a_rank_has_the_scripts_umask_and_loses_nothing_in_an_open_file():
+    body = (
+        "import os\nfiles = []\n"
+        "def save(*_):\n    files.append(open('ids.txt', 'w'))\n    files[-1].write('7')\n"
+        "Local([lambda *_: []]).run()\n"
+        "before = os.umask(0o077)\nLocal([save]).run()\nos.umask(before)"
+    )
+    start(body)
+    assert Path("ids.txt").read_text() == "7"
+    assert Path("ids.txt").stat().st_mode & 0o777 == 0o600
+
+
 def test_a_missing_package_is_still_datatroves_error():
     body = "class Step(Number): _requires_dependencies = ['numpy', ('json', 'not-installed')]\nStep()"
     assert "`pip install not-installed`" in start(body, code=1)

@@ -129,6 +129,7 @@ class EncodedDocument(Document):  # noqa: PLW1641 - no document has a hash
     """A document that keeps valid UTF-8 until its text is read. Extraction, hashing and writing need none."""
 
     __slots__ = ("content", "is_encoded")
+    __dataclass_fields__ = Document.__dataclass_fields__  # orjson does not look in base classes
     content: Any
 
     def set_utf8(self, data: bytes) -> None:

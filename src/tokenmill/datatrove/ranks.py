@@ -4,6 +4,7 @@ import contextlib
 import functools
 import gc
 import importlib.metadata
+import io
 import json
 import pickle
 import sys
@@ -112,10 +113,19 @@ def run(config: RanksConfig, task: Task) -> None:
             executor.get_distributed_env = lambda *_: {**variables, "datatrove_node_ips": task.host}
         task.log.info("datatrove's log: %s", executor.logging_dir.resolve_paths(f"logs/task_{rank:05d}.log"))
         stats = _run_rank(executor, rank)
+        _flush_open_files()
         task.log.info("%s", stats.get_repr(f"rank {rank}"))
     # datatrove's JSON loses counts and units, which the value of run() has.
     with task.output(f"stats/{rank:05d}.pickle") as file:
         file.write(pickle.dumps(stats))
+
+
+def _flush_open_files() -> None:
+    """Write what steps have left in files that they never close, as the end of datatrove's process would."""
+    for item in gc.get_objects():
+        if type(item) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
+            with contextlib.suppress(ValueError):  # it is closed
+                item.flush()
 
 
 def _run_rank(executor: Any, rank: int) -> Any:

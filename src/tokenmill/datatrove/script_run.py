@@ -302,7 +302,9 @@ class ScriptRun:
         if self.options.placement.executor_name != ProcessesExecutor.name:
             return None
         # Servers have the environment of their start, and would pile up in a loop that changes it.
-        environment = (os.getpid(), os.getcwd(), variables(), list(sys.path))
+        umask = os.umask(0o077)  # it can be read only by setting it
+        os.umask(umask)
+        environment = (os.getpid(), os.getcwd(), umask, variables(), list(sys.path))
         if self._executor is None or environment != self._environment:
             self.close()
             self._executor = cast(ProcessesExecutor, make_executor(self.options.placement))

@@ -155,5 +155,5 @@ print(len(characters.form_slot.signatures), characters.character_tables.cache_in
 
 def test_the_modules_of_an_extraction_exist():
     names = list(preloading.list_modules({"blocks": [{"kind": "extract", "extractor": "fast"}]}))
-    assert "tokenmill.data.extraction.fast.text" in names
+    assert "tokenmill.data.text.utf8" in names
     assert all(map(importlib.import_module, names))

@@ -129,7 +129,7 @@ def _may_end_title(rows: Sequence[list[str]], number: int, known: Set[str], give
     if any(map(is_wide, title)):
         return _may_end_wide_title(rows, number, known)
     has_plain_title = len(title) == 1 and _follows_gap(rows, number)
-    if title and not has_plain_title and known <= _USUAL_NAMES and _is_word_list(rows):
+    if title and not has_plain_title and known <= _USUAL_NAMES and _is_in_word_list(rows, number):
         return False
     if not known.isdisjoint(given):
         return True
@@ -141,10 +141,13 @@ def _may_end_title(rows: Sequence[list[str]], number: int, known: Set[str], give
     return (len(title) <= 1 or _follows_gap(rows, number)) and not known.isdisjoint(_LONE_NAMES)
 
 
-def _is_word_list(rows: Sequence[list[str]]) -> bool:
-    """Return whether a table is one column of mostly single words, of which "question" is just one."""
+def _is_in_word_list(rows: Sequence[list[str]], number: int) -> bool:
+    """Return whether a row such as "question" is just one in a column of mostly single words."""
     if any(map(is_wide, rows)):
         return False
+    top = next("".join(row).strip() for row in rows if any(row))
+    if not _is_word(top) or top.islower() != "".join(rows[number]).islower():
+        return False  # it is written like a title, and not like the name of the list
     cells = ["".join(row).strip() for row in rows if any(row)]
     return len(list(filter(_is_word, cells))) > _MIN_WORD_SHARE * len(cells)
 
