@@ -118,9 +118,15 @@ def test_the_real_trainer_runs_at_the_size_of_nanogpt(
     (tmp_path / "text").mkdir()
     line = json.dumps({"text": "To be, or not to be, that is the question.\n" * 1000})
     (tmp_path / "text/tinyshakespeare.jsonl.gz").write_bytes(gzip.compress(line.encode()))
-    options = Namespace(only=["train"], modes=["eager"], rounds=1, data=tmp_path, nanogpt=tmp_path)
+    options = Namespace(
+        only=["train"], modes=["eager"], model="gpt2", rounds=1, data=tmp_path, nanogpt=tmp_path
+    )
     cores = os.sched_getaffinity(0)
     size, seconds = commands["compare_training"](commands["Bench"](options, tmp_path))
-    assert (size["value"], size["peer"], size["ok"]) == (824_576, 828_672, True)
+    assert (size["value"], size["peer"], size["ok"]) == (
+        828_672 + 9 * 128,
+        828_672,
+        True,
+    )  # the norms' biases
     assert seconds["value"] > 0
     assert os.sched_getaffinity(0) == cores

@@ -1,11 +1,11 @@
-"""``tokenmill run shakespeare`` against nanoGPT's train.py, for tools/bench/commands.
+"""The training of the recipe ``shakespeare`` against nanoGPT's train.py, for tools/bench/commands.
 
-Equal on both sides: the text and its 257 token ids, layers, width, heads, context, batch size, float32,
-torch.compile or none, a log line every ten steps, the settings of malloc, and one core for all processes.
-Our MLP is widened until the numbers of parameters are within 1 %.
+Equal on both sides: the text, tokenized beforehand into 257 ids; the GPT-2 architecture and its sizes;
+context, batch size, float32, torch.compile or none; a log line every ten steps, 48 evaluated sequences and
+one checkpoint; the settings of malloc, and one core for all processes.
 
-Different: ours is a Llama (RoPE, RMSNorm, SwiGLU) and nanoGPT's a GPT-2. We call torch's fused AdamW, which
-nanoGPT does only on a GPU. Only our command tokenizes the text.
+Different: only our LayerNorms have a bias. nanoGPT takes one step more than it is asked for, so we ask
+for one less. It evaluates with the compiled model, and calls torch's fused AdamW only on a GPU.
 """
 
 import json
@@ -18,7 +18,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import numpy as np
-from lib.program import Row, new_row
+import yaml
+from lib.program import ROOT, Row, new_row
 from lib.runs import output_files
 
 from tokenmill.checkpoint_index import read_index, state_of
@@ -30,11 +31,21 @@ MODES = {"eager": False, "compiled": True}
 VOCAB_SIZE = 257
 SEQ_LEN = 64
 BATCH_SIZE = 12
-INTERMEDIATE_SIZE = 344
-"""Three matrices of this width have as many weights as the two of nanoGPT's MLP."""
+MODELS: Mapping[str, Mapping[str, object]] = {
+    "gpt2": {
+        "intermediate_size": 512,
+        "gated_mlp": False,
+        "activation": "gelu",
+        "norm_kind": "layer",
+        "learned_positions": SEQ_LEN,
+    },
+    "llama": {"intermediate_size": 344},
+}
+"""Name -> changes to the recipe's model. The Llama is for information: only its size is nanoGPT's."""
 MAX_SIZE_DIFFERENCE = 0.01
 LOG_STEPS = 10
 NUM_STEPS = 200
+_RECIPE = ROOT / "configs/recipes/shakespeare.yaml"
 _PEER_VARIABLES = {
     "OMP_NUM_THREADS": "1",
     # Our trainer sets these two for itself, in keep_freed_memory.
@@ -60,14 +71,14 @@ def build_peer_command(checkout: Path, folder: Path, num_steps: int, *, is_compi
         "device": "cpu",
         "compile": is_compiled,
         "eval_iters": 1,
-        "eval_interval": num_steps,
+        "eval_interval": num_steps - 1,
         "log_interval": LOG_STEPS,
         "block_size": SEQ_LEN,
         "batch_size": BATCH_SIZE,
         "n_layer": 4,
         "n_head": 4,
         "n_embd": 128,
-        "max_iters": num_steps,
+        "max_iters": num_steps - 1,
         "lr_decay_iters": num_steps,
         "warmup_iters": num_steps // 10,
         "dropout": 0.0,
@@ -78,18 +89,35 @@ def build_peer_command(checkout: Path, folder: Path, num_steps: int, *, is_compi
     return ["env", "-C", checkout.resolve(), *variables, *script]
 
 
-def list_own_arguments(inputs: Mapping[str, Path], num_steps: int, *, is_compiled: bool) -> list[object]:
-    """Return the arguments of `tokenmill run` for the same training."""
-    values = {
-        "model.intermediate_size": INTERMEDIATE_SIZE,
-        "parallel.compile": json.dumps(is_compiled),
-        "num_steps": num_steps,
-        "schedule.warmup_steps": num_steps // 10,
-        "log_every_steps": LOG_STEPS,
-        "heldout_sequences": 2 * BATCH_SIZE,
+def write_data_recipe(inputs: Mapping[str, Path], folder: Path) -> Path:
+    """Write the recipe without its training, and return its path."""
+    recipe = yaml.safe_load(_RECIPE.read_bytes())
+    del recipe["jobs"]["train"]
+    sources = {name: str(path) for name, path in inputs.items()}
+    return _write_recipe(folder / "data.yaml", sources, recipe["jobs"])
+
+
+def write_training_recipe(data_run: Path, model: str, num_steps: int, *, is_compiled: bool) -> Path:
+    """Write the recipe's training alone, on the tokens of a finished run, and return its path."""
+    job = yaml.safe_load(_RECIPE.read_bytes())["jobs"]["train"]
+    sources = {
+        name: str(data_run.joinpath("latest", *port.split("."))) for name, port in job["inputs"].items()
     }
-    overrides = [f"--set=jobs.train.config.{name}={value}" for name, value in values.items()]
-    return ["shakespeare", "--data", inputs["text"], "--heldout", inputs["heldout"], *overrides]
+    job["inputs"] = {name: name for name in sources}
+    job["config"]["model"].update(MODELS[model])
+    job["config"]["schedule"]["warmup_steps"] = num_steps // 10
+    job["config"].update(
+        parallel={"compile": is_compiled},
+        num_steps=num_steps,
+        log_every_steps=LOG_STEPS,
+        heldout_sequences=4 * BATCH_SIZE,  # nanoGPT takes two batches at the start, and two at the end
+    )
+    return _write_recipe(data_run.with_name("training.yaml"), sources, {"train": job})
+
+
+def _write_recipe(path: Path, inputs: Mapping[str, str], jobs: Mapping[str, object]) -> Path:
+    path.write_text(yaml.safe_dump({"name": path.stem, "inputs": inputs, "jobs": jobs}), encoding="utf-8")
+    return path
 
 
 def count_parameters(run: Path) -> int:
