@@ -2,6 +2,7 @@
 
 import contextlib
 import gc
+import importlib
 import shutil
 from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType
@@ -80,6 +81,12 @@ def collecting_together(device: torch.device) -> Iterator[Callable[[int], None]]
         yield collect
     finally:
         gc.set_threshold(young, middle, old)
+
+
+def skip_triton_hash() -> None:
+    """Spare torch.compile seconds of hashing Triton's files, for a cache key that it drops without a GPU."""
+    if not torch.cuda.is_available() and has_internal("torch._inductor.codecache"):
+        vars(importlib.import_module("torch._inductor.codecache"))["triton_key"] = lambda: None
 
 
 def check_compiler(device: torch.device) -> None:

@@ -47,7 +47,7 @@ from tokenmill.parallel.schedule import PipelineSchedule, forward_only
 from tokenmill.parallel.sharded_gradients import ShardedGradients
 from tokenmill.parallel.sharded_weights import ShardedWeights, ShardGroups, shard_parameters, shards_of
 from tokenmill.parallel.unit_passes import CallPasses, UnitPasses
-from tokenmill.training.compute_settings import allow_varying_sizes, check_compiler
+from tokenmill.training.compute_settings import allow_varying_sizes, check_compiler, skip_triton_hash
 from tokenmill.training.custom.losses import Objective
 from tokenmill.training.document_masks import attend_within_documents
 from tokenmill.training.loader import Batch
@@ -188,6 +188,7 @@ class ParallelModel:
         A chunk that communicates or recomputes activations is always compiled block by block.
         """
         check_compiler(self.device)
+        skip_triton_hash()
         communicates = self.layout.tp.size * self.layout.cp.size > 1 or self.config.experts is not None
         communicates |= self._sharding in ("gradients", "parameters") or self.config.is_whole
         if self.device.type == "cpu" and not communicates and self._parallel.recompute_kind == "none":
