@@ -11,7 +11,8 @@ No path keeps an S × K matrix of scores on a GPU. The first kernel that takes a
     attention_tiled   torch's operations, tile by tile: all the rest
 
 On a CPU the default is torch's fused kernel, which also gives the log-sum-exp unless that must be more
-precise than the inputs; at reduced matmul precision a CPU uses plain matmuls.
+precise than the inputs; at reduced matmul precision a CPU uses plain matmuls. One thread trains on short
+sequences with ``cpu/training_ops``.
 """
 
 from collections.abc import Callable
@@ -44,6 +45,7 @@ from tokenmill.kernels.attention_masks import (
 )
 from tokenmill.kernels.attention_tiled import Triple, repeat_heads, soft_capped, tiled_backward, tiled_forward
 from tokenmill.kernels.checking.fast_paths import is_on
+from tokenmill.kernels.cpu.training_ops import short_attention, suits_short_attention
 from tokenmill.kernels.flash import flash_attention, flash_backward, flash_forward, max_head_dim
 from tokenmill.kernels.jit import apply, use_triton
 
@@ -342,6 +344,9 @@ def attention(
         return (_attention_on_gpu if is_traced else _outside_graph(_attention_on_gpu))(
             (query, key, value), mask
         )
+    key, value = repeat_heads(query, key), repeat_heads(query, value)
+    if mask is None and suits_short_attention(query, key, value):
+        return short_attention(query, key, value)
     if mask is None and _suits_by_hand(query, key):
         return attention_by_hand(query, key, value)
     return attention_fused(query, key, value, _as_tensor(mask, query, key.shape[-2]))

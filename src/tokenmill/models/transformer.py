@@ -21,6 +21,7 @@ from torch.nn import functional
 
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.kernels.attention import ScoreOptions, SlidingWindow, attention, causal_mask, soft_capped
+from tokenmill.kernels.cpu.training_ops import gelu
 from tokenmill.kernels.cross_entropy import VocabularyRows, cross_entropy
 from tokenmill.kernels.swiglu import swiglu
 from tokenmill.models.attention import (
@@ -60,7 +61,7 @@ __all__ = ["BlockWrapper", "Transformer", "with_shared_parts"]
 
 _ACTIVATIONS: Mapping[str, Callable[[Tensor], Tensor]] = {
     "silu": functional.silu,
-    "gelu": functional.gelu,
+    "gelu": gelu,
     "gelu_tanh": functools.partial(functional.gelu, approximate="tanh"),
 }
 

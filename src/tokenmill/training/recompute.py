@@ -49,7 +49,7 @@ def block_runner(
 
     Args:
         kind: ``full`` saves only a block's input; ``selective`` also the outputs of matmuls and of torch's
-            fused attention, so that little is recomputed. Triton kernels always run again.
+            fused attention, so that little is recomputed. Our own kernels always run again.
         is_ring: attention is context parallel, which ``selective`` does not repeat.
         sends_tokens: experts are on other ranks, and ``selective`` does not repeat their all-to-alls.
     """

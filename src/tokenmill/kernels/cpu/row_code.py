@@ -17,10 +17,11 @@ _ERFC_SERIES = (0.0, 0.254829592, -0.284496736, 1.421413741, -1.453152027, 1.061
 """Abramowitz and Stegun, Handbook of Mathematical Functions, formula 7.1.26; its error is below 1.5e-7."""
 
 
-def _gelu(step: StepCode, x: Value) -> Value:
+def normal_cdf(step: StepCode, x: Value) -> Value:
+    """Return Φ(x), the distribution function of the standard normal distribution."""
     ratio = step.constant(1.0) / x.call("fabs").times_plus(_ERFC_SLOPE / math.sqrt(2), 1.0)
     tail = ratio.polynomial(_ERFC_SERIES) * (x * x * -0.5).exp() * 0.5
-    return x * x.if_below(0.0, tail, step.constant(1.0) - tail)
+    return x.if_below(0.0, tail, step.constant(1.0) - tail)
 
 
 def _gelu_tanh(step: StepCode, x: Value) -> Value:
@@ -30,7 +31,7 @@ def _gelu_tanh(step: StepCode, x: Value) -> Value:
 
 FUNCTIONS: Mapping[str, Callable[[StepCode, Value], Value]] = {
     "silu": lambda _, x: x * x.sigmoid(),
-    "gelu": _gelu,
+    "gelu": lambda step, x: x * normal_cdf(step, x),
     "gelu_tanh": _gelu_tanh,
     "sigmoid": lambda _, x: x.sigmoid(),
     "scale": lambda step, x: x * step["factor"],

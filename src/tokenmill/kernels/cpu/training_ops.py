@@ -1,0 +1,137 @@
+"""Causal attention and GELU for one CPU thread, in eager and in compiled models.
+
+They give the same bits with and without gradients. ``training_code`` has their machine code.
+"""
+
+import functools
+import importlib
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.autograd.function import once_differentiable
+from torch.nn import functional
+
+from tokenmill.errors import MissingExtraError
+from tokenmill.kernels.checking.fast_paths import is_on
+from tokenmill.kernels.cpu.one_thread import MIN_TRAINING_VALUES
+from tokenmill.kernels.jit import apply
+from tokenmill.kernels.sizes import CPU_QUERY_TILE
+
+__all__: list[str] = []
+
+MAX_SEQ_LEN = 512
+"""Longer sequences are left to torch: the copies of a head must fit into the cache."""
+_HEAD_DIMS = (16, 32, 48, 64, 80, 96, 112, 128)
+_OPERATOR = "tokenmill::cpu_pass"
+
+
+def gelu(inputs: Tensor) -> Tensor:
+    """Return x Φ(x), on any device."""
+    return _call("gelu", inputs) if _suits(inputs) else functional.gelu(inputs)
+
+
+def suits_short_attention(query: Tensor, key: Tensor, value: Tensor) -> bool:
+    """Return whether ``short_attention`` takes these [B, H, S, D]; its code checks no bounds."""
+    if query.dim() != 4 or not query.shape == key.shape == value.shape:
+        return False
+    seq_len, head_dim = query.shape[2:]
+    fits = seq_len <= MAX_SEQ_LEN and seq_len % CPU_QUERY_TILE == 0 and head_dim in _HEAD_DIMS
+    return fits and _suits(query, key, value)
+
+
+def short_attention(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+    """Return causal attention, [B, H, S, D]."""
+    mixed = _call("attention", *[heads.transpose(1, 2) for heads in (query, key, value)])
+    return mixed.transpose(1, 2)
+
+
+def _suits(*tensors: Tensor) -> bool:
+    if not all(type(each) is Tensor and each.is_cpu and each.dtype == torch.float32 for each in tensors):
+        return False
+    return tensors[0].numel() >= MIN_TRAINING_VALUES and _can_run() and is_on("cpu_kernels")
+
+
+def _can_run() -> bool:
+    if torch.get_num_threads() > 1 or torch.is_inference_mode_enabled() or torch.is_autocast_enabled("cpu"):
+        return False
+    return torch.get_float32_matmul_precision() == "highest" and _load_code() is not None
+
+
+# This is torch.compiler.assume_constant_result, without the seconds that it takes to import the compiler.
+vars(_can_run)["_dynamo_marked_constant"] = True
+
+
+@functools.cache
+def _load_code() -> Any:
+    try:
+        return importlib.import_module("tokenmill.kernels.cpu.training_code")
+    except MissingExtraError:
+        return None
+
+
+def _run_gelu(arrays: list[Tensor], *, is_backward: bool) -> None:
+    code = _load_code()
+    code.launch(code.gelu, [arrays[0].numel(), *map(Tensor.data_ptr, arrays)], is_backward=is_backward)
+
+
+def _run_attention(arrays: list[Tensor], *, is_backward: bool) -> None:
+    code = _load_code()
+    batch_size, seq_len, num_heads, head_dim = arrays[0].shape
+    scratch = arrays[0].new_empty(code.count_scratch_values(seq_len, head_dim))
+    integers = [batch_size, seq_len, num_heads, scratch.data_ptr(), *map(Tensor.data_ptr, arrays)]
+    code.launch(code.attention, integers, head_dim=head_dim, is_backward=is_backward)
+
+
+_RUNNERS = {"gelu": _run_gelu, "attention": _run_attention}
+
+
+def _allocate(name: str, is_backward: bool, inputs: Sequence[Tensor]) -> list[Tensor]:
+    num_outputs = len(inputs) - 1 if is_backward else 1
+    return [inputs[0].new_empty(inputs[0].shape) for _ in range(num_outputs)]
+
+
+def _run(name: str, is_backward: bool, inputs: Sequence[Tensor]) -> list[Tensor]:
+    """Run a pass, whose tensors all have one shape. A backward pass gets the output's gradient last."""
+    assert all(tensor.shape == inputs[0].shape and tensor.dtype == torch.float32 for tensor in inputs)
+    outputs = _allocate(name, is_backward, inputs)
+    _RUNNERS[name]([*map(Tensor.contiguous, inputs), *outputs], is_backward=is_backward)
+    return outputs
+
+
+def _call(name: str, *inputs: Tensor) -> Tensor:
+    """Run a forward pass; only a compiled graph needs the operator, whose dispatch is slow."""
+    if torch.compiler.is_compiling():
+        output: Tensor = torch.ops.tokenmill.cpu_pass(name, False, list(inputs))[0]
+    else:
+        output = apply(_EagerPass, name, *inputs)
+    return output
+
+
+class _EagerPass(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, name: str, *inputs: Tensor) -> Tensor:
+        ctx.kernel_name = name
+        ctx.save_for_backward(*inputs)
+        return _run(name, False, inputs)[0]
+
+    @staticmethod
+    @once_differentiable
+    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
+        return None, *_run(ctx.kernel_name, True, [*ctx.saved_tensors, *grads])
+
+
+def _save_in_graph(ctx: Any, inputs: tuple[str, bool, list[Tensor]], output: list[Tensor]) -> None:
+    ctx.kernel_name, _, tensors = inputs
+    ctx.save_for_backward(*tensors)
+
+
+def _backward_in_graph(ctx: Any, grads: list[Tensor]) -> tuple[None, None, list[Tensor]]:
+    return None, None, torch.ops.tokenmill.cpu_pass(ctx.kernel_name, True, [*ctx.saved_tensors, *grads])
+
+
+torch.library.define(_OPERATOR, "(str name, bool is_backward, Tensor[] inputs) -> Tensor[]")
+torch.library.impl(_OPERATOR, "cpu", _run)
+torch.library.impl(_OPERATOR, "meta", _allocate)
+torch.library.register_autograd(_OPERATOR, _backward_in_graph, setup_context=_save_in_graph)

@@ -1,0 +1,115 @@
+"""Attention and GELU of one CPU thread, against torch in float64."""
+
+import functools
+
+import pytest
+import torch
+from rounding import rounding_limit
+from torch.nn import functional
+
+from tokenmill.kernels.attention import attention
+from tokenmill.kernels.checking.fast_paths import turned_off
+from tokenmill.kernels.cpu import machine_code, training_code, training_ops
+from tokenmill.parallel.devices import threads
+from tokenmill.training.recompute import block_runner
+
+pytestmark = pytest.mark.not_quick
+TORCH_ATTENTION = functools.partial(functional.scaled_dot_product_attention, is_causal=True, enable_gqa=True)
+
+
+@pytest.fixture(autouse=True)
+def launches(monkeypatch):
+    """The kernels that have run."""
+    emitters = []
+    launch = training_code.launch
+
+    def record(emit, integers, **constants):
+        emitters.append(emit)
+        launch(emit, integers, **constants)
+
+    monkeypatch.setattr(training_code, "launch", record)
+    with threads(1):
+        yield emitters
+
+
+def draw(*shape):
+    return torch.randn(shape, generator=torch.Generator().manual_seed(0))
+
+
+def both_passes(function, *tensors):
+    inputs = [tensor.detach().requires_grad_() for tensor in tensors]
+    output = function(*inputs)
+    (output * draw(*output.shape)).sum().backward()
+    return [output, *(tensor.grad for tensor in inputs)]
+
+
+def assert_agrees(function, oracle, *tensors, num_roundings):
+    expected = both_passes(oracle, *(tensor.double() for tensor in tensors))
+    for got, wanted in zip(both_passes(function, *tensors), expected, strict=True):
+        assert (got - wanted).abs().max() < rounding_limit(num_roundings, wanted.abs().max().item())
+
+
+@pytest.mark.parametrize(("seq_len", "head_dim", "scale"), [(32, 48, 1), (96, 48, 20), (96, 16, 1)])
+def test_attention_with_grouped_heads(seq_len, head_dim, scale, launches):
+    query, key, value = draw(3, 4, 6, seq_len, head_dim)
+    assert_agrees(attention, TORCH_ATTENTION, query * scale, key[:, :2], value[:, :2], num_roundings=seq_len)
+    assert len(launches) == 2
+
+
+def test_attention_on_a_processor_with_narrow_vectors(monkeypatch):
+    monkeypatch.setattr(training_code, "host", lambda: machine_code.Processor("generic", ""))
+    monkeypatch.setattr(training_code, "_compile", training_code._compile.__wrapped__)
+    assert_agrees(attention, TORCH_ATTENTION, *draw(3, 4, 8, 64, 16), num_roundings=64)
+
+
+def test_later_tokens_change_no_bit():
+    heads = draw(3, 4, 8, 64, 16)
+    before = attention(*heads)
+    heads[..., 41:, :] *= 1e30
+    assert torch.equal(attention(*heads)[:, :, :41], before[:, :, :41])
+
+
+def test_gelu_with_gaps_and_an_odd_size(launches):
+    assert_agrees(training_ops.gelu, functional.gelu, draw(183, 183).T * 4, num_roundings=1)
+    assert len(launches) == 2
+
+
+def test_a_nan_is_passed_on():
+    heads = draw(3, 4, 8, 64, 16)
+    heads[1, 0, 0, 5, 0] = torch.nan
+    assert attention(*heads)[0, 0, 5:].isnan().all()
+    assert torch.equal(training_ops.gelu(heads).isnan(), heads.isnan())
+
+
+def block(heads):
+    return training_ops.gelu(attention(*heads.unbind()))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["full", "selective", "compiled"])
+def test_recomputed_and_compiled_passes_have_the_same_bits(kind):
+    if kind == "compiled":
+        run = torch.compile(block, backend="aot_eager", fullgraph=True)
+    else:
+        run = functools.partial(block_runner(kind), block)
+    heads = draw(3, 4, 8, 64, 16)
+    assert all(map(torch.equal, both_passes(run, heads), both_passes(block, heads)))
+
+
+def test_the_code_is_kept_on_disk(monkeypatch):
+    monkeypatch.setattr(training_code, "_compile", training_code._compile.__wrapped__)
+    block(draw(3, 4, 8, 64, 16))
+    monkeypatch.delattr(machine_code, "_module")
+    block(draw(3, 4, 8, 64, 16))
+
+
+def test_other_cases_are_left_to_torch(launches):
+    heads = draw(3, 4, 8, 64, 32)
+    for context in (threads(2), torch.inference_mode(), turned_off(["cpu_kernels"])):
+        with context:
+            block(heads)
+    block(heads.double())
+    attention(*heads[..., :63, :])
+    attention(*heads[..., :24])
+    attention(heads[0, :, :, 32:], heads[1], heads[2])
+    assert not launches
