@@ -214,12 +214,12 @@ def to_lines(documents: Iterable[Document]) -> list[bytes]:
         value = {"id": document.id, "metadata": document.metadata, "text": text, "url": document.url}
         option = orjson.OPT_APPEND_NEWLINE
         try:
-            if document.row_layout is None:
+            if document.row_layout is not layout:
+                layout = document.row_layout
+                dumped = orjson.Fragment(orjson.dumps(dump_layout(layout))) if layout else None
+            if layout is None:
                 option |= orjson.OPT_SORT_KEYS
             else:
-                if document.row_layout is not layout:
-                    layout = document.row_layout
-                    dumped = orjson.Fragment(orjson.dumps(dump_layout(layout)))
                 value["metadata"] = _add_layout(document.metadata, dumped)
             lines.append(orjson.dumps(value, option=option))
         except TypeError as error:
