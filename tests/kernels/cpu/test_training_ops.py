@@ -113,3 +113,16 @@ def test_other_cases_are_left_to_torch(launches):
     attention(*heads[..., :24])
     attention(heads[0, :, :, 32:], heads[1], heads[2])
     assert not launches
+
+
+def test_second_derivatives_and_torch_func_agree_with_torch(launches):
+    def differentiate(gelu):
+        inputs = draw(8, 4, 64, 32).requires_grad_()
+        [first] = torch.autograd.grad((gelu(inputs) + inputs).square().sum(), inputs, create_graph=True)
+        [second] = torch.autograd.grad(first.square().sum(), inputs)
+        return second, torch.func.grad(lambda values: gelu(values).sum())(inputs)
+
+    torch.testing.assert_close(
+        differentiate(training_ops.gelu), differentiate(functional.gelu), rtol=1e-4, atol=1e-4
+    )
+    assert launches

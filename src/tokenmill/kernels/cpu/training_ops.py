@@ -10,10 +10,10 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.autograd.function import once_differentiable
 from torch.nn import functional
 
-from tokenmill.errors import MissingExtraError
+from tokenmill.errors import MissingExtraError, VersionError
+from tokenmill.internals import has_internal
 from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.cpu.one_thread import MIN_TRAINING_VALUES
 from tokenmill.kernels.jit import apply
@@ -56,6 +56,11 @@ def _suits(*tensors: Tensor) -> bool:
 def _can_run() -> bool:
     if torch.get_num_threads() > 1 or torch.is_inference_mode_enabled() or torch.is_autocast_enabled("cpu"):
         return False
+    if (
+        has_internal("torch._C._are_functorch_transforms_active")
+        and torch._C._are_functorch_transforms_active()
+    ):
+        return False  # the tensors of torch.func have no memory to read
     return torch.get_float32_matmul_precision() == "highest" and _load_code() is not None
 
 
@@ -67,7 +72,7 @@ vars(_can_run)["_dynamo_marked_constant"] = True
 def _load_code() -> Any:
     try:
         return importlib.import_module("tokenmill.kernels.cpu.training_code")
-    except MissingExtraError:
+    except (MissingExtraError, VersionError):
         return None
 
 
@@ -117,9 +122,21 @@ class _EagerPass(torch.autograd.Function):
         return _run(name, False, inputs)[0]
 
     @staticmethod
-    @once_differentiable
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
+        if torch.is_grad_enabled():  # a custom loss wants second derivatives, which the kernels lack
+            return None, *_differentiate_in_torch(ctx.kernel_name, ctx.saved_tensors, grads)
         return None, *_run(ctx.kernel_name, True, [*ctx.saved_tensors, *grads])
+
+
+def _differentiate_in_torch(name: str, saved: Sequence[Tensor], grads: Sequence[Tensor]) -> Sequence[Tensor]:
+    """Return the gradients of a pass with a graph of their own."""
+    inputs = [tensor if tensor.requires_grad else tensor.detach().requires_grad_() for tensor in saved]
+    if name == "gelu":
+        output = functional.gelu(inputs[0])
+    else:
+        query, key, value = (heads.transpose(1, 2) for heads in inputs)
+        output = functional.scaled_dot_product_attention(query, key, value, is_causal=True).transpose(1, 2)
+    return torch.autograd.grad(output, inputs, grads, create_graph=True)
 
 
 def _save_in_graph(ctx: Any, inputs: tuple[str, bool, list[Tensor]], output: list[Tensor]) -> None:
