@@ -330,6 +330,12 @@ def test_a_list_of_words_keeps_those_above_a_usual_name(save, words):
             read(piece)
 
 
+@pytest.mark.parametrize("name", ["Word", "search_term", "English word"])
+def test_a_list_of_words_may_have_any_name(save, name):
+    piece = save("a.csv", f"{name}\ncat\ndog\n\nquestion\nplum\n".encode())
+    assert [row[name] for row in of_items(piece)] == ["cat", "dog", "question", "plum"]
+
+
 @pytest.mark.parametrize("title", [b"Export 2024\n", b"Cities\n", b"My notes\nMay 2024\n\n"])
 def test_a_list_of_words_may_have_a_title(save, title):
     piece = save("a.csv", title + b"text\n" + b"Rome\n" * 20)

@@ -45,7 +45,7 @@ def own_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Non
 def test_a_copy_of_the_package_loads_what_was_compiled_before(tmp_path: Path) -> None:
     installed = tmp_path / "installed/tokenmill"
     shutil.copytree(folders.PACKAGE / "native", installed / "native", ignore=shutil.ignore_patterns("__py*"))
-    for name in ("errors.py", "environment.py", "installer.py", "internals.py", "system.py"):
+    for name in ("deferred.py", "errors.py", "environment.py", "installer.py", "internals.py", "system.py"):
         shutil.copy(folders.PACKAGE / name, installed)
     (installed / "__init__.py").touch()
     (installed / "kernel.py").write_text(KERNEL)

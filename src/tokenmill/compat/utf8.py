@@ -1,4 +1,7 @@
-"""Released functions that once cached the UTF-8 bytes of the latest text."""
+"""Released functions that once cached the UTF-8 bytes of the latest text.
+
+Deprecated: use ``bytes.decode`` and ``str.encode``.
+"""
 
 __all__: list[str] = []
 

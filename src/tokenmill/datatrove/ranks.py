@@ -124,7 +124,7 @@ def _flush_open_files() -> None:
     """Write what steps have left in files that they never close, as the end of datatrove's process would."""
     for item in gc.get_objects():
         if type(item) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
-            with contextlib.suppress(ValueError):  # it is closed
+            with contextlib.suppress(ValueError, BrokenPipeError):  # it is closed, or its reader has ended
                 item.flush()
 
 
