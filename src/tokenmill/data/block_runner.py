@@ -3,6 +3,9 @@
     reader ──> block ──> block ──> port of the kept documents
                  └─────────┴─────> port of the rejected ones, each with its block and reason
 
+Documents travel in batches. An ``Account`` counts what the reader has read and skipped, and a
+``DocumentGuard`` handles the documents on which a block fails.
+
 This module imports no built-in block, so that a job loads only those that it uses.
 """
 
@@ -61,7 +64,8 @@ def run_blocks(
     if selects_rows:
         account.row_mode = choose_row_mode(task, reader)
     samples = Samples(removals=read_run_rules(task))
-    # The writers apply the lists. They see a page as `remove` did, without the boilerplate that may match.
+    # The writers, not the reader, apply the lists of `tokenmill remove`. They see a page as that command did,
+    # without the boilerplate that may match a list.
     account.is_removed = None
     pieces = pieces_of(task, reader.input)
     max_documents = MAX_BATCH_DOCUMENTS if all(block.takes_batches for block in steps) else 1
@@ -117,6 +121,7 @@ class _Outputs:
 
     def drain(self, batches: Iterator[Batch], blocks: Sequence[Block]) -> None:
         """Pass all batches through the blocks, and write the results."""
+        # This only chains generators. The last loop pulls each batch through all the blocks.
         batches = self._reject_in_order(batches)
         for block in blocks:
             block.on_drop = self._drop
@@ -137,6 +142,7 @@ class _Outputs:
             assert not self._held, "a block that takes batches has dropped a document that it was not given"
 
     def _drop(self, document: Document, block: str, reason: str) -> None:
+        """Record a dropped document, or hold it back until its batch has passed all blocks."""
         if self._is_holding:
             self._held[id(document)] = (block, reason)
             return
@@ -146,6 +152,7 @@ class _Outputs:
             _write_rejected(self._rejected, document, {"rejected_by": block, "reason": reason})
 
     def _keep(self, batch: Batch) -> None:
+        """Write a batch of kept documents, one by one if the writer cannot take the batch whole."""
         if self._kept is not None and not self._kept.try_batch(batch):
             batch = [document for document in batch if self._write_alone(self._kept, document)]
         if len(self._samples.kept) < _MAX_KEPT:
@@ -206,18 +213,18 @@ class Samples:
     reasons: dict[str, int] = field(default_factory=dict)
     """Samples per reason."""
     removals: Rules | None = None
-    """The run's own; a document that they match is no sample."""
+    """The run's removal rules. A document that they match is never shown."""
 
     def _may_show(self, document: Document) -> bool:
         return self.removals is None or not self.removals.match(document)
 
     def keep(self, document: Document) -> None:
-        """Consider a kept document."""
+        """Add a kept document to the examples, unless there are enough."""
         if len(self.kept) < _MAX_KEPT and self._may_show(document):
             self.kept.append(excerpt(document, ""))
 
     def reject(self, document: Document, block: str, reason: str) -> None:
-        """Consider a dropped document."""
+        """Add a dropped document to the examples, unless there are enough in all or for its reason."""
         note = f"{block}: {reason}"
         has_room = len(self.rejected) < _MAX_REJECTS and self.reasons.get(note, 0) < _MAX_PER_REASON
         if has_room and self._may_show(document):

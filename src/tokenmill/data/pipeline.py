@@ -1,4 +1,9 @@
-"""The pipeline job: read documents, pass them through blocks, write them to a port."""
+"""The pipeline job: read documents, pass them through blocks, write them to a port.
+
+A block is one step that drops or changes documents, like a ``PipelineStep`` of datatrove. A port is a named
+output of a job. ``BlockConfig`` lists the configs of the built-in blocks, and ``BLOCKS`` maps each config to
+its block. ``run`` builds the blocks for one shard, and ``block_runner`` runs them.
+"""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
@@ -178,6 +183,8 @@ class PipelineConfig:
         object.__setattr__(self, "blocks", tuple(map(with_kind, self.blocks)))
 
 
+# The decorators describe the job before it runs: its kind, its inputs and outputs, its cost, and what to load
+# ahead of the first shard.
 @role("pipeline")
 @ports(
     lambda config: Ports(
@@ -203,14 +210,14 @@ def run(config: PipelineConfig, task: Task) -> None:
     """
     blocks = [_block(block, index, task, config) for index, block in enumerate(config.blocks)]
     reader = config.reader
-    if not reader.input:  # the one that no block reads
+    if not reader.input:  # by default, the documents are the only input that no block reads
         others = [name for name in task.shard.inputs if name not in names_of_inputs(config.blocks)]
         reader = replace(reader, input=others[0]) if len(others) == 1 else reader
     run_blocks(task, blocks, reader=reader, writer=config.writer)
 
 
 def _block(config: BlockConfig | CustomBlock, index: int, task: Task, pipeline: PipelineConfig) -> Block:
-    """Build a block; errors get its index in their suggested fix."""
+    """Build a block from its config. An error's suggested fix gets the block's index in the pipeline."""
     try:
         resolved = with_inputs(config, task)
         if isinstance(resolved, EncoderConfig):

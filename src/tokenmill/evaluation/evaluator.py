@@ -1,4 +1,10 @@
-"""Evaluation loop of one shard: read the questions, run the model, return the details."""
+"""Evaluation loop of one shard: read the questions, run the model, return the details.
+
+A question is an item, a problem or a held-out text (see ``runner``). The backend answers questions with a
+checkpoint or through an endpoint. Its ``team`` is the ranks, which form replicas of the model and split the
+questions. The journal stores each answer, so that the next attempt can resume. ``task`` is the worker's task,
+but ``question.task`` and ``TaskManager`` refer to benchmarks.
+"""
 
 import dataclasses
 import hashlib
@@ -60,7 +66,7 @@ _PLACEMENT = (
 
 
 def evaluate_shard(config: EvaluateConfig, task: Task) -> tuple[Record, list[Record]]:
-    """Header and records of the details of a shard; arguments and errors as for ``run``."""
+    """Evaluate a shard, and return the header and the records of its details. See ``runner.run``."""
     if config.endpoint is None:
         config = dataclasses.replace(config, engine=task_engine(config.engine, task))
     manager = make_task_manager(config, task)
@@ -74,6 +80,7 @@ def evaluate_shard(config: EvaluateConfig, task: Task) -> tuple[Record, list[Rec
     for warning in manager.warnings:
         task.log.warning("%s", warning)
         task.report.note(f"Warnings of the rows of {task.job.name}", warning, kind="warning")
+    # Check before the backend opens, since loading a model is slow.
     check_questions(questions, config)
     writing = dataclasses.replace(config.writing, as_chat=config.as_chat or config.writing.as_chat)
     with open_backend(task, config.engine, writing, config.endpoint, as_chat=config.as_chat) as backend:
@@ -125,7 +132,7 @@ def _warn_of_server_defaults(backend: ModelBackend, questions: Sequence[Question
 
 
 def _journal_key(header: Record) -> bytes:
-    """The header that reusable records were made under; older journals, of CPUs, name no device."""
+    """Return the key under which answers can be reused. It omits the device cpu, as older journals do."""
     return dump_journal_key(
         {key: value for key, value in header.items() if (key, value) != ("device", "cpu")}
     )
@@ -162,6 +169,7 @@ def _read_texts(config: EvaluateConfig, task: Task, warnings: list[str]) -> Iter
 
 
 def _read_heldout(config: EvaluateConfig, task: Task, input_name: str) -> Iterator[HeldoutText]:
+    """Yield the documents of an input's token shards, without their begin and end tokens."""
     pieces = [piece for piece in task.inputs(input_name) if piece.start == 0]
     if not pieces:
         return
@@ -288,7 +296,7 @@ def _evaluate_local(
     size = _CHUNK * backend.team.num_replicas
     progress = _Progress(task, backend, questions, num_known)
     refused: list[Record] = []
-    # The other shards may have no refusals; the results apply the limit to all of them together.
+    # The limit on refusals applies to all shards together, so compare with the size of the whole evaluation.
     max_problems = (num_known + len(questions) + 1) * task.num_shards - 1
     for start in range(0, len(questions), size):
         for record in backend.ask(backend.team.share(questions[start : start + size])):
@@ -324,7 +332,7 @@ class _Progress:
         task.log.info("answering %d of %d questions", len(questions), self._num_questions)
 
     def add(self, record: Record) -> None:
-        """Count an answer of this replica; the others are taken to be as far."""
+        """Count an answer of this replica, and assume that the other replicas are equally far."""
         self._done += self._sizes[record["task"], record["id"]]
         self._num_answered = min(self._num_questions, self._num_answered + self._num_replicas)
         text = f"{self._num_answered:,} of {self._num_questions:,} answered, now {record['task']}"
@@ -360,7 +368,10 @@ def update_counters(records: Sequence[Record], task: Task) -> None:
 
 
 def make_header(config: EvaluateConfig, panel: ModelBackend, asker: TaskManager) -> Record:
-    """First record of details."""
+    """Return the first record of the details, which identifies the model, options and benchmarks.
+
+    Options that older releases lacked are omitted at their defaults, so that the config stays as it was.
+    """
     values: dict[str, Any] = dataclasses.asdict(config)
     values["engine"] = {key: value for key, value in values["engine"].items() if key not in _PLACEMENT}
     for key in ("weights", "packed_gguf", "cache_dtype"):  # older headers lack these keys

@@ -4,6 +4,10 @@
                                    │
                                    └──(one shard: at once; several: run_merge)──▶ results/results.json
 
+An item is scored by the likelihood of its choices, a problem by judging a generated answer, and a text by its
+loss. Details are the records of single questions, and results are the metrics over them. ``evaluator`` runs
+the model, and this module writes the files.
+
 With ``sharding: {each: checkpoint, over: items}`` each checkpoint gets its own folder in ``details/`` and a
 file in ``results/``. See ``results`` for the formats, and ``journal`` for resuming an interrupted attempt.
 """
@@ -58,6 +62,7 @@ def ports_of_evaluation(config: EvaluateConfig) -> Ports:
 
 
 def _list_kernel_modules(config: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the CPU kernel modules to preload; none for an endpoint or an engine with several threads."""
     if config.get("endpoint") or config.get("engine", {}).get("num_threads", 1) != 1:
         return ()
     return ("numba", "tokenmill.kernels.cpu.numba_ops")
@@ -86,6 +91,7 @@ def run(config: EvaluateConfig, task: Task) -> None:
     from tokenmill.evaluation.evaluator import evaluate_shard  # imports torch, which would slow down plans
 
     header, records = evaluate_shard(config, task)
+    # Every rank has all the records, so only rank 0 writes them.
     if task.rank:
         return
     name = header["model"]["name"] if task.job.sharding.each else ""
@@ -113,6 +119,7 @@ def run_merge(config: DetailsMergeConfig, task: Task) -> None:
     records: dict[str, list[Record]] = {}
     for piece in task.inputs("details"):
         header, shard_records = read_details(piece)
+        # The name is CHECKPOINT in details/CHECKPOINT/SHARD.jsonl, and empty without that folder.
         name = piece.name.rpartition("/")[0].partition("/")[2]
         records.setdefault(name, []).extend(shard_records)
         headers.setdefault(name, {})[piece.url] = header
@@ -123,6 +130,7 @@ def run_merge(config: DetailsMergeConfig, task: Task) -> None:
 
 
 def _write_results(header: Record, records: Sequence[Record], task: Task, name: str) -> None:
+    """Compute, write and report one checkpoint's metrics, unless an endpoint refused too many problems."""
     answers = [record for record in records if record["kind"] == "answer"]
     max_share = header["config"].get("writing", {}).get("max_refused_share", MAX_REFUSED_SHARE)
     check_refusals([record for record in answers if "refusal" in record], len(answers), max_share)

@@ -5,6 +5,9 @@
 3. Stand by: take over the shards of dead tasks, and stragglers.
 
 The worker of a pool does the same, but the pool holds its leases and watches the other tasks.
+
+A lease is a file that says which task took a shard. It only avoids duplicate work, since the first commit
+decides whose outputs count. A straggler is a shard that takes far longer than the finished shards did.
 """
 
 import contextlib
@@ -102,7 +105,7 @@ def work_array(
 
 
 class ShardWorker:
-    """The attempts of one task; a subclass finds its shards."""
+    """Attempts and retries the shards of one task. A subclass decides which shards the task gets."""
 
     def __init__(self, folder: JobFolder, place: TaskPosition, stop: Stop, heartbeat: Heartbeat) -> None:
         self._folder, self._place, self._stop, self._heartbeat = folder, place, stop, heartbeat
@@ -126,6 +129,7 @@ class ShardWorker:
         return not self._suspects_node() and self._place.num_tasks > 1 and self._has_quota()
 
     def _suspects_node(self) -> bool:
+        """Return whether to give up: the node is faulty, the disk is full, or attempts only fail here."""
         if (
             self._is_faulty or self._num_full >= _MAX_FAILURES
         ):  # more shards would be computed only to be thrown away
@@ -148,15 +152,18 @@ class ShardWorker:
         return not limit or self._num_tried < limit
 
     def _may_begin(self) -> bool:
+        """Return whether the task may start another shard, and has time for one of average duration."""
         return not self._is_faulty and self._has_quota() and self._stop.leaves(self._mean_seconds())
 
     def _mean_seconds(self) -> float:
         return self._seconds_tried / max(1, self._num_tried)
 
     def _try(self, shard: Shard, *, num_alive: int = 0) -> str:
+        """Attempt a shard and return the outcome. ``num_alive`` other attempts at it are still running."""
         started = time.monotonic()
         with self._heartbeat.working_on(shard.index):
             outcome = self._attempt(shard, num_alive)
+            # "search" means that a document is suspected of a failure, and the shard has to start again.
             while outcome == "search" and not self._stop.requested():
                 outcome = "late" if self._folder.is_settled(shard.index) else self._attempt(shard, num_alive)
         seconds = time.monotonic() - started
@@ -173,7 +180,7 @@ class ShardWorker:
         return outcome
 
     def _attempt(self, shard: Shard, num_alive: int) -> str:
-        """Attempt a shard without the documents that have ended earlier attempts; ``num_alive`` still run."""
+        """Make one attempt at a shard, and skip the documents that have ended earlier attempts."""
         folder = self._folder
         resources = folder.job.resources
         earlier = folder.read_attempts(f"{shard.index:05d}.") if shard.index in self._attempted else []
@@ -184,6 +191,7 @@ class ShardWorker:
         search = resume_search(list_search_notes(earlier), folder.plan_inputs, resources.max_lost)
         watch = DocumentWatch(search=search, is_at_memory_cap=is_at_cap)
         has_died = needs_isolation(earlier, num_alive=num_alive, is_at_memory_cap=is_at_cap)
+        # After a crash, use a child process, so that this task survives and learns the document at fault.
         if has_died and can_isolate(folder.job, self._place):
             outcome = run_isolated(folder, shard, self._place, self._stop, record=record, watch=watch)
             if outcome != "done":  # that process has no guard, and the retry may be on another node
@@ -260,7 +268,7 @@ class _ArrayTask(ShardWorker):
     def _stand_by(self) -> None:
         """Watch the unfinished shards, and take over abandoned ones and stragglers."""
         observer = Observer(self._folder, self._place.launch, self._folder.job.resources.lease_seconds)
-        # It reports itself as idle only once it stays, or two tasks would each leave the work to the other.
+        # Report as idle only after deciding to stay, or two tasks would each leave the work to the other.
         self._heartbeat.busy()
         observer.set_clock(self._place.index)
         pause = MIN_PAUSE_SECONDS
@@ -275,6 +283,7 @@ class _ArrayTask(ShardWorker):
                 self._heartbeat.idle()
             is_first = False
             held = observer.held(unfinished)
+            # Shards on which several tasks have died are left to the driver.
             if all(is_suspect(one) for one in held):
                 return
             choice = choose_takeover(held, self._straggler_threshold())

@@ -1,5 +1,8 @@
 """One attempt at one shard: the entry is called, its outputs are committed, and the attempt is recorded.
 
+The entry is the job's function ``run(config, task)``. In a gang every rank calls the entry, and rank 0
+collects the outputs of all ranks and commits them.
+
 The order matters: outputs are written under private names and made durable, then the commit record is
 published, then the attempt is recorded as done. A crash before the commit leaves files that are never read;
 a crash after it leaves a finished shard.
@@ -113,9 +116,13 @@ def run_watched(
     record: Mapping[str, Any],
     watch: DocumentWatch,
 ) -> str:
-    """As ``run_attempt``, with a further outcome: search, if a document is suspected and a retry is due."""
+    """Attempt a shard under a new ``record``, while ``watch`` tracks the document that is being processed.
+
+    Return an outcome of ``run_attempt``, or search if a document is suspected and the shard must start again.
+    """
     job = folder.job
     attempt = record["attempt"]
+    # Record the attempt first, so that the driver finds it if this process dies.
     folder.write_attempt(record)
     with open_attempt_log(folder, shard.index, attempt, place.rank) as log:
         log.info(
@@ -157,7 +164,7 @@ def run_watched(
 
 @functools.lru_cache(maxsize=1)
 def mark_unread_once(job_url: str, launch: str) -> frozenset[str]:
-    """As ``mark_unread``, once for all shards of a launch."""
+    """Call ``mark_unread`` once for all shards of a launch. ``launch`` only serves as a key of the cache."""
     return mark_unread(job_url)
 
 
@@ -170,7 +177,7 @@ def attempt_name(place: TaskPosition, layout: str) -> str:
 
 
 def new_record(folder: JobFolder, shard: Shard, place: TaskPosition, num_earlier: int = 0) -> dict[str, Any]:
-    """Return the record of an attempt that begins now; in an array, after ``num_earlier`` at its shard."""
+    """Return the record of an attempt that starts now. ``num_earlier`` counts the shard's attempts so far."""
     job = folder.job
     intent = folder.intent(place.launch)
     in_launch = [place.segment, place.restart, place.step or 0] if job.layout == "gang" else [num_earlier]
@@ -196,7 +203,7 @@ def new_record(folder: JobFolder, shard: Shard, place: TaskPosition, num_earlier
 
 
 def _saved_progress(folder: JobFolder) -> list[str]:
-    """The last names in the job's ``progress`` folder; of a training only whole checkpoints.
+    """Return the last names in the job's ``progress`` folder, or a training's newest complete checkpoint.
 
     Checkpoints by the clock have a new name every time, so a save that always fails would pass for progress.
     """
@@ -254,6 +261,7 @@ def _watch(
     heartbeat: Heartbeat | None,
     errors: _ErrorRecorder,
 ) -> AbstractContextManager[None]:
+    """Return the attempt's watchdog: for stalled documents in an array, and for hangs in a gang."""
     if task.job.layout != "gang":
         return watch_documents(folder, task, record, heartbeat, may_exit=not place.in_driver)
     if place.in_driver:
@@ -304,7 +312,7 @@ def _call(
         if isinstance(raised, TokenmillError):
             raised.scope_fix(FixScope(job=task.job.name))
         errors.log(error_of_entry)
-        # after a commit the outputs must stay, whatever failed
+        # The error may have come after the commit, and committed outputs must not be discarded.
         winner = _winner(folder, task)
         outcome, error = ("done", None) if winner == task.attempt else ("error", raised)
         if winner not in ("", task.attempt):  # its input may have been released by now
@@ -340,6 +348,7 @@ def _work_and_commit(
 
 
 def _call_entry(folder: JobFolder, task: Task, place: TaskPosition, heartbeat: Heartbeat | None) -> None:
+    """Load the entry and its config, check that a gang's GPUs and ranks are ready, and call the entry."""
     allow_imports(task.job.allow_modules)
     # A notebook may have defined its function anew since the last attempt.
     load = values.load_entry if task.job.entry.startswith("__main__.") else _load_entry
@@ -356,6 +365,7 @@ def _call_entry(folder: JobFolder, task: Task, place: TaskPosition, heartbeat: H
 
 
 def _own_children(task: Task, place: TaskPosition) -> AbstractContextManager[None]:
+    """Track the entry's child processes if the job is exclusive, which allows one attempt at a time."""
     if not task.job.kind.is_exclusive:
         return nullcontext()
     from tokenmill.executors.exclusive.children import has_foreign_threads, make_key, owning_children
@@ -445,6 +455,7 @@ def _discard(folder: JobFolder, task: Task, error: BaseException | None) -> None
 def _write_end(
     folder: JobFolder, record: Mapping[str, Any], task: Task, outcome: str, error: BaseException | None
 ) -> None:
+    """Rewrite the attempt's record with its outcome, its error, and the time and memory that it used."""
     used_seconds = cpu_seconds() - task.cpu_start + task.helper_cpu_seconds
     usage = {"cpu_seconds": used_seconds, "max_rss_bytes": peak_rss_bytes() + task.helper_rss_bytes}
     if isinstance(error, SearchStep):

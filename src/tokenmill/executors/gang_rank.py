@@ -1,5 +1,8 @@
 """One rank of a gang: one attempt at the gang's only shard, together with the other ranks.
 
+A gang that outlasts a time limit is queued as a chain of submissions, called segments. Within a segment, a
+supervisor process restarts failed ranks; ``place.step`` counts these restarts, and is None without one.
+
 A segment that finds the shard done or quarantined exits at once. After a signal, ranks save and stop, and the
 next segment or launch resumes from there. An error of one rank ends the attempt for all. On SLURM the ranks
 leave it to their supervisor or the driver whether the job has attempts left, since a node may be at fault.
@@ -39,6 +42,7 @@ def work_gang(folder: JobFolder, place: TaskPosition, stop: Stop) -> str:
         return "error"
     if place.rank == 0:  # the lease is uncontested; it marks the shard as running
         folder.lease(place.launch, shard.index, {"task": 0, "pid": os.getpid()})
+    # Without a supervisor, rank 0 records the attempts that died, so that they count towards quarantine.
     if place.rank == 0 and place.step is None:
         close_predecessors(folder, place)
         if folder.quarantine_if_due(shard.index):
@@ -69,7 +73,7 @@ def _heartbeat(folder: JobFolder, place: TaskPosition, shard: int) -> Iterator[N
 
 
 def _is_at_fault(folder: JobFolder, place: TaskPosition) -> bool:
-    """False for a rank that only lost its peers: the driver will classify their failure."""
+    """Return whether this rank failed by itself. If it only lost its peers, the driver finds the cause."""
     name = attempt_name(place, "gang")
     own = folder.attempts(f"{0:05d}.{name}.rank{place.rank}.")
     return any(record.kind in OWN for record in read_records(own))

@@ -1,7 +1,10 @@
 """Launches and the interface of executors.
 
 A launch is a set of tasks for one job, started or queued together. Its token names everything that belongs
-to it, at the scheduler too, because scheduler ids are reused.
+to it, at the scheduler too, because scheduler ids are reused. The tasks of an array take shards
+independently. The tasks of a gang are ranks, which start together and work on one shard.
+
+A back end implements ``Executor``, and the driver calls it. The other protocols here are optional.
 """
 
 import os
@@ -66,7 +69,7 @@ class Launch:
 
     @property
     def is_placeholder(self) -> bool:
-        """Whether it only stands for a shared allocation, whose own driver launches the tasks."""
+        """Whether the launch only represents a shared allocation, whose own driver launches the tasks."""
         return self.token == self.allocation
 
     @property
@@ -90,13 +93,13 @@ class Executor(Protocol):
     poll_seconds: float
     """Seconds between polls."""
     settle_seconds: float
-    """Time out of the queue after which a launch has ended: its last records may be delayed."""
+    """Seconds to wait after a launch has left the queue, since its last records may appear late."""
 
     def num_tasks(self, wanted: int) -> int:
-        """Tasks that one launch may have, given how many are wanted."""
+        """Return how many of the wanted tasks one launch may have."""
 
     def free_slots(self) -> int:
-        """Tasks that could start now."""
+        """Return the number of tasks that could start now."""
 
     def launch(self, launch: Launch) -> None:
         """Start or queue the tasks."""
@@ -105,10 +108,10 @@ class Executor(Protocol):
         """Tokens of launches of which a task may still run; None if that is unknown now."""
 
     def tasks_left(self, launch: Launch) -> Set[int] | None:
-        """Numbers of its tasks that wait or run; None if they are not known one by one."""
+        """Return the indices of a launch's queued or running tasks; None if they are not known singly."""
 
     def ends(self, launch: Launch) -> Mapping[str, str]:
-        """Scheduler id of a task -> failure class (see ``failures``), where known."""
+        """Return why the tasks of a launch ended, where known: a class of ``failures`` by scheduler id."""
 
     def nudge(self, launches: Sequence[Launch]) -> None:
         """Prompt the tasks of a complete job to check whether their shards are done."""
@@ -181,10 +184,10 @@ class PacksWorkers(Protocol):
     """Further methods of an executor whose limits depend on how many tasks fit on a node."""
 
     def count_tasks(self, resources: Resources, num_shards: int) -> int:
-        """Tasks of an array's launch for so many shards; it is asked in place of ``num_tasks``."""
+        """Return the number of tasks for an array's launch. This replaces ``Executor.num_tasks``."""
 
     def bound_workers(self, resources: Resources) -> Resources:
-        """As ``Scheduler.bounded``, in whose place it is asked for an array."""
+        """Cap the resources of an array at the cluster's limits. This replaces ``Scheduler.bounded``."""
 
 
 @runtime_checkable
@@ -203,7 +206,7 @@ class SharesGpus(Protocol):
     """Further method of an executor that has no scheduler to hand out GPUs."""
 
     def room(self, job: Job, num_tasks: int) -> int:
-        """Tasks of a job, of those wanted, for which GPUs are free now; 0: it has to wait.
+        """Return how many of the wanted tasks have free GPUs now. With 0, the job has to wait.
 
         Raises:
             SubmissionError: there will never be enough.

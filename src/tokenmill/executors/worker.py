@@ -1,5 +1,10 @@
 """The worker: one task, which takes shards of a job until none is left or its time is over.
 
+    main ──► prepare_process ──► work ──► array.work_array or gang_rank.work_gang ──► exit code
+
+A scheduler starts ``main``, and other executors call ``work``. A pool is a process that starts the workers of
+one node and hands them shards. Throughout, ``place`` is the position of the task in its launch.
+
 The same code runs in every executor. Only this module and ``environment`` read the environment.
 """
 
@@ -97,6 +102,7 @@ def prepare_process(options: argparse.Namespace) -> tuple[JobFolder, Stop]:
     if options.code:
         _enter_container(options.code)
     folder = JobFolder(options.job_folder)
+    # Secrets come first, so that the log handler gets the redacting sys.stdout.
     install_secrets(folder)
     log_to_stdout()
     if (snapshot := loader.active_snapshot()) and variable("SLURM_LOCALID") in ("", "0"):
@@ -142,7 +148,7 @@ def _given_position(folder: JobFolder, options: argparse.Namespace) -> TaskPosit
 
 
 def _enter_container(code: str) -> None:
-    """Refuse another tokenmill than the driver's; keep compiled kernels where they outlive the container."""
+    """Check that the image has the driver's tokenmill, and set the paths of modules and kernel caches."""
     if code != code_digest():
         raise VersionError(
             OTHER_IMAGE_MESSAGE,
@@ -179,7 +185,7 @@ def install_secrets(folder: JobFolder, *, streams: bool = True) -> None:
     folder.redactor = redactor(values.values()) | declared
     if streams:
         sys.stdout, sys.stderr = folder.redactor.stream(sys.stdout), folder.redactor.stream(sys.stderr)
-    else:  # the command of a rank of torchrun has begun before the run was recorded
+    else:  # under torchrun, the command has started before the run's secrets were recorded
         hide_in_streams(declared.text)
 
 
@@ -260,7 +266,7 @@ def work(
     Raises:
         TokenmillError: the job cannot be worked on at all.
     """
-    if link is not None:  # the pool does all else, once for its workers
+    if link is not None:  # the pool does the steps around work_array once for all its workers
         work_array(folder, place, stop, take, link)
         return EXIT_DONE if stop.leaves(0.0) else EXIT_STOPPED
     check_version(folder)
@@ -274,7 +280,7 @@ def work(
 
 
 def _work_with_peers(folder: JobFolder, place: TaskPosition, stop: Stop) -> int:
-    """Work as one of several ranks; after an error under NCCL the process ends here, with any executor."""
+    """Work as one of several ranks. Under NCCL, any outcome other than done ends the process here."""
     try:
         outcome = work_gang(folder, place, stop)
     except BaseException:
@@ -313,6 +319,7 @@ def finish_array(folder: JobFolder, launch: str, stop: Stop) -> int:
         return EXIT_DONE
     if folder.quarantined():
         return EXIT_FAILED
+    # Shards are left. Unless this task was stopped or ran out of time, it has done its share.
     return EXIT_STOPPED if not stop.leaves(0.0) else EXIT_DONE
 
 
@@ -379,7 +386,7 @@ def torchrun_rank() -> TorchrunRank:
 
 
 def redactor(values: Iterable[str] = ()) -> secrets.Redactor:
-    """Hides these values and those of the environment that are secrets by their name."""
+    """Return a redactor for these values and for environment variables whose names suggest a secret."""
     return secrets.Redactor([*values, *secrets.secret_values(os.environ)])
 
 
@@ -390,7 +397,7 @@ def python_path(*first: str) -> str:
 
 
 def environment(names: Collection[str]) -> dict[str, str]:
-    """The variables of these names, and what SLURM's own programs need.
+    """Return the named environment variables, and those that SLURM's own programs need.
 
     A driver that is itself a job does not pass on the variables of its own allocation.
     """

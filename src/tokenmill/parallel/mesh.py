@@ -1,4 +1,12 @@
-"""The grid of ranks: pure arithmetic, no processes."""
+"""The mesh: a grid of ranks with one axis each for pipeline, data, context and tensor parallelism.
+
+    Mesh(dp=2, tp=2)    tp 0   tp 1
+                dp 0      0      1       groups along tp: (0, 1) and (2, 3)
+                dp 1      2      3       groups along dp: (0, 2) and (1, 3)
+
+A group is the ranks that differ only on some axes, and that run collectives together. Expert parallelism has
+no axis of its own. This module only computes rank numbers; ``collectives`` creates the process groups.
+"""
 
 import itertools
 from collections.abc import Sequence
@@ -93,7 +101,7 @@ class Mesh:
         return [self.peers(first, axes) for first in firsts]
 
     def expert_groups(self) -> list[tuple[int, ...]]:
-        """Groups of ``ep`` ranks that share the experts: neighbours within dp × cp."""
+        """Return the groups of ``ep`` neighbours within dp × cp over which the experts are sharded."""
         return [
             group[start : start + self.ep]
             for group in self.groups(("dp", "cp"))
@@ -107,7 +115,7 @@ class Mesh:
         )
 
     def embed_groups(self) -> list[tuple[int, ...]]:
-        """First and last pipeline stage of every pipeline; the stages between by themselves."""
+        """Return the groups for tied embeddings: both ends of each pipeline, and every other rank alone."""
         result = []
         for pipeline in self.groups(("pp",)):
             ends = tuple(dict.fromkeys((pipeline[0], pipeline[-1])))

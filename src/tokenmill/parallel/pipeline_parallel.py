@@ -5,6 +5,9 @@
         forward or backward pass of one microbatch through one chunk
         send its output    ──► asynchronous; the tensor is kept until the send completes
 
+``schedule`` defines steps, chunks and stages. To post a receive is to start it without waiting. A channel is
+the messages of one kind from one rank to another, and a lane is a set of channels that share a communicator.
+
 Sends never block, because two ranks blocked in a send would deadlock. A pipeline of one rank passes its
 messages in memory and computes in the same order.
 
@@ -90,7 +93,7 @@ def _channels(size: int, *, is_ring: bool = True) -> Iterator[StageMessage]:
 
 @functools.lru_cache(maxsize=16)
 def receives_before(schedule: PipelineSchedule, rank: int) -> tuple[tuple[StageMessage, ...], ...]:
-    """For every step of a rank, the messages from other ranks whose receives it posts first.
+    """Return, for every step of a rank, the messages whose receives the rank posts before that step.
 
     In a simulation of the schedule, these are the messages sent since the rank began its last step. Every
     send or receive that is pending when a step begins is then matched as soon as its partner has run the
@@ -182,7 +185,7 @@ class Pipeline:
 
 
 class _Run:
-    """One optimizer step of one rank."""
+    """The state of one rank during one optimizer step: saved activations, and messages in flight."""
 
     def __init__(
         self,
@@ -203,6 +206,7 @@ class _Run:
         self._posted: dict[StageMessage, tuple[Tensor, PendingCollective]] = {}
 
     def do(self, step: Step, receives: Sequence[StageMessage]) -> None:
+        """Post the receives that are due, wait for the step's input, run the pass, and send its result."""
         for message in receives:
             self._posted[message] = self._pipeline.post(message, self._schedule.tag(message))
         if self._pipeline.group.size > 1 and not is_on("overlap"):
@@ -226,6 +230,7 @@ class _Run:
         return self._loss
 
     def _forward(self, step: Step, received: Tensor | None) -> Tensor:
+        """Run a forward pass and keep what its backward pass needs. Return the activations, or the loss."""
         if received is not None and self._is_training:
             self._inputs[step] = received.requires_grad_()
         with torch.set_grad_enabled(self._is_training):
@@ -241,6 +246,7 @@ class _Run:
         return output.detach()
 
     def _backward(self, step: Step, gradient: Tensor | None) -> Tensor | None:
+        """Run a backward pass, and return the gradient for the previous stage; None in the first stage."""
         forward = step._replace(kind=FORWARD)
         self._finish_send(self._schedule.outgoing(self._rank, forward))
         if step.microbatch == self._schedule.num_microbatches - 1:
@@ -283,6 +289,7 @@ class _Run:
             self._finish_send(message)
 
     def _release_sent(self) -> None:
+        """Free the tensors whose sends have completed."""
         for message in [key for key, (_, pending) in self._sent.items() if pending.is_done]:
             self._sent.pop(message)[1].wait()
 

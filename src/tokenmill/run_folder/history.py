@@ -6,7 +6,10 @@
 
 Each change of an option makes another job, with a folder of its own. The steps that one folder contributes
 are a ``Segment``, and each segment names the checkpoint that it starts from: in ``starts.json`` once it has
-started, and before that in its job. All commands that ask for a training's checkpoints ask here.
+started, and before that in its job. Every command finds a training's checkpoints through this module.
+
+A stage is an earlier training job that this one continues. A checkpoint has a state if it holds the optimizer
+and the data position as well as the weights.
 """
 
 import itertools
@@ -62,7 +65,7 @@ class SavedStep:
     has_state: bool = True
     """Whether it has the optimizer's state and the position in the data, so that a training can continue."""
     kept_as: str = ""
-    """The reason why it stays when newer ones are saved; empty if it does not."""
+    """The reason to keep the checkpoint when newer ones are saved; empty if there is none."""
 
     @property
     def is_periodic(self) -> bool:
@@ -71,17 +74,17 @@ class SavedStep:
 
     @property
     def is_permanent(self) -> bool:
-        """Whether it stays for as long as its training does."""
+        """Whether the checkpoint is kept for as long as its training run exists."""
         return self.kept_as in (PERIODIC, LAST_STEP, BEFORE_DECAY)
 
     def read_state(self) -> State:
-        """Return its metadata."""
+        """Return the metadata from the checkpoint's index."""
         return state_of(read_index(storage.join(self.url, INDEX_NAME)))
 
 
 @dataclass(frozen=True, kw_only=True)
 class OptionChange:
-    """An option that has had another value up to a step."""
+    """A change of an option's value after a step."""
 
     step: int
     """The last step with the old value."""
@@ -95,7 +98,7 @@ class OptionChange:
 class Segment:
     """The steps after a start, up to ``last_step``, that a training makes in one job folder.
 
-    There are none if the folder has only saved the step that it has started from.
+    A segment is empty if the folder has only saved the step that it has started from.
     """
 
     folder: JobFolder
@@ -104,15 +107,16 @@ class Segment:
 
 
 class TrainingHistory:
-    """The history of the training that a job folder is the latest part of. All is read on first use."""
+    """The history of the training run that ends in a job folder. Files are read on first use."""
 
     def __init__(self, folder: JobFolder) -> None:
         self.folder = folder
 
     @cached_property
     def segments(self) -> list[Segment]:
-        """All whose job folders exist, oldest first, including those of earlier stages and other runs."""
+        """The segments whose folders still exist, oldest first, including earlier stages and other runs."""
         segments: list[Segment] = []
+        # Walk backwards: each segment ends at the step from which the later one has started.
         found = _find_segment(self.folder, math.inf)
         while found is not None and found not in segments:  # empty segments could lead to each other
             segments.insert(0, found)
@@ -140,7 +144,7 @@ class TrainingHistory:
 
     @property
     def own_checkpoints(self) -> list[SavedStep]:
-        """The same without those of earlier stages."""
+        """The checkpoints that this job has written in this run, without those of earlier stages."""
         return [saved for saved in self.checkpoints if self.is_own(saved.folder)]
 
     @property
@@ -150,7 +154,7 @@ class TrainingHistory:
 
     @cached_property
     def other_checkpoints(self) -> list[SavedStep]:
-        """The job's checkpoints that lead elsewhere: of other branches, and of other options from step 1."""
+        """The job's checkpoints outside this history: of other branches, or restarts with other options."""
         on_the_way = {saved.url for saved in self.checkpoints}
         found: list[SavedStep] = []
         for folder in (self.folder, *list_sibling_folders(self.folder.url)):
@@ -178,7 +182,7 @@ def compare_options(earlier: Job, later: Job) -> dict[str, tuple[Any, Any]]:
 
 
 def compare_inputs(earlier: Mapping[str, Source], later: Mapping[str, Source]) -> dict[str, tuple[Any, Any]]:
-    """Return the two places of each input that two jobs read from different places."""
+    """Return the old and the new URLs of each input in which two jobs differ."""
 
     def describe(sources: Mapping[str, Source]) -> dict[str, str]:
         return {name: ", ".join(source.urls) for name, source in sources.items() if name != RESUME_INPUT}
@@ -208,6 +212,7 @@ def list_saved_steps(folder: JobFolder) -> list[SavedStep]:
 
 
 def _list_tuned_models(folder: JobFolder, every: int) -> Iterable[SavedStep]:
+    """Return the models that a fine-tuning has kept, and its result. None has an optimizer state."""
     root = folder.at("progress", KEPT_FOLDER)
     models = {}
     for step in list_steps(root):
@@ -223,6 +228,7 @@ def _list_tuned_models(folder: JobFolder, every: int) -> Iterable[SavedStep]:
 
 
 def _find_segment(folder: JobFolder, last_step: float) -> Segment | None:
+    """Return the segment of a job folder that leads up to a step; None if there is none."""
     start = _find_start(folder, last_step) if is_job(folder.url) else None
     if start is None or start.step > last_step:
         return None
@@ -238,6 +244,7 @@ def _find_start(folder: JobFolder, last_step: float) -> TrainingStart | None:
     for start in reversed(starts):
         if start is starts[0] or not is_undone(folder, start):
             return start
+    # No recorded start fits, so derive the start from the job or from its checkpoints.
     if name := folder.job.branched_from:
         url = locate_branch_point(folder.run_url, name)
         return TrainingStart(step=int(name.rpartition("@")[2]), checkpoint=url, config={}, counters={})

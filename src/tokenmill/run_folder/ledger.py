@@ -27,7 +27,11 @@
       released/            ports whose files were removed to save space
       withdrawn/           records that no longer count, as they were
 
-Large jobs have a subfolder for every thousand shards; see ``files.layout``.
+Large jobs have a subfolder for every group of a thousand shards; see ``files.layout``.
+
+To publish a file is to create it whole, unless it exists. To fold files is to pack many small ones into one.
+To withdraw a record is to move it to ``withdrawn/``. A port is a named output of a job, and a source says
+where an input comes from. A divided job works in stages, whose shards exchange scratch files.
 
 Scheduler ids, states and exit codes are hints. A shard is done when its commit record exists, whatever a
 scheduler reports.
@@ -159,7 +163,7 @@ class JobFolder:
     ) -> None:
         """Record the job, or check that the folder holds the same job.
 
-        Placement may change from launch to launch, so the record is rewritten. ``edits`` are its node's.
+        Resources may change between launches, so the record is rewritten. ``edits`` is ``Node.edits``.
 
         Raises:
             IdentityError: the folder holds another job.
@@ -283,7 +287,7 @@ class JobFolder:
         return self.plan()
 
     def prepare_plan(self) -> None:
-        """As ``ensure_plan``, without reading a plan that is there."""
+        """Check that no input was released to save space, and publish the plan if there is none."""
         for name, source in self.sources.items():
             for result in source.results:
                 self._refuse_released(name, result, is_same_run=bool(source.folder))
@@ -302,7 +306,7 @@ class JobFolder:
                 raise
 
     def list_input(self, name: str) -> list[InputFile]:
-        """As ``input_files``, with the logical names that they had before any of their runs was renamed."""
+        """List the files of an input, under the logical names that they had before any run was renamed."""
         source = self.sources[name]
         if len(source.results) < 2:
             return input_files(source, name, self.run_url)
@@ -316,6 +320,7 @@ class JobFolder:
         inputs = digest_of(files)
         header = {"format": FORMAT, "identity": self.record["identity"], "inputs": inputs}
         header["place"] = self._describe_place(self.sources)
+        # Withdraw first: once the plan exists, other tasks take every commit record for a finished shard.
         self._withdraw_stale(inputs, {file.url for listed in files.values() for file in listed})
         storage.publish_once(self.at("plan.jsonl"), dump_plan(header, shards, files))
 
@@ -407,12 +412,12 @@ class JobFolder:
         return newest
 
     def taken_shards(self, launch: str, group: int) -> set[int]:
-        """Shards of one thousand that are leased within a launch, quarantined or done."""
+        """Return the shards of a group that are leased within a launch, quarantined or done."""
         leased = set(map(number_of, self._layout.paths(f"leases/{launch}", group)))
         return leased | self.settled_shards(group)
 
     def settled_shards(self, group: int) -> set[int]:
-        """Shards of one thousand that are quarantined or done."""
+        """Return the shards of a group that are quarantined or done."""
         paths = self._layout.paths("quarantine", group)
         return {*map(number_of, paths), *self._commits.indices_of(group)}
 
@@ -478,7 +483,7 @@ class JobFolder:
         )
 
     def read_attempts(self, part: str = "") -> list[AttemptRecord]:
-        """As ``attempts``, but typed."""
+        """Return the result of ``attempts`` as ``AttemptRecord`` objects."""
         return list(map(AttemptRecord, self.attempts(part)))
 
     def read_first_ranks(self) -> list[AttemptRecord]:
@@ -490,7 +495,7 @@ class JobFolder:
         return self.attempt_files.read_ranks(attempt)
 
     def recent_attempts(self, part: str = "") -> list[dict[str, Any]]:
-        """As ``attempts``, but of a gang's attempts before its last saved progress only one rank each.
+        """Return attempt records, with only one rank for a gang's attempts before its last saved progress.
 
         Only the later ones count for retries, and a month of a large gang has millions of records.
         """
@@ -527,7 +532,7 @@ class JobFolder:
         return self._commits.has(shard)
 
     def seems_done(self, shard: int) -> bool:
-        """As ``is_done`` on a file system, with half the calls; NFS may answer from the last minute."""
+        """Check cheaply for a shard's commit record on a file system. On NFS the answer may be stale."""
         urls = self._commits.url_of(shard), self._commits.segment_url(shard)
         return any(os.path.exists(storage.local_path(url)) for url in urls)
 
@@ -541,7 +546,7 @@ class JobFolder:
         storage.write_atomic(self.at("cancelled.json"), storage.dump_json(mark))
 
     def read_stopped_step(self) -> int:
-        """Return the step of that mark; 0 if the job has none."""
+        """Return the step that ``mark_stopped_at`` has recorded; 0 if there is none."""
         with contextlib.suppress(TokenmillError):  # the job is not cancelled, or its mark is cut off
             return int(storage.read_json(self.at("cancelled.json")).get("stopped_at_step", 0))
         return 0
@@ -693,7 +698,7 @@ class JobFolder:
         return True
 
     def tidy(self) -> None:
-        """Release and fold what the tasks of a complete job have left; none of them may still run."""
+        """Remove and fold the leftover files of a complete job. Call it only after all tasks have ended."""
         if not self._is_tidy:  # the driver asks at every poll
             self._is_tidy = True
             self._remove_stages()
@@ -754,7 +759,7 @@ def input_files(source: Source, name: str, run_url: str = "") -> list[InputFile]
 
 
 def _list_planned_rows(folder: JobFolder, source: Source) -> Iterator[list[list[Any]]]:
-    """Yield the planned files of each input of a job's relatives that has the results of a source."""
+    """Yield the file lists from the plans of related jobs that read the same results as ``source``."""
 
     def identify(each: Source) -> set[tuple[str, str]]:
         return {(resolve_links(result.folder), result.port) for result in each.results}
@@ -780,6 +785,7 @@ def _list_relatives(folder: JobFolder) -> Iterator[str]:
 
 
 def _parent_files(source: Source) -> list[InputFile]:
+    """List the files of a parent job's port, from the parent's manifest."""
     parent = JobFolder(source.folder)
     if not is_job(parent.url):
         raise InputError(

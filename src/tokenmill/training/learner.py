@@ -3,6 +3,10 @@
 count valid labels over all ranks ──► N
 for each microbatch, in the pipeline's order: forward, Σ nll / N, backward ──► gradients into buckets
 sum over data parallel ranks ──► norm over all ranks, clip ──► optimizer ──► all-gather parameters
+
+A label is valid unless it is masked, and nll is its negative log-likelihood. A sample is one sequence of the
+data. Buckets are the flat buffers in which gradients are reduced. The guard checks the loss and the gradient
+norm, and gives the verdict on a step: take, skip or roll back.
 """
 
 import math
@@ -109,11 +113,11 @@ class Learner:
     Attributes:
         objective: custom losses; None: the cross-entropy alone.
         weights: the master weights.
-        average: their moving average, which the caller updates; None: there is none.
+        average: the moving average of the weights, which the caller updates; None: there is none.
         before_update: called with step, loss and learning rate while the model's buckets hold the gradients.
         skipped: the steps to leave out.
         refused: each step that the guard has not taken, with its samples; the caller may clear the list.
-        last_loss: that of the last step, even if the guard has raised.
+        last_loss: the loss of the last step, even if the guard has raised.
     """
 
     def __init__(
@@ -185,10 +189,12 @@ class Learner:
         clock = StepClock()
         batches = self._batches(step)
         clock.mark("data")
+        # Count before the passes, so that every label has the same weight however the batch is split.
         num_valid = self._count_valid(batches)
         clock.mark("wait")
         losses = self._run_passes(step, batches, num_valid)
         clock.mark("passes")
+        # Reduce the gradients and the loss before the guard sees them, so that all ranks reach one verdict.
         finish_step(self.model.buckets)
         agreed = self._reduce_loss(losses, num_valid, stop=stop, save=save, own_seconds=own_seconds)
         clock.mark("wait")
@@ -222,6 +228,7 @@ class Learner:
         )
 
     def _run_passes(self, step: int, batches: list[Batch], num_valid: int) -> Tensor:
+        """Run the forward and backward passes of all microbatches, and return this rank's summed loss."""
         if self.objective is not None:
             self.objective.start_step(step)
         return self.model.backward(batches, num_valid, z_loss=self._config.z_loss, objective=self.objective)
@@ -243,6 +250,7 @@ class Learner:
         )
 
     def _reduce_terms(self, num_valid: int) -> dict[str, float]:
+        """Return the mean of each named loss term over the global batch, for the metrics."""
         totals = self.model.sum_own_losses()
         if self.objective is not None:
             totals = totals | dict(zip(self.objective.names, self.objective.totals, strict=True))
@@ -258,7 +266,7 @@ class Learner:
     def _batches(self, step: int) -> list[Batch]:
         """Return this rank's microbatches of a step, and start to prefetch those of the next."""
         wanted = self._sample_indices(step)
-        self._loader.expect(wanted)  # those of a first step are read side by side too
+        self._loader.expect(wanted)  # nothing has prefetched the first step, so start all its reads now
         batches = [self.model.local(self._loader.batch(indices)) for indices in wanted]
         self._loader.expect(self._sample_indices(step + 1))
         return batches
@@ -281,6 +289,7 @@ class Learner:
     ) -> _Agreed:
         """Share the loss and all that ranks must agree on, in one all-reduce."""
         everyone = self.model.layout.everyone
+        # The layout is: loss, stop, save, a non-finite flag for each rank, and the seconds of each rank.
         message = torch.zeros(3 + 2 * everyone.size, dtype=torch.float64, device=losses.device)
         message[0] = losses
         # fill_ passes a number as an argument of its kernel, so the host does not wait for a copy

@@ -1,5 +1,8 @@
 """Trains a decoder on token shards with a gang of ranks, in any parallel layout.
 
+This is the entry of the pretraining job. The decorators of ``run`` let a plan check the job, estimate its
+cost and connect its inputs and outputs without importing torch. ``training_loop`` does the training.
+
 inputs   one or more inputs of token shards (``mixture`` names them), one of held-out shards;
          checkpoint  optional: the model to start from, with its architecture and context length
          size        optional: values for the options that the recipe does not name (``planning/sizing.py``)
@@ -61,6 +64,7 @@ def build_folder_ports(config: TrainerConfig) -> Ports:
 
 
 def _ports(config: TrainerConfig) -> Ports:
+    """Return the inputs and outputs of ``run``, which also accepts fitted shares of the mixture."""
     training = build_folder_ports(config)
     return replace(training, takes=(*training.takes, WEIGHTS))
 
@@ -103,5 +107,6 @@ def run(config: TrainerConfig, task: Task) -> None:
     task.report_phase("loading torch")
     from tokenmill.training.training_loop import train  # torch takes seconds to import; plans skip it
 
+    # Make each INPUT/FOLDER of the mixture an input, and complete the config from `size` and `weights`.
     with folders_as_inputs(task, list_divided(config.mixture)), weighted(sized(config, task), task) as whole:
         train(whole, task)

@@ -1,4 +1,12 @@
-"""The training loop of one rank: steps, held-out loss, checkpoints and metrics."""
+"""The training loop of one rank: steps, held-out loss, checkpoints and metrics.
+
+    open the data ──► connect the ranks ──► build the model ──► load a checkpoint ──► steps ──► outputs
+    each step: learn ──► callbacks ──► held-out loss ──► log ──► save ──► hook
+
+The ``Learner`` computes a step, and returns a verdict: take it, skip it, or roll back to a checkpoint after a
+loss spike. Callbacks are the user's classes, and may change the weights. The hook only reads the model, for
+example to evaluate it. The ``Watch`` keeps the status, times the ranks, and asks for saves by the clock.
+"""
 
 import contextlib
 import functools
@@ -68,6 +76,8 @@ def train(
     mesh = config.parallel.mesh(task.world_size)
     config.batches.check_division(microbatch_size=config.microbatch_size, dp=mesh.dp)
     task.report_phase("opening the data and connecting the ranks")
+    # Many shards in an object store are opened only after connecting, so that the ranks can share the
+    # requests for their footers. Other data is opened now, so that bad input fails before the rendezvous.
     shared = [] if opener else shared_shards(config, task)
     data = None if shared else open_data(config, task, opener or open_pieces)
     device = choose_task_device(config.device, task)
@@ -80,6 +90,7 @@ def train(
             footers = gather_footers(shared, world.everyone)
             data = open_data(config, task, functools.partial(open_pieces, footers=footers))
         with contextlib.closing(data.loader):
+            # Options set to auto depend on the devices of all ranks, and the model is built from them.
             config, choice = choose_options(config, task, world, data.identity(config))
             with guarding_memory(task, device, choice):
                 _TrainingLoop(config, task, world, data, tracker or NoTracker(), hook).run()
@@ -136,7 +147,7 @@ class _TrainingLoop:
         try:
             with track_job(self._task, plain(config), config.trackers, step=step) as self._tracked:
                 self._train_and_publish(step)
-        except TaskStopped:  # only now, since the mark lets the driver end the ranks
+        except TaskStopped:  # mark the stop after the trackers have closed: the driver may then end the ranks
             self._watch.end_if_at_stop(self._saved_step)
             raise
         self._tracker.close()
@@ -152,9 +163,11 @@ class _TrainingLoop:
         publish_ema(self._task, self._learner, self._state.identity, last_url)
         if self._task.rank == 0:
             self._publish_outputs()
+        # This comes last, because it allows `tokenmill gc` to remove checkpoints.
         self._checkpointer.release()
 
     def _train_from(self, step: int) -> None:
+        """Run all remaining steps. ``step`` is the number of steps that are already done."""
         num_steps = self._config.num_steps
         self._task.log.info(
             "%d steps to do, up to %d tokens",
@@ -166,6 +179,7 @@ class _TrainingLoop:
         self._tracked.log_records(self._checkpointer.metrics)
         self._tracked.log_records(self._hook.earlier_records(step))
         self._learner.start(self._task, has_new_tokens=self._data.has_new_tokens)
+        # On a GPU, compare the fast kernels with plain torch before any step relies on them.
         check_learner(self._config, self._task, self._world, self._learner, step + 1)
         compiling = ", which torch.compile makes slow" if self._config.parallel.compile else ""
         self._task.report_phase(f"starting the first step{compiling}")
@@ -192,6 +206,7 @@ class _TrainingLoop:
             self._watch.status.add_point(step, point)
 
     def _learn(self, step: int) -> StepResult:
+        """Run the optimizer step under the profiler and the hang watchdog."""
         overlap = self._world.device.type == "cuda"  # on a CPU, messages take the cores that compute
         # A step that is left out takes no time, and the watch for hangs must not expect that of the others.
         is_left_out = self._learner.skipped.holds(step, self._learner.samples_of(step))
@@ -235,6 +250,8 @@ class _TrainingLoop:
         measured = (self._measure_heldout(step) if config.is_heldout_due(step) else {}) | custom
         record = self._record(step, result, measured) if measured or self._is_logged(step) else {}
         self._add_point(step, result, record)
+        # Save after logging, so that this step's metrics are saved too. All ranks have agreed on
+        # `result.stop` and `result.save`, so they all save the same step.
         if is_last or result.stop or result.save or config.is_save_due(step):
             self._save(step)
         if is_last or result.stop:
@@ -259,6 +276,7 @@ class _TrainingLoop:
             )
 
     def _record(self, step: int, result: StepResult, measured: Mapping[str, Any]) -> dict[str, Any]:
+        """Log a step's metrics and return them. Rank 0 also passes them to the checkpointer and trackers."""
         place = {"step": step, "consumed_tokens": self._state.batches.consumed_tokens(step)}
         record = self._log.log_step({**place, **step_fields(self._config, step, result), **measured})
         if self._task.rank == 0:
@@ -279,6 +297,7 @@ class _TrainingLoop:
         self._watch.status.add_point(step, {**record, **point})
 
     def _locate(self, step: int) -> dict[str, int]:
+        """Return a step's position in the data."""
         return {
             "consumed_tokens": self._state.batches.consumed_tokens(step),
             "first_sample": self._learner.samples_of(step).start,
@@ -286,7 +305,7 @@ class _TrainingLoop:
 
     def _save(self, step: int) -> None:
         self._saved_step = step
-        self._learner.refused.clear()  # to skip them would undo this checkpoint
+        self._learner.refused.clear()  # skipping these earlier steps would now undo this checkpoint
         counters = self._state.collect_counters()
         with (
             self._task.doing("save", f"the save after step {step}"),

@@ -1,13 +1,15 @@
-"""MinHash deduplication: signatures here, then jobs that all kinds of signatures share.
+"""MinHash signatures, the first job in the removal of near-duplicate documents.
 
 A document's signature is, for each of P hash functions, the smallest hash of its word n-grams. Two documents
 agree in one of them with probability J, the Jaccard similarity of their n-grams; P = bands x rows, and
 documents that agree in all rows of some band become a pair: with probability
 ``1 - (1 - J ** rows) ** bands``.
 
-    signatures ──> buckets.py ──> clusters.py ──> drop.py
+    signatures ──> buckets.py ──> clusters/ ──> drop.py
                        └── index.py: what later documents are compared to
     gang.py: from documents to clusters in the memory of a gang
+
+The later jobs find the pairs, join the pairs into clusters, and drop all but one document of each cluster.
 
 Broder 1997, "On the resemblance and containment of documents"; Leskovec et al., "Mining of Massive Datasets",
 section 3.4; settings of Penedo et al. 2024, arXiv 2406.17557, section 3.4.
@@ -121,7 +123,10 @@ def match_probability(jaccard: float, config: SignaturesConfig) -> float:
 
 
 class MinHasher:
-    """Hashes a document's bands."""
+    """Computes one hash for each band of a document's signature.
+
+    ``settings`` is a digest of the options that must be equal for two signatures to be comparable.
+    """
 
     has_checks = False
     unhashed = "too_short"
@@ -146,6 +151,7 @@ class MinHasher:
         if self._skips_headers:
             text = strip_licence_header(document.text)
             document = Document(id=document.id, text=text, metadata=document.metadata)
+        # In prose all numbers count as one word. Short texts and tables may differ only in their numbers.
         words = compared_words(document, numbers=False)
         if len(words) < self._n or not (self._numbers_alike or _is_prose(words)):
             words = compared_words(document, numbers=True)
@@ -158,7 +164,10 @@ class MinHasher:
     def hash_batch(
         self, documents: Sequence[Document], texts: Sequence[bytes], rows: Rows
     ) -> NDArray[np.bool_]:
-        """Fill the rows of ordinary prose from its plain ``texts``, as ``hash`` would, and mark them."""
+        """Fill the rows of ordinary prose in one kernel call, and return a mask of the rows that are filled.
+
+        The caller passes the other documents to ``hash``, which would give the same rows for prose.
+        """
         if self._skips_headers:
             return np.zeros(len(documents), np.bool_)
         data = np.frombuffer(b"".join(texts), np.uint8)

@@ -9,6 +9,10 @@ Resuming applies the same rule to the existing run folder. With an executor that
 submitted at once and wait at the scheduler for all arrays of their parents; if the driver dies, the queue
 continues without it, since workers make plans and manifests themselves. Such a child is as wide as its
 parents' workloads suggest; if its plan turns out to need more, it is submitted again.
+
+A tick is one poll of the executor and the job folders. A ``Node`` is a job in the recipe's graph, with its
+folder. A controller is a driver that runs as a job of the cluster, and a gate is a controller that only
+submits and exits (``backends.controllers``). A successor is a driver that takes over from another driver.
 """
 
 import functools
@@ -92,11 +96,10 @@ def run_recipe(
         executor: starts tasks.
         retry_failed: release shards from quarantine first.
         on_change: called with the state of all jobs after every tick, less often for a large job, and from
-            another thread while the
-            executor ``local`` works on a job.
+            another thread while the executor ``local`` works on a job.
         detach: submit what can be queued and return; only for executors that queue.
-        relay: given if this driver succeeds another one, whose launches then count; once it returns true,
-            the driver returns and leaves queued jobs in place.
+        relay: given if this driver is a successor, which keeps the run's cancellations and frozen code. Once
+            ``relay()`` is true, the driver returns and leaves queued jobs in place.
 
     Raises:
         JobError: a job failed.
@@ -105,6 +108,8 @@ def run_recipe(
     """
     run_url = storage.absolute(run_url)
     _check_detach(executor, detach=detach)
+    # Taking the lock writes to the folder, so first check that the user trusts the folder's records, which
+    # name code to run, and that the folder holds nothing but a run of this recipe.
     confirm_run(run_url)
     nodes = lay_out(recipe, run_url)
     refuse_foreign(recipe, run_url)
@@ -112,11 +117,17 @@ def run_recipe(
     kept = scope.kept_jobs
     is_successor = relay is not None
     with lock_run(run_url, is_brief=detach, after=scope.epoch) as lock:
+        # 1. No job may read or write a corpus from which `tokenmill remove` is still removing documents.
         refuse_unfinished(run_url, list_input_urls(recipe))
+        # 2. On a resume, cancel queued launches whose resources have changed, so that they are submitted
+        # again. This compares with the recorded resources, which step 3 overwrites.
         if not is_successor:
             withdraw_changed_requests(run_url, nodes, executor, is_resume=retry_failed)
+        # 3. Record the run and its jobs for the workers, and clear failures that no longer apply.
         prepare_run(recipe, run_url, nodes, retry_failed=retry_failed, is_successor=is_successor, kept=kept)
+        # 4. Choose the code that tasks will import, and note it in the run that step 3 has recorded.
         prepare_code(run_url, nodes, executor, is_successor=is_successor, kept=kept.values())
+        # 5. Point the links in latest/ at the complete jobs. Step 3 may have given a job another folder.
         complete = refresh_latest(run_url, kept)
         failed_before = [] if relay else [name for name, node in nodes.items() if node.folder.quarantined()]
         driver = Driver(nodes, executor, lock)
@@ -131,7 +142,8 @@ def run_recipe(
             show_latest(nodes[name].folder.url)
     excused = excused_jobs(run_url)
     failures = driver.failures(excused)
-    # a controller that detaches must still submit its successor, which retries the job
+    # Raise the scheduler's own error if refusals are the only failures. A controller that leaves work in the
+    # queue does not raise it, because it must still submit its successor, which retries the job.
     if (refusals := driver.refusals()) and len(refusals) == len(failures):
         if relay is None or not driver.is_queued:
             raise refusals[0]
@@ -155,7 +167,7 @@ def _check_detach(executor: Executor, *, detach: bool) -> None:
 
 
 class Driver:
-    """Applies the rule to a run until nothing is left to do.
+    """Launches and watches the jobs of a run, by the rule in the module's docstring.
 
     Args:
         nodes: jobs in order of the graph.
@@ -167,7 +179,7 @@ class Driver:
     Attributes:
         launch_seconds: time in launches since the last pause; includes the work of a blocking executor.
         is_queued: whether, after a tick, there is work left and all that fits is running or queued.
-        is_gate: whether a later gate follows, so that a job which is refused for now counts as not fitting.
+        is_gate: whether this driver is a gate, which leaves a temporarily refused job to the next gate.
     """
 
     def __init__(
@@ -229,6 +241,7 @@ class Driver:
             self._cancel(again)
         self._shared.begin_tick(live)
         self._update_exclusions(live)
+        # Parents come first and new launches join `live`, so a child can be queued in its parent's tick.
         busy = [name for name in self.nodes if self._advance(name, live)]
         self._busy = busy
         self._admission.poll(live)
@@ -237,12 +250,12 @@ class Driver:
         return bool(busy or self._uncancelled)
 
     def may_detach(self, scope: DriverScope) -> bool:
-        """Return whether all that fits is queued, which is nothing if kept jobs have filled the queue."""
+        """Return whether all that fits is queued, or the run has other jobs and a gate submits the rest."""
         policy = self._adapter.limit_policy
         return self.is_queued or bool(scope.kept_jobs and policy and policy.leaves_rest_to_gate)
 
     def has_served(self, scope: DriverScope) -> bool:
-        """Return whether all remaining work is queued, and is that of other callers."""
+        """Return whether this caller's shards have ended, and only other callers' queued work is left."""
         if not (scope.partial_jobs and self.is_queued and scope.partial_jobs.keys() >= set(self._busy)):
             return False
         for name in self._busy:
@@ -299,7 +312,7 @@ class Driver:
         """Apply the rule to one job; True if there is more to do for it."""
         node, progress = self.nodes[name], self._progress[name]
         running = [launch for launch in progress.launches if launch.token in live]
-        own = [launch for launch in running if not launch.allocation]  # other jobs need a shared one
+        own = [launch for launch in running if not launch.allocation]  # other jobs need shared allocations
         if self._is_complete(name):
             self._stop_surplus(progress, own)
             if not running:
@@ -316,6 +329,7 @@ class Driver:
             self._widen(node, launch)
         if running or not self._are_settled(progress, live):
             return True
+        # Find out why attempts died first: that decides on quarantine and on the next launch's resources.
         self._classify_losses(node, progress, live)
         if not self._should_launch(node, progress) or not self._parents_allow(node, live):
             return False
@@ -324,6 +338,7 @@ class Driver:
         return is_pause or self._launch(node, live)
 
     def _is_complete(self, name: str) -> bool:
+        """Return whether a job has a manifest, and publish the manifest if all shards are done."""
         if name not in self._complete:
             folder = self.nodes[name].folder
             if self._clock() > self._folded + _FOLD_SECONDS:
@@ -427,6 +442,7 @@ class Driver:
         return losses(node.folder, newest) > 0 or len(node.folder.done()) > node.folder.intent(newest)["done"]
 
     def _parents_allow(self, node: Node, live: set[str]) -> bool:
+        """Return whether each parent is complete, or has a launch that the job can be queued behind."""
         for parent in node.parents:
             if parent in self._complete:
                 continue
@@ -447,6 +463,7 @@ class Driver:
             node.folder.ensure_plan()
             if self._is_complete(node.job.name):
                 return True
+        # An idle launch began no attempt. After several in a row, the job is at fault and not the nodes.
         idle = node.folder.num_idle_launches()
         if idle >= MAX_IDLE_LAUNCHES:
             progress.idle_nodes = acquit_idle_launches(node.folder)
@@ -482,6 +499,7 @@ class Driver:
         return jobs
 
     def _next_launch(self, node: Node, live: set[str]) -> Launch:
+        """Build a job's next launch. A relaunch may get more memory or time, and avoids faulty nodes."""
         # a complete parent may still have surplus tasks or segments in the queue
         awaited = [name for name in node.parents if name not in self._complete]
         parents = [launch for name in awaited for launch in self._progress[name].launches]
@@ -511,6 +529,7 @@ class Driver:
         return sorted(set(range(folder.num_shards() or 0)) - folder.done() - folder.quarantined().keys())
 
     def _bounded(self, node: Node) -> Resources | None:
+        """Return a job's resources with their growth capped by the cluster; None without a scheduler."""
         return self._adapter.bound_resources(self._sizer.place(node.job.name)) if self._scheduler else None
 
     def statuses(self) -> list[JobStatus]:

@@ -1,4 +1,8 @@
-"""Batch scripts: pure functions of a launch and a site, whose flags override ours. See sbatch(1).
+"""The text of SLURM batch scripts, built from a launch and a site. Nothing is submitted here.
+
+``batch_script`` writes the ``#SBATCH`` lines, the site's setup, and the command that starts workers. A site
+describes a cluster, and its flags override ours; see sbatch(1). A chunk is one ``sbatch`` call of a launch.
+A packed launch runs a pool of workers on each node. A part is a set of a gang's ranks with equal resources.
 
 A gang with several parts is one heterogeneous job, with consecutive ranks::
 
@@ -89,9 +93,9 @@ class LaunchChunk:
     is_single: bool = False
     """One task as a plain job, on a cluster without arrays."""
     packing: Packing | None = None
-    """Of a packed launch, whose array tasks are SLURM jobs of many workers."""
+    """Division of a packed launch into SLURM jobs of many workers; None if the launch is not packed."""
     pool: GangPart | None = None
-    """The request of such a job, with a rank for the pool of each node."""
+    """Resources of one SLURM job of a packed launch, with one rank for the pool of each node."""
     offers: tuple[NodeOffer, ...] = ()
     """The nodes of each part, as the cluster shows them; empty: as the site states them."""
 
@@ -167,7 +171,7 @@ def batch_script(
 
 
 def list_needs(resources: Resources, offers: Sequence[NodeOffer], *, is_gang: bool) -> list[Need]:
-    """Return the need of each part of a gang, or that of one task of an array."""
+    """Return what to request from SLURM for each part of a gang, or for one task of an array."""
     return [
         Need(
             part=part if is_gang else replace(part, ranks=1),
@@ -186,7 +190,8 @@ def job_flags(
     """The flags of a chunk that do not depend on its size."""
     gang = launch.folder.job.layout == "gang"
     output = f"chunk{chunk.number}.{'%j' if gang or chunk.is_single else '%A_%a'}.out"
-    # without srun the batch shell becomes the worker, or its runtime; else the step is signalled
+    # The notice is the signal before the time limit. SLURM sends it to the srun step, or with "B:" to the
+    # batch shell, which the worker or its container runtime has replaced.
     notice = notice_signal(site.container) if gang or _has_step(chunk, site) else "B:USR1"
     flags: dict[str, Any] = {
         "comment": f"{NAME_PREFIX}:{launch.token}",
@@ -217,6 +222,7 @@ def escaped(path: str) -> str:
 
 
 def _command(launch: Launch, chunk: LaunchChunk, whole_site: Site, view: HostView | None) -> str:
+    """Return the script's last lines, which start a gang's supervisor, an srun step, or the worker itself."""
     site = whole_site.for_job(launch.asked)
     python = site.container.python if site.container else site.python
     options = view.python_options if view else ()
@@ -304,7 +310,7 @@ def parts_of(resources: Resources) -> tuple[GangPart, ...]:
 
 
 def part_sites(parts: Sequence[GangPart], site: Site, section: str) -> list[Site]:
-    """The flat site of each part of a gang: each has its own place, but one script starts them all."""
+    """Return the site's settings for each part of a gang. One script starts all, so they share its setup."""
     job = site.for_kind(has_gpus=any(part.gpus for part in parts), section=section)
     shared = {key: getattr(job, key) for key in ("setup", "python", "container", "srun_args")}
     return [replace(site.for_kind(has_gpus=part.gpus > 0, section=section), **shared) for part in parts]
@@ -325,6 +331,7 @@ def with_components(
 
 
 def _add_components(script: str, components: Sequence[Flags]) -> str:
+    """Insert the further components of a heterogeneous job after the script's last ``#SBATCH`` line."""
     if not components:
         return script
     lines = script.splitlines(keepends=True)
