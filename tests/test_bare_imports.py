@@ -27,7 +27,7 @@ NEEDS_MORE |= dict.fromkeys(
         for n in (
             *("atomics", "numba_ops", "paged_attention", "machine_code", "product_code"),
             *("pass_program", "float_products"),
-            *("step_code", "row_code", "attention_code", "recurrent_code"),
+            *("step_code", "row_code", "attention_code", "recurrent_code", "training_code"),
         )
     ),
     "numba",
