@@ -206,7 +206,12 @@ def read_lines_of(file: BinaryIO, source: ReadContext) -> Iterator[tuple[int, Li
     if is_documents_file(file):
         yield from _unbatch(read_frame_lines(file, source))
     else:
-        yield from _unbatch(read_line_batches(stored_text(file, source), file, source))
+        yield from lines_of(stored_text(file, source), file, source)
+
+
+def lines_of(text: StoredText, file: BinaryIO, source: ReadContext) -> Iterator[tuple[int, Line]]:
+    """Yield the lines of ``read_line_batches`` without their ends, each with its offset."""
+    return _unbatch(read_line_batches(text, file, source))
 
 
 def read_line_batches(text: StoredText, file: BinaryIO, source: ReadContext) -> Iterator[LineBatch]:

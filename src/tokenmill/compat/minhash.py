@@ -1,0 +1,15 @@
+"""A released step of MinHash, for four hash functions at a time.
+
+Deprecated: use ``tokenmill.data.dedup.minhash.signature``.
+"""
+
+from tokenmill.data.dedup.minhash import lower_minima
+from tokenmill.data.words.hashes import Hashes
+
+__all__: list[str] = []
+
+
+def lower(minima: Hashes, values: Hashes, multipliers: Hashes, offsets: Hashes, at: int) -> None:
+    """Update ``minima[at : at + 4]`` with the smallest ``a x + b`` over ``values``."""
+    four = slice(at, at + 4)
+    lower_minima(minima[four], values, multipliers[four], offsets[four])
