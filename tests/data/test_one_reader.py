@@ -320,7 +320,9 @@ def test_a_single_named_column_has_the_same_rows_for_all(save):
         assert len(read(save("b.csv", b"Exam\nMay\n\nquestion\nWhy?\nHow?\n"))) == 2, read.__name__
 
 
-@pytest.mark.parametrize("words", ["question apple", "apple pear  question plum", "well-being text e-mail"])
+@pytest.mark.parametrize(
+    "words", ["question apple", "apple pear  question plum", "well-being Texas text e-mail"]
+)
 def test_a_list_of_words_keeps_those_above_a_usual_name(save, words):
     piece = save("a.csv", "\n".join(["word", *words.split(" ")]).encode())
     for read in (of_rows, of_tuning, of_items):

@@ -145,9 +145,10 @@ def _is_in_word_list(rows: Sequence[list[str]], number: int) -> bool:
     """Return whether a row such as "question" is just one in a column of mostly single words."""
     if any(map(is_wide, rows)):
         return False
-    above = next("".join(row).strip() for row in reversed(rows[:number]) if any(row))
-    if not _is_word(above) or above.islower() != "".join(rows[number]).islower():
-        return False  # it is written like a title, and not like an entry
+    above = ("".join(row).strip() for row in rows[:number])
+    is_lower = "".join(rows[number]).islower()
+    if not any(_is_word(cell) and cell.islower() == is_lower for cell in above):
+        return False  # they are written like a title, and not like entries
     cells = ["".join(row).strip() for row in rows if any(row)]
     return len(list(filter(_is_word, cells))) > _MIN_WORD_SHARE * len(cells)
 
