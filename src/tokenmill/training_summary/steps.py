@@ -198,7 +198,7 @@ def count_domain_parts(document_bytes: float) -> int:
     return min(_MAX_DOMAIN_PARTS, 1 + int(document_bytes * DOMAINS_SHARE / _DOMAIN_PART_BYTES))
 
 
-@pass_step("metadata", seconds_per_gb=13, memory_per_byte=0.2, stored_share=DOMAINS_SHARE)
+@pass_step("metadata", seconds_per_gb=30, memory_per_byte=0.2, stored_share=DOMAINS_SHARE)
 def run_metadata(part: StepPart) -> Iterator[Any]:
     """Sum the rows of each file by the traits of its documents, and those of all files by domain."""
     domains: dict[bool, Counter[str]] = defaultdict(Counter)

@@ -289,7 +289,7 @@ def _search_files(part: StepPart, work: Callable[[RunFile], _FileResult]) -> Ite
         yield values["path"], result and vars(result) | {"hits": [hit.to_plain() for hit in result.hits]}
 
 
-@pass_step("documents", seconds_per_gb=120, memory_per_byte=0.1, stored_share=KEYS_SHARE)
+@pass_step("documents", seconds_per_gb=300, memory_per_byte=0.1, stored_share=KEYS_SHARE)
 def run_rules(part: StepPart) -> Iterator[Any]:
     """Match the rules with all documents, and store the keys that these answer to."""
     return _search_files(part, functools.partial(_match_rules, Matcher.of(part.shared), part))
@@ -305,7 +305,7 @@ def run_keys(part: StepPart) -> Iterator[str]:
             yield path
 
 
-@pass_step("copies", seconds_per_gb=16)
+@pass_step("copies", seconds_per_gb=40)
 def run_copies(part: StepPart) -> Iterator[Any]:
     """Find the documents that answer to a key."""
     return _search_files(part, functools.partial(_match_keys, Matcher.of(part.shared)))
