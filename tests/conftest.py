@@ -286,7 +286,7 @@ def s3_base(s3_endpoint: str, monkeypatch: pytest.MonkeyPatch) -> str:
 @pytest.fixture(scope="session")
 def s3_servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str], Any]]:
     """Starts seaweed or rclone the first time that it is asked for; skips where its program is missing."""
-    servers = importlib.import_module("lib.s3_servers")
+    servers = importlib.import_module("tools.lib.s3_servers")
     with contextlib.ExitStack() as stack:
 
         @functools.cache
@@ -306,8 +306,8 @@ def s3_proxy(
 ) -> Iterator[Any]:
     """A proxy before each of the real servers, which this process then finds through the environment."""
     server = s3_servers(request.param)
-    with importlib.import_module("lib.s3_proxy").Proxy(server.host, server.port) as proxy:
-        for key, value in importlib.import_module("lib.s3_servers").environment(proxy.endpoint).items():
+    with importlib.import_module("tools.lib.s3_proxy").Proxy(server.host, server.port) as proxy:
+        for key, value in importlib.import_module("tools.lib.s3_servers").environment(proxy.endpoint).items():
             monkeypatch.setenv(key, value)
         storage.s3_of.cache_clear()
         yield proxy
@@ -369,7 +369,7 @@ def waits(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[float]]:
 def web(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, waits: list[float]) -> Iterator[Any]:
     """A mock web server, which is also the mirror of Common Crawl."""
     (tmp_path / "web").mkdir()
-    with importlib.import_module("lib.web_mock").WebMock(tmp_path / "web") as mock:
+    with importlib.import_module("tools.lib.web_mock").WebMock(tmp_path / "web") as mock:
         monkeypatch.setitem(
             importlib.import_module("fsspec.config").conf, "commoncrawl", {"mirror": mock.url}
         )
@@ -379,7 +379,7 @@ def web(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, waits: list[float]) -> 
 @pytest.fixture
 def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, waits: list[float]) -> Iterator[Any]:
     """A mock of the Hugging Face Hub, and no token."""
-    with importlib.import_module("lib.web_mock").HubMock(tmp_path / "hub") as mock:
+    with importlib.import_module("tools.lib.web_mock").HubMock(tmp_path / "hub") as mock:
         for name in ("HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"):
             monkeypatch.delenv(name, raising=False)
         settings = {"ENDPOINT": mock.url, "HF_TOKEN_PATH": str(tmp_path / "token"), "HF_HUB_OFFLINE": False}

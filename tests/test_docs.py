@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from lib.flags_as_set import replace_flags, split_line
-from lib.manual_pages import expand_variables
+from tools.lib.flags_as_set import replace_flags, split_line
+from tools.lib.manual_pages import expand_variables
 from typer.main import get_command
 from typer.testing import CliRunner
 

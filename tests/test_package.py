@@ -12,9 +12,9 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from lib.program import ROOT
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
+from tools.lib.program import ROOT
 
 from tokenmill.cli import COMMANDS
 from tokenmill.commit import find_commit

@@ -4,7 +4,7 @@ import re
 from dataclasses import fields
 from pathlib import Path
 
-from lib.manual_pages import list_written_pages
+from tools.lib.manual_pages import list_written_pages
 
 from tokenmill.data.pipeline import BLOCKS
 

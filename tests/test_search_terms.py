@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 import pytest
-from lib.manual_pages import list_written_pages
+from tools.lib.manual_pages import list_written_pages
 
 DOCS = Path(__file__).parents[1] / "docs"
 TERMS = {

@@ -16,7 +16,7 @@ import cmarkgfm
 import lxml.html
 import pytest
 from cmarkgfm.cmark import Options
-from lib.browser import NO_BROWSER, PATIENCE_MS, find_browser, running_browser
+from tools.lib.browser import NO_BROWSER, PATIENCE_MS, find_browser, running_browser
 
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"

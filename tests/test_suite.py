@@ -6,8 +6,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from lib.program import ROOT
 from own_home import remove_downloads
+from tools.lib.program import ROOT
 
 from tokenmill.data.trained import language_id
 from tokenmill.evaluation.tasks.cache import cache_folder
@@ -57,7 +57,7 @@ def test_downloads_are_removed_and_kernels_stay(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_late_result_does_not_reach_the_next_program() -> None:
-    from lib.ranks import Ranks  # imports torch
+    from tools.lib.ranks import Ranks  # imports torch
 
     ranks = Ranks(1)
     try:

@@ -5,14 +5,24 @@ from posixpath import dirname
 
 import pytest
 import yaml
-from lib.program import ROOT
-from lib.releases.history import RELEASES
-from lib.tiers.needs import NEEDS
-from lib.tiers.steps import ALL_JOBS, CI_JOBS, JOBS, STAGES, list_programs, list_steps, read_programs
 from tiers import AREAS, LISTS
+from tools.lib.program import ROOT
+from tools.lib.releases.history import RELEASES
+from tools.lib.tiers.needs import NEEDS
+from tools.lib.tiers.steps import (
+    ALL_JOBS,
+    CI_JOBS,
+    JOBS,
+    STAGES,
+    list_modules,
+    list_programs,
+    list_steps,
+    read_programs,
+)
 
 TEST_FILES = sorted(str(path.relative_to(ROOT)) for path in ROOT.glob("tests/**/test_*.py"))
 TOOLS = {path.removeprefix("tools/") for path in list_programs() if path.startswith("tools/")}
+TOOLS |= list_modules().keys()
 
 
 def test_the_lists_name_files_and_tests_that_exist():
@@ -63,7 +73,7 @@ def test_lint_compares_the_names_with_the_last_release():
 
 
 def test_programs_without_a_suffix_are_found():
-    assert {"tools/test", "tools/faults/data", "slurm/local_cluster/start"} <= set(list_programs())
+    assert {"tools/test", "slurm/local_cluster/start"} <= set(list_programs())
     assert all((ROOT / path).read_text().startswith("#!/usr/bin/env python3\n") for path in list_programs())
 
 

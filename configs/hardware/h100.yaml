@@ -3,7 +3,7 @@
 name: h100
 device_name: NVIDIA H100 80GB HBM3
 peak_flops: {bfloat16: 989.0e+12, float16: 989.0e+12, float32: 67.0e+12, float64: 34.0e+12}  # dense, no sparsity
-# Not from the data sheet: fitted to published end-to-end training speeds (tools/compare/plan shows the error), so they
+# Not from the data sheet: fitted to published end-to-end training speeds (tools.compare.plan shows the error), so they
 # include all overhead that is not modelled. Large matmuls alone reach 0.6 to 0.7.
 efficiency: 0.53
 attention_efficiency: 0.32

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Runs a command with the newest SLURM of Debian, which is installed into a folder at the first call; as root.
 #
-#     slurm/local_cluster/newest.sh .venv/bin/python tools/faults/sites
+#     slurm/local_cluster/newest.sh .venv/bin/python -m tools.faults.sites
 #     SUITE=trixie slurm/local_cluster/newest.sh slurmctld -V
 #
 # The command sees the current folder, /tmp, /usr/local, the folders named in SHARED, and the Python of .venv, which

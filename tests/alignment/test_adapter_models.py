@@ -8,7 +8,7 @@ import pytest
 import torch
 import transformers
 from chat_models import TEMPLATES
-from lib.alignment_jobs import write_rows
+from tools.lib.alignment_jobs import write_rows
 from typer.testing import CliRunner
 
 from tokenmill.cli import app

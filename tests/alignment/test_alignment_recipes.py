@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from lib.alignment_jobs import small_recipe
+from tools.lib.alignment_jobs import small_recipe
 from typer.testing import CliRunner
 
 from tokenmill.cli import app

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 import sample_layers
 import torch
-from lib.alignment_jobs import ROWS, metrics_of, run_job, write_model, write_rows
+from tools.lib.alignment_jobs import ROWS, metrics_of, run_job, write_model, write_rows
 from torch.nn import functional
 from training_programs import one_world
 

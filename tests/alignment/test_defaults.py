@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import safetensors.torch
 import torch
-from lib.alignment_jobs import files, metrics_of, run_job, run_task, task_of, write_model, write_rows
+from tools.lib.alignment_jobs import files, metrics_of, run_job, run_task, task_of, write_model, write_rows
 
 from tokenmill import checkpoint, recipes
 from tokenmill.alignment.configs import LoraConfig, OfflineConfig

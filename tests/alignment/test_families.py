@@ -3,8 +3,8 @@
 import pytest
 import torch
 import transformers
-from compare.families import options_of
-from lib.alignment_jobs import run_job, write_model
+from tools.compare.pretrained.families import options_of
+from tools.lib.alignment_jobs import run_job, write_model
 
 from tokenmill.checkpoint import open_pieces
 from tokenmill.errors import ConfigError

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 import torch
 from first_step_ranks import align, faulty_swiglu
-from lib.alignment_jobs import METHODS, metrics_of, run_job
-from lib.parity_runs import TWO_RANKS
-from lib.ranks import pool, succeeded
 from stage_programs import checking_on_cpu, wrong_paged_attention
+from tools.lib.alignment_jobs import METHODS, metrics_of, run_job
+from tools.lib.parity_runs import TWO_RANKS
+from tools.lib.ranks import pool, succeeded
 
 from tokenmill import checkpoint, values
 from tokenmill.alignment import first_step

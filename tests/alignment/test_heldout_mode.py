@@ -1,7 +1,7 @@
 """Alignment jobs learn in training mode, and measure held-out examples in evaluation mode."""
 
 import pytest
-from lib.alignment_jobs import ROWS, metrics_of, run_job, write_model, write_rows
+from tools.lib.alignment_jobs import ROWS, metrics_of, run_job, write_model, write_rows
 
 from tokenmill.models.transformer import Transformer
 

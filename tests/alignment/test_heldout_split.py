@@ -6,7 +6,7 @@ import random
 from dataclasses import replace
 
 import pytest
-from lib.alignment_jobs import files, run_task, task_of, write_rows
+from tools.lib.alignment_jobs import files, run_task, task_of, write_rows
 from typer.testing import CliRunner
 
 from tokenmill import config, recipes

@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from lib.alignment_jobs import ROWS, run_job, write_model, write_rows
+from tools.lib.alignment_jobs import ROWS, run_job, write_model, write_rows
 from torch.utils.data import BatchSampler
 
 from tokenmill.alignment.configs import OfflineConfig

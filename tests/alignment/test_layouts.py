@@ -7,8 +7,8 @@ import pytest
 import torch
 from alignment_ranks import gradients, gradients_as_on_gpus
 from gemma4_options import GEMMA4, GEMMA4_EXPERTS
-from lib.alignment_jobs import METHODS, metrics_of, task_of, write_model
-from lib.ranks import pool, succeeded
+from tools.lib.alignment_jobs import METHODS, metrics_of, task_of, write_model
+from tools.lib.ranks import pool, succeeded
 
 from tokenmill.alignment.configs import ModelOptions
 from tokenmill.alignment.examples import Answer, Example

@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 import schedulefree
 import torch
-from lib.alignment_jobs import (
+from tools.lib.alignment_jobs import (
     METHODS,
     ROWS,
     VOWELS,
@@ -177,7 +177,8 @@ def test_the_clock_saves_and_the_status_follows(small, tmp_path):
 def test_kills_at_every_stage():
     command = [
         sys.executable,
-        ROOT / "tools/faults/alignment",
+        "-m",
+        "tools.faults.alignment",
         "--methods",
         "qlora",
         "dpo",
@@ -269,10 +270,12 @@ def test_models_that_do_not_belong(small, tmp_path):
 
 
 def test_prompts_without_a_reward_are_left_out_and_counted(small, tmp_path, monkeypatch):
-    monkeypatch.setattr("lib.alignment_jobs.vowels", lambda prompts, **_: [None, *range(1, len(prompts))])
+    monkeypatch.setattr(
+        "tools.lib.alignment_jobs.vowels", lambda prompts, **_: [None, *range(1, len(prompts))]
+    )
     last = metrics_of(trained("rloo", small, tmp_path / "a", rewards=[VOWELS]))[-1]
     assert (last["unscored_prompts"], last["reward"]) == (1, 4.5)
-    monkeypatch.setattr("lib.alignment_jobs.vowels", lambda prompts, **_: [None] * len(prompts))
+    monkeypatch.setattr("tools.lib.alignment_jobs.vowels", lambda prompts, **_: [None] * len(prompts))
     with pytest.raises(TrainingError, match="have no rewards"):
         trained("rloo", small, tmp_path / "b", rewards=[VOWELS])
 
@@ -302,7 +305,7 @@ def test_dynamic_sampling_refills_with_new_prompts(small, tmp_path, monkeypatch)
         asked.extend(prompts[::2])
         return [1, *[0] * (len(prompts) - 1)]
 
-    monkeypatch.setattr("lib.alignment_jobs.vowels", reward)
+    monkeypatch.setattr("tools.lib.alignment_jobs.vowels", reward)
     options = {"rewards": [VOWELS], "dynamic_sampling": True, "batch_size": 4, "heldout_examples": 0}
     keys = ("sampling_rounds", "dropped_prompts", "missing_prompts", "reward")
     last = metrics_of(trained("grpo", small, tmp_path / "a", **options))[-1]

@@ -11,7 +11,7 @@ import safetensors.torch
 import torch
 import transformers
 from gemma4_options import GEMMA4
-from lib.alignment_jobs import files, metrics_of, run_job, write_model, write_rows
+from tools.lib.alignment_jobs import files, metrics_of, run_job, write_model, write_rows
 from typer.testing import CliRunner
 
 from tokenmill import checkpoint
@@ -217,7 +217,7 @@ def test_adapters_that_leave_new_rows_frozen_are_refused(saved, tmp_path):
 @pytest.mark.slow
 def test_on_policy_learning_holds_the_grown_model_as_its_reference(tmp_path):
     inputs = prepare(tmp_path, run_job(ADD, NEW, tmp_path / "add", **write_base(tmp_path)), "prompts")
-    rewards = [{"kind": "function", "function": "lib.alignment_jobs.vowels"}]
+    rewards = [{"kind": "function", "function": "tools.lib.alignment_jobs.vowels"}]
     config = SHORT | {"batch_size": 8, "max_new_tokens": 6, "beta": 0.1, "rewards": rewards}
     outputs = run_job("tokenmill.alignment.reinforcement.on_policy.run", config, tmp_path / "rl", **inputs)
     first, second = (abs(record["kl"]) for record in metrics_of(outputs)[-2:])

@@ -10,8 +10,8 @@ import pytest
 import scipy.stats
 import torch
 from alignment_ranks import gradients, stop_before_verdict
-from lib.alignment_jobs import METHODS, run_job, run_task, task_of, write_rows
-from lib.ranks import pool, succeeded
+from tools.lib.alignment_jobs import METHODS, run_job, run_task, task_of, write_rows
+from tools.lib.ranks import pool, succeeded
 
 from tokenmill import checkpoint
 from tokenmill.alignment.examples import Answer, Example, Examples

@@ -1,4 +1,4 @@
-"""Batches of packed sequences; tools/compare/converted_trainings compares them with TRL itself."""
+"""Batches of packed sequences; tools.compare.converted_trainings compares them with TRL itself."""
 
 import itertools
 from dataclasses import replace
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from lib.alignment_jobs import metrics_of, run_job, run_task, task_of
+from tools.lib.alignment_jobs import metrics_of, run_job, run_task, task_of
 
 from tokenmill.alignment.configs import OfflineConfig
 from tokenmill.alignment.examples import Answer, Example, Examples, _count_tokens

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 import yaml
-from lib.alignment_jobs import task_of, write_sizes
 from reported_gpu import REPORTED, world_on
+from tools.lib.alignment_jobs import task_of, write_sizes
 from typer.testing import CliRunner
 
 from tokenmill import storage, values

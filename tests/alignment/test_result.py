@@ -6,8 +6,8 @@ import pytest
 import safetensors.torch
 import torch
 from alignment_ranks import masters
-from lib.alignment_jobs import run_job
-from lib.ranks import pool, succeeded
+from tools.lib.alignment_jobs import run_job
+from tools.lib.ranks import pool, succeeded
 
 from tokenmill.checkpoint import open_pieces
 from tokenmill.models.huggingface.convert import HfModel

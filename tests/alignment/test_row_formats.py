@@ -7,7 +7,7 @@ from dataclasses import replace
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-from lib.alignment_jobs import files, run_task, task_of, write_rows
+from tools.lib.alignment_jobs import files, run_task, task_of, write_rows
 from typer.testing import CliRunner
 
 from tokenmill.alignment.examples import Answer, Example, marked_texts, read_file

@@ -7,7 +7,7 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-from lib.alignment_jobs import ROWS, files, run_job, run_task, task_of, write_rows
+from tools.lib.alignment_jobs import ROWS, files, run_job, run_task, task_of, write_rows
 
 from tokenmill.alignment.examples import Examples
 from tokenmill.alignment.rows import RowEncoder, RowError

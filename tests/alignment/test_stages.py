@@ -10,9 +10,9 @@ import pytest
 import torch
 import transformers
 from alignment_ranks import gradients
-from compare.families import options_of
-from lib.alignment_jobs import files, run_job, write_model
-from lib.ranks import pool, succeeded
+from tools.compare.pretrained.families import options_of
+from tools.lib.alignment_jobs import files, run_job, write_model
+from tools.lib.ranks import pool, succeeded
 
 from tokenmill.alignment.adapter_base import compare_fingerprints, take_fingerprint
 from tokenmill.alignment.adapter_export import add_descriptions, collect_adapter

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 import torch
-from lib.alignment_jobs import METHODS, metrics_of, run_job, run_task, task_of
+from tools.lib.alignment_jobs import METHODS, metrics_of, run_job, run_task, task_of
 
 from tokenmill import checkpoint
 from tokenmill.alignment import dropout, sft

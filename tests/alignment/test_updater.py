@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from lib.alignment_jobs import ROWS, metrics_of, run_job, run_task, task_of, write_rows
+from tools.lib.alignment_jobs import ROWS, metrics_of, run_job, run_task, task_of, write_rows
 from typer.testing import CliRunner
 
 from tokenmill.checkpoint import open_pieces

@@ -13,9 +13,9 @@ import tokenizers
 import torch
 from alignment_ranks import gradients
 from late_probes import collect_evidence
-from lib.alignment_jobs import METHODS, metrics_of, run_job, run_task, task_of, write_rows
-from lib.ranks import pool, succeeded
 from tokenizers import models
+from tools.lib.alignment_jobs import METHODS, metrics_of, run_job, run_task, task_of, write_rows
+from tools.lib.ranks import pool, succeeded
 
 from tokenmill import checkpoint
 from tokenmill.alignment import sft

@@ -4,7 +4,7 @@ import math
 import threading
 
 import pytest
-from lib.alignment_jobs import METHODS, run_task, task_of
+from tools.lib.alignment_jobs import METHODS, run_task, task_of
 
 from tokenmill.alignment.updater import Updater
 from tokenmill.executors.gangs.hang import watch_for_hang

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
-from lib.alignment_jobs import files, run_job, run_task, task_of, write_model, write_rows
+from tools.lib.alignment_jobs import files, run_job, run_task, task_of, write_model, write_rows
 from typer.testing import CliRunner
 
 from tokenmill.alignment.examples import CutAnswer, Example, read_file
@@ -205,7 +205,10 @@ def test_an_environment_refuses_cut_prompts(tmp_path):
 def test_the_plan_refuses_cut_prompts_with_an_environment(tmp_path):
     write_model(tmp_path)
     write_rows(tmp_path / "a.jsonl", [{"prompt": "1", "answer": "1"}])
-    settings = ["max_prompt_tokens=3", "jobs.policy.config.environment={factory: lib.alignment_jobs.Ladder}"]
+    settings = [
+        "max_prompt_tokens=3",
+        "jobs.policy.config.environment={factory: tools.lib.alignment_jobs.Ladder}",
+    ]
     settings += ["chat_template=plain", f"inputs.tokenizer={tmp_path}/tokenizer.json"]
     words = ["plan", "grpo", f"--model={tmp_path}/model", f"--data={tmp_path}/a.jsonl"]
     done = CliRunner().invoke(app, [*words, *(f"--set={each}" for each in settings)])

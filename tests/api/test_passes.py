@@ -1,4 +1,4 @@
-"""Passes as jobs; ``tools/faults/passes`` kills them on SLURM."""
+"""Passes as jobs; ``tools.faults.passes`` kills them on SLURM."""
 
 import errno
 import json
@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 import yaml
-from faults.removal_search import find_traces, list_files
-from lib.pass_plans import CorpusSize, Files, plan_passes
+from tools.faults.removal.search import find_traces, list_files
+from tools.lib.pass_plans import CorpusSize, Files, plan_passes
 from typer.testing import CliRunner
 
 import tokenmill

@@ -4,7 +4,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from lib.reference.commands import _walk_commands
+from tools.lib.reference.commands import _walk_commands
 from typer.main import get_command
 from typer.testing import CliRunner
 

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import httpx
 import pytest
 from chat_models import TEMPLATES
-from lib.hub_benchmarks import publish_benchmark
+from tools.lib.hub_benchmarks import publish_benchmark
 from typer.testing import CliRunner
 
 from tokenmill import recipes

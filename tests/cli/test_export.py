@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from lib.alignment_jobs import ROWS, write_model, write_rows
+from tools.lib.alignment_jobs import ROWS, write_model, write_rows
 from typer.testing import CliRunner
 
 from tokenmill import checkpoint

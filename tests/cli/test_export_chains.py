@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 import transformers
-from lib.alignment_jobs import write_rows
-from lib.chat_checkpoints import tokenmill, write_model
+from tools.lib.alignment_jobs import write_rows
+from tools.lib.chat_checkpoints import tokenmill, write_model
 
 from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.recipes.editions import write_new_defaults

@@ -13,9 +13,9 @@ import jinja2
 import pytest
 import torch
 import transformers
-from lib.alignment_jobs import write_model
-from lib.hub_uploads import WritableHub
-from lib.web_mock import Reply
+from tools.lib.alignment_jobs import write_model
+from tools.lib.hub_uploads import WritableHub
+from tools.lib.web_mock import Reply
 from typer.testing import CliRunner
 
 from tokenmill import checkpoint

@@ -1,7 +1,7 @@
 """``tokenmill fetch``: it continues after an outage, and its folder gives what its source gives."""
 
-from lib.web_mock import Reply
 from remote_inputs import DUMP, dump, invoke, outputs, read
+from tools.lib.web_mock import Reply
 
 from tokenmill import storage
 

@@ -15,8 +15,8 @@ import pytest
 import safetensors.torch
 import torch
 from chat_models import TEMPLATES
-from lib.hub_benchmarks import publish_benchmark
-from lib.web_mock import Reply
+from tools.lib.hub_benchmarks import publish_benchmark
+from tools.lib.web_mock import Reply
 from typer.testing import CliRunner
 
 from tokenmill import storage

@@ -11,8 +11,8 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from lib.flags_as_set import replace_flags
-from lib.reference.commands import _find_source, _walk_commands
+from tools.lib.flags_as_set import replace_flags
+from tools.lib.reference.commands import _find_source, _walk_commands
 from typer.main import get_command
 
 from tokenmill import storage

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from lib.flags_as_set import replace_flags
+from tools.lib.flags_as_set import replace_flags
 from typer.main import get_command
 from typer.testing import CliRunner, Result
 

@@ -1,4 +1,4 @@
-"""``tokenmill remove`` on small runs; ``tools/faults/removal`` kills it on real pages."""
+"""``tokenmill remove`` on small runs; ``tools.faults.removal`` kills it on real pages."""
 
 import json
 import os
@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from faults.removal_search import find_traces, list_files, read_items, read_shard
+from tools.faults.removal.search import find_traces, list_files, read_items, read_shard
 from typer.testing import CliRunner
 
 from tokenmill import storage

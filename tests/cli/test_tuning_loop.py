@@ -10,8 +10,8 @@ from unittest import mock
 import openpyxl
 import pytest
 import torch
-from lib.alignment_jobs import ROWS, write_model, write_rows
 from safetensors.torch import load_file
+from tools.lib.alignment_jobs import ROWS, write_model, write_rows
 from typer.testing import CliRunner
 
 from tokenmill import checkpoint, recipes

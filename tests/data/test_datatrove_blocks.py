@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from lib import datatrove_blocks as blocks
+from tools.lib import datatrove_blocks as blocks
 
 from tokenmill.data import datatrove_blocks
 from tokenmill.data.datatrove_blocks import BlockVerdict, assess, ngrams, speed_up, splitting

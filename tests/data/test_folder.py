@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 import openpyxl
 import pytest
-from lib.office_files import build_docx, build_odt
 from openpyxl.cell.rich_text import CellRichText, TextBlock
 from openpyxl.cell.text import InlineFont
+from tools.lib.office_files import build_docx, build_odt
 
 import tokenmill
 from tokenmill.api.planned_files import plan_files

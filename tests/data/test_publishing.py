@@ -12,10 +12,10 @@ from types import SimpleNamespace
 
 import pyarrow.parquet as pq
 import pytest
-from lib.hub_uploads import WritableHub
-from lib.web_mock import Reply
 from markdown_it import MarkdownIt
 from remote_inputs import invoke
+from tools.lib.hub_uploads import WritableHub
+from tools.lib.web_mock import Reply
 
 from tokenmill import recipes, storage
 from tokenmill.data.publishing import destination

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 import torch
-from lib.tasks import new_task
+from tools.lib.tasks import new_task
 from typer.testing import CliRunner
 
 from tokenmill import cli

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from lib.tasks import new_task
 from stage_programs import checking_on_cpu, wrong_paged_attention
+from tools.lib.tasks import new_task
 from typer.testing import CliRunner
 
 from tokenmill import cli, config, recipes

@@ -8,8 +8,8 @@ from urllib.parse import unquote, urlparse
 
 import pytest
 from jsonschema import Draft7Validator
-from lib.reference.files import find_stale_files
-from lib.reference.typos import SHIPPED, misspell
+from tools.lib.reference.files import find_stale_files
+from tools.lib.reference.typos import SHIPPED, misspell
 from typer.testing import CliRunner
 
 from tokenmill import config, recipes

@@ -5,8 +5,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from lib.ranks import pool, succeeded
 from team_programs import CHUNK, Ended, attempt, evaluate
+from tools.lib.ranks import pool, succeeded
 from trained import TrainedModel, pieces_of
 
 from tokenmill.errors import ConfigError

@@ -1,4 +1,4 @@
-"""CORE: prompts, scored spans and the centered mean. tools/compare/core compares them with nanochat's."""
+"""CORE: prompts, scored spans and the centered mean. tools.compare.core compares them with nanochat's."""
 
 import dataclasses
 import hashlib
@@ -94,7 +94,7 @@ def test_prompts_are_those_of_nanochat(tmp_path: Path) -> None:
 
 
 def test_prompts_of_real_rows_are_pinned(shared_data: Path) -> None:
-    """tools/compare/core finds these equal to nanochat's; other prompts need another CORE_PROMPTS."""
+    """tools.compare.core finds these equal to nanochat's; other prompts need another CORE_PROMPTS."""
     items = [one for piece in pieces_of(*sorted(shared_data.glob("eval/core/*"))) for one in read(piece)]
     digest = hashlib.sha256("".join(one.digest for one in items).encode()).hexdigest()
     assert (len(items), digest[:16]) == (3332, "60ee6a858d8c5b61")

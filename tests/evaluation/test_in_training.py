@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 from in_training_programs import TRAINER, Learned, learn, learn_as_one_of_two, weights, write_tokens
-from lib.ranks import pool, succeeded
+from tools.lib.ranks import pool, succeeded
 from trained import TrainedModel, pieces_of
 
 from tokenmill.errors import ConfigError, InputError

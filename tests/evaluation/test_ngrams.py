@@ -6,7 +6,7 @@ from collections import Counter
 
 import numpy as np
 import pytest
-from lib.tasks import new_task, port
+from tools.lib.tasks import new_task, port
 from training_programs import VOCAB_SIZE, write_tokens
 
 from tokenmill.evaluation.ngrams import NgramConfig, ngram_losses, run

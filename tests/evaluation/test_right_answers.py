@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 import torch
-from lib.tasks import new_task, port
+from tools.lib.tasks import new_task, port
 from trained import TrainedModel, pieces_of
 
 from tokenmill.errors import InputError

@@ -36,7 +36,9 @@ def test_a_run_amid_faults_gives_the_same_bytes(
     for path in text_folder.iterdir():
         storage.write_atomic(storage.join(s3_url, "input", path.name), path.read_bytes())
     far = dataclasses.replace(recipe, inputs={"text": (storage.join(s3_url, "input"),)})
-    s3_proxy.spoil(importlib.import_module("lib.s3_proxy").Faults(refused=0.1, reset=0.05, cut=0.02, seed=3))
+    s3_proxy.spoil(
+        importlib.import_module("tools.lib.s3_proxy").Faults(refused=0.1, reset=0.05, cut=0.02, seed=3)
+    )
     run = storage.join(s3_url, "run")
     run_recipe(far, run, LocalExecutor())
     assert outputs(run) == outputs(tmp_path / "run")  # type: ignore[arg-type]  # a URL does as well

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 import torch
-from lib.published_configs import list_published, read_published, write_published
 from safetensors.torch import load_file, save_file
+from tools.lib.published_configs import list_published, read_published, write_published
 
 from tokenmill.api.model_options import ModelLoadOptions
 from tokenmill.api.options import Output

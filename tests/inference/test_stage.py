@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 import torch
 from gemma4_options import GEMMA4
-from lib.ranks import pool, succeeded
 from nccl_programs import under_nccl
 from stage_programs import answers, by_gang
+from tools.lib.ranks import pool, succeeded
 from trained import TrainedModel
 
 from tokenmill.checkpoint import Box, State, open_pieces, write_index, write_shard

@@ -1,4 +1,4 @@
-"""The lifecycle of a task's server. ``tools/compare/vllm_protocol`` holds the protocol against vLLM."""
+"""The lifecycle of a task's server. ``tools.compare.vllm_protocol`` holds the protocol against vLLM."""
 
 import json
 import stat
@@ -7,9 +7,9 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from lib.alignment_jobs import task_of
-from lib.vllm_policies import logprob_error, write_policy
-from lib.vllm_stand_in import COMMAND
+from tools.lib.alignment_jobs import task_of
+from tools.lib.vllm_policies import logprob_error, write_policy
+from tools.lib.vllm_stand_in import COMMAND
 
 from tokenmill.errors import ConfigError, EndpointError, InputError
 from tokenmill.inference.batch.server import Server, ServerConfig

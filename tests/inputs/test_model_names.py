@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from lib.web_mock import Reply
+from tools.lib.web_mock import Reply
 
 from tokenmill import recipes
 from tokenmill.errors import InputError

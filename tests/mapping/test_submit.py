@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 import pytest
-from lib.program import TOKENMILL
+from tools.lib.program import TOKENMILL
 from typer.testing import CliRunner
 
 from tokenmill.api.placement import PlacementOptions

@@ -1,4 +1,4 @@
-"""submitit's API on our runner; tools/compare/submitit_examples compares it with submitit on a real SLURM."""
+"""submitit's API on our runner; tools.compare.submitit_examples compares it with submitit on a real SLURM."""
 
 import gzip
 import json

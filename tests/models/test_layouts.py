@@ -18,7 +18,7 @@ from layout_programs import (
     whole_communication,
     whole_values,
 )
-from lib.ranks import pool, succeeded
+from tools.lib.ranks import pool, succeeded
 
 from tokenmill.errors import ConfigError
 from tokenmill.models.layer_configs import ExpertsConfig, LatentConfig

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 import torch
 from layout_programs import CONFIG, batch, fill, whole_values
-from lib.ranks import pool, succeeded
 from mixer_programs import EXPERTS, MAMBA, MIXERS, divided
+from tools.lib.ranks import pool, succeeded
 from torch import Tensor
 from torch.nn import functional
 

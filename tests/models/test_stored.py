@@ -11,9 +11,9 @@ import gguf
 import numpy as np
 import pytest
 import transformers
-from lib.alignment_jobs import run_job
-from lib.tasks import piece_of
 from small_tokenizers import make
+from tools.lib.alignment_jobs import run_job
+from tools.lib.tasks import piece_of
 
 from tokenmill import checkpoint
 from tokenmill.alignment.planning.origins import sizes_at

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import numba
 import pytest
-from lib.kernel_list import list_data_jobs, list_uncalled
+from tools.lib.kernel_list import list_data_jobs, list_uncalled
 from typer.testing import CliRunner
 
 from tokenmill import recipes

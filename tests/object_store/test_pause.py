@@ -1,8 +1,8 @@
 """A server's refusal of one task pauses the others."""
 
 import pytest
-from lib.web_mock import Reply
 from remote_inputs import DUMP, dump, ids, invoke, read
+from tools.lib.web_mock import Reply
 
 from tokenmill import storage
 from tokenmill.object_store.pause import ACTIVE_PAUSES

@@ -81,7 +81,7 @@ def test_the_probe_survives_faults(
 
 @pytest.mark.parametrize("fault", ["reset", "refused", "dropped", "replayed", "late"])
 def test_a_winner_is_recognised_even_if_the_response_is_lost(s3_proxy: Any, s3_url: str, fault: str) -> None:
-    s3_proxy.spoil(importlib.import_module("lib.s3_proxy").Faults(late_seconds=0.2))
+    s3_proxy.spoil(importlib.import_module("tools.lib.s3_proxy").Faults(late_seconds=0.2))
     storage.is_exclusive(f"{s3_url}/1.json")
     s3_proxy.force(fault, method="PUT")
     assert storage.publish_once(f"{s3_url}/1.json", b"a")
@@ -142,7 +142,7 @@ def test_a_storm_is_survived_at_a_bounded_price(s3_proxy: Any, s3_url: str) -> N
 
     calm = work("calm")
     faults = {"refused": 0.1, "reset": 0.05, "cut": 0.1, "late": 0.02, "late_seconds": 0.1}
-    s3_proxy.spoil(importlib.import_module("lib.s3_proxy").Faults(seed=5, **faults))
+    s3_proxy.spoil(importlib.import_module("tools.lib.s3_proxy").Faults(seed=5, **faults))
     assert work("storm") <= 1.3 * calm
     assert set(s3_proxy.spoiled()) >= {"refused", "reset", "cut", "late"}
 

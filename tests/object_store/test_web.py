@@ -8,8 +8,8 @@ import socket
 from email.utils import formatdate
 
 import pytest
-from lib.web_mock import Reply, WebMock
 from remote_inputs import archive, lines, table
+from tools.lib.web_mock import Reply, WebMock
 
 from tokenmill import storage
 from tokenmill.data.readers import Account, read_documents

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import ledgers
 import pytest
-from lib.runs import job_spec, write_yaml
+from tools.lib.runs import job_spec, write_yaml
 from typer.testing import CliRunner
 
 import tokenmill

@@ -3,7 +3,7 @@
 import pytest
 import torch
 from collective_programs import ROWS, primitive, values
-from lib.ranks import pool, succeeded
+from tools.lib.ranks import pool, succeeded
 from torch import Tensor
 
 from tokenmill.errors import ConfigError

@@ -7,8 +7,8 @@ from datetime import timedelta
 import pytest
 import torch
 from collective_programs import messages, moves, ring
-from lib.ranks import pool, succeeded
 from parallel_programs import axis_sums, lost_peer, reduces
+from tools.lib.ranks import pool, succeeded
 
 from tokenmill.errors import GangError
 from tokenmill.parallel.collectives import (

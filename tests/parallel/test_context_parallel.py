@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 import torch
 from context_programs import Case, in_world, inputs, ring, spans
-from lib.ranks import pool, succeeded
+from tools.lib.ranks import pool, succeeded
 from torch import Tensor
 
 from tokenmill.errors import ConfigError, GangError

@@ -19,7 +19,7 @@ from data_parallel_programs import (
     tied_gradients,
     whole,
 )
-from lib.ranks import pool, succeeded
+from tools.lib.ranks import pool, succeeded
 from torch import Tensor, nn
 
 from tokenmill.parallel.collectives import Group, World

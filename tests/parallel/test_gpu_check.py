@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from lib.tasks import new_task
+from tools.lib.tasks import new_task
 
 from tokenmill.errors import ConfigError, NodeError
 from tokenmill.inference.engine import EngineConfig, task_engine

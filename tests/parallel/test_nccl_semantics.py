@@ -4,9 +4,9 @@ import nccl_programs
 import pytest
 import torch
 from collective_programs import messages, moves, ring
-from lib.parity_runs import TWO_RANKS
-from lib.ranks import pool, succeeded
 from parallel_programs import reduces
+from tools.lib.parity_runs import TWO_RANKS
+from tools.lib.ranks import pool, succeeded
 
 from tokenmill.errors import GangError
 from tokenmill.parallel import collectives

@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 import torch
-from lib.ranks import pool, succeeded
 from pipeline_programs import Case, by_one_process, by_pipeline, in_world
 from rounding import rounding_limit
+from tools.lib.ranks import pool, succeeded
 
 from tokenmill.errors import ConfigError, GangError, TrainingError
 from tokenmill.parallel.collectives import alone

@@ -2,8 +2,8 @@
 
 import pytest
 import torch
-from lib.ranks import pool, succeeded
 from sharding_programs import FSDP, collectives_of_a_step, gathered_weights, short_training
+from tools.lib.ranks import pool, succeeded
 
 from tokenmill.errors import ConfigError
 from tokenmill.training.parallel_config import ParallelConfig

@@ -11,8 +11,8 @@ from typing import Any
 import pyarrow
 import pyarrow.parquet
 import pytest
-from lib.hub_benchmarks import publish, publish_benchmark
-from lib.web_mock import Reply
+from tools.lib.hub_benchmarks import publish, publish_benchmark
+from tools.lib.web_mock import Reply
 
 from tokenmill.errors import ConfigError, InputChangedError, InputError
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS

@@ -5,8 +5,8 @@ import re
 import subprocess
 
 import pytest
-from lib.program import TOKENMILL
 from story_crawl import BEGINNING, ENDING, NUM_STORIES, write_crawl
+from tools.lib.program import TOKENMILL
 
 from tokenmill.api.evaluation_results import results_of
 from tokenmill.operations.report import collect

@@ -6,7 +6,7 @@ import shutil
 from types import SimpleNamespace
 
 import pytest
-from faults.removal_search import find_traces
+from tools.faults.removal.search import find_traces
 from typer.testing import CliRunner
 
 import tokenmill

@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
-from lib.alignment_jobs import ROWS, run_job, write_model, write_rows
+from tools.lib.alignment_jobs import ROWS, run_job, write_model, write_rows
 from typer.testing import CliRunner
 
 from tokenmill import recipes

@@ -7,7 +7,7 @@ import json
 from dataclasses import replace
 
 import pytest
-from lib.alignment_jobs import ROWS, write_model, write_rows
+from tools.lib.alignment_jobs import ROWS, write_model, write_rows
 from typer.testing import CliRunner
 
 from tokenmill.backends.local import LocalExecutor

@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from compare.prompts_models import write_base
+from tools.compare.prompts.models import write_base
 
 import tokenmill
 from tokenmill.api.evaluation_run import _name_inputs

@@ -3,7 +3,7 @@
 import shlex
 
 import pytest
-from lib.flags_as_set import replace_flags
+from tools.lib.flags_as_set import replace_flags
 
 from tokenmill import config, recipes
 from tokenmill.errors import ConfigError

@@ -8,9 +8,9 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from faults.removal_search import read_shard
-from faults.sequences_files import MarkFinder, digest_weights, find_tokenizer, list_jobs
-from faults.sequences_recipes import NUM_MARKS, name_mark, write_project
+from tools.faults.removal.search import read_shard
+from tools.faults.sequences.files import MarkFinder, digest_weights, find_tokenizer, list_jobs
+from tools.faults.sequences.recipes import NUM_MARKS, name_mark, write_project
 from typer.testing import CliRunner
 
 from tokenmill import cli

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pyarrow.parquet
 import pytest
-from faults.sequences_files import digest_weights, list_jobs, stat_files
-from faults.sequences_recipes import TOKENS_PER_STEP, append_rows, write_project
+from tools.faults.sequences.files import digest_weights, list_jobs, stat_files
+from tools.faults.sequences.recipes import TOKENS_PER_STEP, append_rows, write_project
 from typer.testing import CliRunner
 
 import tokenmill

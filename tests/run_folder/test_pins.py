@@ -5,8 +5,8 @@ import os
 
 import fsspec
 import pytest
-from lib.web_mock import Reply
 from remote_inputs import DUMP, RECIPE, dump, ids, invoke, lines, read, table
+from tools.lib.web_mock import Reply
 
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of

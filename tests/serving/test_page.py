@@ -13,9 +13,9 @@ import pytest
 import tokenizers
 import uvicorn
 from chat_models import chat_tokenizer, family
-from lib.browser import NO_BROWSER, PATIENCE_MS, find_browser, running_browser
 from playwright.sync_api import expect
 from scripted_model import ScriptedBatcher
+from tools.lib.browser import NO_BROWSER, PATIENCE_MS, find_browser, running_browser
 
 from tokenmill.serving.app import make_app
 from tokenmill.serving.page import MAX_CHARACTERS, render_markdown

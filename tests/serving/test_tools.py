@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from chat_models import TEMPLATES, TOOLS, family
 from fastapi.testclient import TestClient
-from lib.served_app import served_app
 from scripted_model import ScriptedBatcher
+from tools.lib.served_app import served_app
 
 from tokenmill.api.model import Model
 from tokenmill.api.model_options import TextOptions

@@ -12,7 +12,7 @@ from pathlib import Path
 import daemons
 import layout
 import pytest
-from lib.listeners import list_listeners
+from tools.lib.listeners import list_listeners
 
 HOME = Path(__file__).parents[2] / "slurm/local_cluster"
 

@@ -5,7 +5,7 @@ import http.client
 import json
 from urllib.parse import urlsplit
 
-from lib.alignment_jobs import vowels
+from tools.lib.alignment_jobs import vowels
 
 UP = {"type": "function", "function": {"name": "up", "description": "Climb.", "parameters": {}}}
 

@@ -5,9 +5,9 @@ from dataclasses import replace
 from unittest import mock
 
 import pytest
-from lib.alignment_jobs import run_task, task_of
-from lib.nccl_semantics import nccl_semantics
-from lib.parity_runs import gpu_paths
+from tools.lib.alignment_jobs import run_task, task_of
+from tools.lib.nccl_semantics import nccl_semantics
+from tools.lib.parity_runs import gpu_paths
 
 from tokenmill.alignment import session
 from tokenmill.alignment.updater import Updater

@@ -4,8 +4,7 @@ import functools
 import json
 from typing import Any
 
-from small_tokenizers import make
-
+from tests.support.small_tokenizers import make
 from tokenmill.tokens.tokenizer import Tokenizer
 
 _TOOLS = "{% if tools %}<|start|>tools\n{{ tools | tojson }}<|end|>{% endif %}"

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from unittest import mock
 
-from faults.documents_blocks import FAULTS, judge
+from tools.faults.documents.blocks import FAULTS, judge
 
 from tokenmill.data.dedup import minhash, signing
 from tokenmill.data.document import Document, batched

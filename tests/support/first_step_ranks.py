@@ -5,7 +5,7 @@ from unittest import mock
 
 import torch
 from alignment_ranks import gradients_as_on_gpus
-from lib.parity_runs import AS_ON_GPUS, MODELS, gpu_paths, make_learner
+from tools.lib.parity_runs import AS_ON_GPUS, MODELS, gpu_paths, make_learner
 from training_programs import train
 
 from tokenmill.kernels import swiglu

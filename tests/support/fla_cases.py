@@ -9,10 +9,10 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[2] / "tools"))
+sys.path.insert(0, str(Path(__file__).parents[2]))
 
 import torch
-from lib.triton_interpreter import allow_libraries, speed_up
+from tools.lib.triton_interpreter import allow_libraries, speed_up
 
 from tokenmill.kernels import gated_delta, ssd
 from tokenmill.kernels.libraries.checks import LibraryCheck, measure_deviation

@@ -4,7 +4,7 @@ from dataclasses import replace
 from unittest import mock
 
 import torch
-from lib.parity_runs import MODELS, gpu_paths, make_learner
+from tools.lib.parity_runs import MODELS, gpu_paths, make_learner
 
 from tokenmill.parallel import collectives
 from tokenmill.parallel.expert_parallel import route

@@ -6,7 +6,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from lib.alignment_jobs import run_task, task_of
+from tools.lib.alignment_jobs import run_task, task_of
 
 from tokenmill.alignment import loop, session
 from tokenmill.alignment.verdict.assessor import Assessor

@@ -7,10 +7,10 @@ from pathlib import Path
 from unittest import mock
 
 import torch
-from lib import parity_runs
-from lib.nccl_semantics import nccl_semantics
-from lib.runs import wait_until
 from saving_programs import IDENTITY
+from tools.lib import parity_runs
+from tools.lib.nccl_semantics import nccl_semantics
+from tools.lib.runs import wait_until
 
 from tokenmill import checkpoint
 from tokenmill.alignment import weights

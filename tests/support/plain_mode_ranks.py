@@ -6,8 +6,8 @@ from dataclasses import replace
 from unittest import mock
 
 import torch
-from lib.parity_runs import AS_ON_GPUS, MODELS, gpu_paths, make_learner
 from stage_programs import asked
+from tools.lib.parity_runs import AS_ON_GPUS, MODELS, gpu_paths, make_learner
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from tokenmill.checkpoint import open_pieces

@@ -2,7 +2,7 @@
 
 import warnings
 
-from lib import parity_runs
+from tools.lib import parity_runs
 
 from tokenmill.parallel.collectives import World
 from tokenmill.training.parallel_config import ParallelConfig

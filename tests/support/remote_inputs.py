@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pyarrow as pa
 import pyarrow.parquet as pq
-from lib.web_mock import write_dump
+from tools.lib.web_mock import write_dump
 from typer.testing import CliRunner
 
 from tokenmill import cli

@@ -3,7 +3,7 @@
 import logging
 
 import torch
-from lib.parity_runs import MODELS, Case, make_learner
+from tools.lib.parity_runs import MODELS, Case, make_learner
 
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh

@@ -7,7 +7,7 @@ from pathlib import Path
 from unittest import mock
 
 import numpy as np
-from lib.alignment_jobs import ROWS, VOWELS, write_model, write_rows
+from tools.lib.alignment_jobs import ROWS, VOWELS, write_model, write_rows
 from typer.testing import CliRunner
 
 from tokenmill import checkpoint, storage

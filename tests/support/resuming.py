@@ -1,7 +1,7 @@
 """A plugin of pytest that continues where an earlier call stopped: ``pytest --passed-file=PATH``."""
 
 import pytest
-from lib.tiers.passed import PassedFile
+from tools.lib.tiers.passed import PassedFile
 
 
 class Resuming:

@@ -6,7 +6,7 @@ from dataclasses import replace
 from unittest import mock
 
 import torch
-from lib.parity_runs import MODELS, make_learner
+from tools.lib.parity_runs import MODELS, make_learner
 
 from tokenmill.parallel import sharded_gradients, sharded_weights
 from tokenmill.parallel.sharded_weights import gathered_in_turn, units_of

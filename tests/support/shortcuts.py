@@ -8,7 +8,7 @@ import os
 import types
 
 import pytest
-from lib.command_cache import read_options_once
+from tools.lib.command_cache import read_options_once
 
 from tokenmill.executors.frozen import archives
 from tokenmill.object_store import lookup

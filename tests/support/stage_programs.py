@@ -7,7 +7,7 @@ from typing import Any
 from unittest import mock
 
 import torch
-from lib.tasks import new_task
+from tools.lib.tasks import new_task
 
 from tokenmill.checkpoint import open_folder
 from tokenmill.doctor.recipe.random_inputs import UntrainedCheckpoint

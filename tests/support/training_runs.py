@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from lib.ranks import pool, succeeded
+from tools.lib.ranks import pool, succeeded
 from training_programs import CONFIG, Outcome, train
 
 from tokenmill import checkpoint

@@ -521,8 +521,8 @@ def main() -> None:
     torch.set_num_threads(1)
     gc.freeze()
     if given.device == "cpu":
-        sys.path.insert(0, str(Path(__file__).parents[2] / "tools"))
-        importlib.import_module("lib.triton_interpreter").speed_up()
+        sys.path.insert(0, str(Path(__file__).parents[2]))
+        importlib.import_module("tools.lib.triton_interpreter").speed_up()
     results = run(given.device, given.cases or list(CASES), given.dtypes)
     if given.check:
         sys.exit(report(results))

@@ -73,8 +73,8 @@ def compare_all(compare, label):
 
 def main():
     kernels = import_tuned_kernels()
-    sys.path.insert(0, str(Path(__file__).parents[2] / "tools"))
-    importlib.import_module("lib.triton_interpreter").speed_up()
+    sys.path.insert(0, str(Path(__file__).parents[2]))
+    importlib.import_module("tools.lib.triton_interpreter").speed_up()
     compare = importlib.import_module("triton_cases").Comparison("cpu", ["float32", "float16"])
     torch.use_deterministic_algorithms(True)  # what a kernel leaves unwritten is then NaN
     declared = [(name, index) for name, (_, configs) in kernels.items() for index in range(len(configs))]

@@ -1,4 +1,4 @@
-"""Modelfiles say where Ollama's prompt is not the template's; ``tools/compare/ollama`` asks Ollama itself."""
+"""Modelfiles say where Ollama's prompt is not the template's; ``tools.compare.ollama`` asks Ollama itself."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""Defaults in an exported chat template; ``tools/compare/exported_templates`` asks llama.cpp and Ollama."""
+"""Defaults in an exported chat template; ``tools.compare.exported_templates`` asks llama.cpp and Ollama."""
 
 import json
 

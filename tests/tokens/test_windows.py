@@ -5,9 +5,9 @@ import random
 
 import pytest
 import tokenizers
-from lib.fuzzing.generators import CHARACTERS, PROSE
-from lib.fuzzing.texts import FRAGMENTS, draw_genes
 from tokenizers import AddedToken, models, normalizers, pre_tokenizers, trainers
+from tools.lib.fuzzing.generators import CHARACTERS, PROSE
+from tools.lib.fuzzing.texts import FRAGMENTS, draw_genes
 
 from tokenmill.tokens import engine
 from tokenmill.tokens.engine import windows

@@ -1,20 +1,21 @@
-"""Loading the programs of tools/, which have no suffix."""
+"""Loading the programs of tools/."""
 
 import sys
 from importlib.machinery import SourceFileLoader
 from types import ModuleType
 
 import pytest
-from lib.program import TOOLS
+from tools.lib.program import TOOLS
 
 
 @pytest.fixture(scope="session")
 def load_program():
-    """Function from a path below tools/ to a fresh module."""
+    """Function from the name of a program, or a path below tools/, to a fresh module."""
 
     def load(path: str) -> ModuleType:
         module = ModuleType(f"tools/{path}")
-        module.__file__ = str(TOOLS / path)
+        files = (TOOLS / path, TOOLS / f"{path}.py", TOOLS / path / "__main__.py")
+        module.__file__ = str(next(file for file in files if file.is_file()))
         sys.modules[module.__name__] = module  # dataclasses need it there
         SourceFileLoader(module.__name__, module.__file__).exec_module(module)
         return module

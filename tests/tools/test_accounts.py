@@ -1,4 +1,4 @@
-"""tools/faults/accounts reads the manual's tables, and notices every difference from them."""
+"""tools.faults.accounts reads the manual's tables, and notices every difference from them."""
 
 import pytest
 

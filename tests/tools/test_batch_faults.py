@@ -1,4 +1,4 @@
-"""tools/faults/batch: rows that are missing, doubled, different or begun too often are noticed."""
+"""tools.faults.batch: rows that are missing, doubled, different or begun too often are noticed."""
 
 from pathlib import Path
 from types import ModuleType, SimpleNamespace

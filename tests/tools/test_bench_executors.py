@@ -1,4 +1,4 @@
-"""Result rows of tools/bench/executors; the measuring itself needs a cluster and minutes."""
+"""Result rows of tools.bench.executors; the measuring itself needs a cluster and minutes."""
 
 import os
 import subprocess
@@ -50,7 +50,7 @@ def test_workers_are_judged(bench: ModuleType) -> None:
 
 
 def test_processor_seconds_of_those_that_ended_count(bench: ModuleType) -> None:
-    cluster = sys.modules["bench.executors_cluster"]
+    cluster = sys.modules["tools.bench.executors.cluster"]
     before = cluster.tree_seconds(os.getpid())
     subprocess.run([sys.executable, "-c", "sum(range(5_000_000))"], check=True)
     assert cluster.tree_seconds(os.getpid()) > before

@@ -17,13 +17,11 @@ import torch
 
 from tokenmill.models.presets import preset
 
-BENCH = Path(__file__).resolve().parents[2] / "tools/bench"
-
 
 @pytest.fixture
 def model() -> ModuleType:
     """The module of the whole step."""
-    return importlib.import_module("bench.train_model")
+    return importlib.import_module("tools.bench.train.model")
 
 
 def test_a_step_learns(model: ModuleType) -> None:
@@ -63,7 +61,7 @@ def test_the_faster_way_is_held_to_the_wanted_rate(model: ModuleType) -> None:
 @pytest.mark.skipif(torch.cuda.is_available(), reason="a GPU")
 @pytest.mark.slow
 def test_without_a_gpu_it_says_so() -> None:
-    command = [sys.executable, str(BENCH / "train"), "--gpu"]
+    command = [sys.executable, "-m", "tools.bench.train", "--gpu"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 1
     assert "no GPU" in done.stderr
@@ -83,7 +81,7 @@ print("num non-decayed parameter tensors: 9, with 1,152 parameters")
 @pytest.fixture
 def nanogpt() -> ModuleType:
     """The module of the comparison with nanoGPT."""
-    return importlib.import_module("bench.commands_nanogpt")
+    return importlib.import_module("tools.bench.commands.nanogpt")
 
 
 def test_models_of_different_sizes_fail_the_comparison(nanogpt: ModuleType) -> None:
@@ -95,8 +93,8 @@ def test_models_of_different_sizes_fail_the_comparison(nanogpt: ModuleType) -> N
 
 @pytest.fixture
 def commands() -> dict[str, Any]:
-    """The names of tools/bench/commands."""
-    return runpy.run_path(str(BENCH / "commands"))
+    """The names of tools.bench.commands."""
+    return runpy.run_module("tools.bench.commands")
 
 
 @pytest.mark.not_quick

@@ -28,7 +28,7 @@ FILES = {
     "tests/data/test_other.py": 'from tokenmill.data import pipeline\nCONFIG = {"kind": "long"}\n',
     "tests/training/test_trainer.py": "from runs import train\n",
     "tests/tools/test_bench.py": 'load_program("bench/speed")\n',
-    "tools/bench/speed": "from lib.clock import now\n",
+    "tools/bench/speed.py": "from tools.lib.clock import now\n",
     "tools/lib/clock.py": "",
 }
 

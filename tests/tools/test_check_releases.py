@@ -7,12 +7,12 @@ import sys
 
 import pytest
 import yaml
-from lib.manual_pages import GENERATED_NOTICE
-from lib.program import ROOT
-from lib.releases.history import RELEASES, explain_absence
-from lib.releases.new_names import find_undocumented
-from lib.releases.offers import compare_offers, describe_call, list_public_names
-from lib.releases.outputs import find_differences
+from tools.lib.manual_pages import GENERATED_NOTICE
+from tools.lib.program import ROOT
+from tools.lib.releases.history import RELEASES, explain_absence
+from tools.lib.releases.new_names import find_undocumented
+from tools.lib.releases.offers import compare_offers, describe_call, list_public_names
+from tools.lib.releases.outputs import find_differences
 
 import tokenmill
 

@@ -1,4 +1,4 @@
-"""tools/compare/pretrained: a folder of Hugging Face passes, and one that both read differently does not."""
+"""tools.compare.pretrained: a folder of Hugging Face passes, and one that both read differently does not."""
 
 import json
 import subprocess
@@ -10,8 +10,6 @@ import pytest
 import torch
 
 transformers = pytest.importorskip("transformers")
-
-TOOL = Path(__file__).parents[2] / "tools/compare/pretrained"
 
 
 def folder_of(path: Path) -> Path:
@@ -34,7 +32,8 @@ def folder_of(path: Path) -> Path:
 def run(folder: Path, *options: str) -> tuple[int, list[dict[str, Any]]]:
     command = [
         sys.executable,
-        str(TOOL),
+        "-m",
+        "tools.compare.pretrained",
         str(folder),
         "--peer",
         sys.executable,

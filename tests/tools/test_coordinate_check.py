@@ -1,4 +1,4 @@
-"""tools/compare/coordinate_check: activations keep their size with muP, and not without it."""
+"""tools.compare.coordinate_check: activations keep their size with muP, and not without it."""
 
 import json
 import sys

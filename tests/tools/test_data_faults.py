@@ -1,4 +1,4 @@
-"""tools/faults/data: faults meet every job and block, pages are the same each time."""
+"""tools.faults.data: faults meet every job and block, pages are the same each time."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,7 +20,7 @@ def program(load_program) -> ModuleType:
 
 @pytest.fixture(scope="module")
 def hook(load_program) -> ModuleType:
-    return load_program("faults/data_hook/sitecustomize.py")
+    return load_program("faults/data/hook/sitecustomize.py")
 
 
 def test_all_faults_meet_every_job_and_block(program: ModuleType, tmp_path: Path) -> None:

@@ -1,12 +1,12 @@
-"""tools/compare/datatrove_scripts notices each kind of difference, and runs no script that names a host."""
+"""tools.compare.datatrove_scripts notices each kind of difference, and runs no script that names a host."""
 
 import gzip
 import json
 
 import pytest
-from compare.datatrove_scripts_examples import Example
-from compare.datatrove_scripts_results import Result, judge
-from compare.datatrove_scripts_runs import sum_noted_seconds
+from tools.compare.datatrove_scripts.examples import Example
+from tools.compare.datatrove_scripts.results import Result, judge
+from tools.compare.datatrove_scripts.runs import sum_noted_seconds
 
 EXAMPLE = Example(file="script.py", held_block="Writer", num_ranks=1, results=("out/*",))
 FACTS = {"exit_code": 0, "num_left": 0, "kill": {"completion": "stage/completions/00000", "node": "n1"}}

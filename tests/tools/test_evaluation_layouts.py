@@ -1,12 +1,12 @@
-"""tools/compare/evaluation_layouts: only rounding is tolerated, and the input is what it says."""
+"""tools.compare.evaluation_layouts: only rounding is tolerated, and the input is what it says."""
 
 import json
 from pathlib import Path
 from typing import Any
 
 import pytest
-from compare.evaluation_layouts_input import make_input
-from compare.evaluation_layouts_runs import Outputs
+from tools.compare.evaluation_layouts.input import make_input
+from tools.compare.evaluation_layouts.runs import Outputs
 
 from tokenmill.errors import InputError
 

@@ -4,7 +4,7 @@ from types import ModuleType
 from typing import Any
 
 import pytest
-from lib.extraction_labels import align
+from tools.lib.extraction_labels import align
 
 
 @pytest.fixture(scope="module")

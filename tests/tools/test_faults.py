@@ -1,4 +1,4 @@
-"""tools/faults/executors itself: what it accepts, how it judges, and one fault from end to end."""
+"""tools.faults.executors itself: what it accepts, how it judges, and one fault from end to end."""
 
 import json
 import os
@@ -17,12 +17,12 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.fixture(scope="module")
 def program() -> dict[str, Any]:
-    return runpy.run_path(str(ROOT / "tools/faults/executors"))
+    return runpy.run_module("tools.faults.executors")
 
 
 @pytest.fixture(scope="module")
 def harness() -> Any:
-    from faults import executors_harness
+    from tools.faults.executors import harness as executors_harness
 
     return executors_harness
 
@@ -82,7 +82,7 @@ def test_moments_are_the_same_for_a_seed_and_in_order(harness: Any) -> None:
 
 
 def test_a_clock_is_wrong_in_workers_alone() -> None:
-    shim = ROOT / "tools/faults/executors_clock"
+    shim = ROOT / "tools/faults/executors/clock"
     env = dict(os.environ) | {"PYTHONPATH": str(shim), "FAULTS_CLOCK_SECONDS": "600"}
     code = "import time; print(time.time())"
     for mark, off in (("tokenmill.executors.worker", 600), ("nothing", 0)):
@@ -95,13 +95,13 @@ def test_deaths_come_before_or_after_the_write(tmp_path: Path) -> None:
     code = """
 import sys
 from pathlib import Path
-from faults import executors_crash
+from tools.faults.executors import crash
 from tokenmill import storage
-executors_crash.Crasher(2, sys.argv[1]).patch()
+crash.Crasher(2, sys.argv[1]).patch()
 for number in range(3):
     storage.write_atomic(f"{sys.argv[2]}/{number}", b"x")
 """
-    env = dict(os.environ) | {"PYTHONPATH": str(ROOT / "tools")}
+    env = dict(os.environ) | {"PYTHONPATH": str(ROOT)}
     for side, written in (("before", ["0"]), ("after", ["0", "1"])):
         folder = tmp_path / side
         words = [sys.executable, "-c", code, side, str(folder)]
@@ -111,7 +111,7 @@ for number in range(3):
 
 @pytest.mark.slow
 def test_damaged_files_on_processes_end_to_end(tmp_path: Path) -> None:
-    words = [sys.executable, str(ROOT / "tools/faults/executors"), "--rows", "11", "--work", str(tmp_path)]
+    words = [sys.executable, "-m", "tools.faults.executors", "--rows", "11", "--work", str(tmp_path)]
     done = subprocess.run(words, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     value = json.loads(done.stdout.splitlines()[-1])

@@ -1,17 +1,17 @@
-"""The checks of tools/faults/inputs notice faults; .ci/run has its quick part, which measures time."""
+"""The checks of tools.faults.inputs notice faults; .ci/run has its quick part, which measures time."""
 
 import os
 import subprocess
 import sys
 
 import pytest
-from lib.fuzzing import checks
-from lib.fuzzing.generators import Target, draw_input, repeat
-from lib.program import TOOLS
+from tools.lib.fuzzing import checks
+from tools.lib.fuzzing.generators import Target, draw_input, repeat
+from tools.lib.program import ROOT
 
 
 def run_python(code, **variables):
-    environment = {**os.environ, "PYTHONPATH": str(TOOLS), **variables}
+    environment = {**os.environ, "PYTHONPATH": str(ROOT), **variables}
     return subprocess.check_output([sys.executable, "-c", code], env=environment, text=True).splitlines()
 
 
@@ -38,7 +38,7 @@ def test_growth_fails_only_if_it_is_superlinear(monkeypatch):
 
 FAULTY = """
 import os, signal
-from lib.fuzzing import checks, generators
+from tools.lib.fuzzing import checks, generators
 def parse(seed):
     if seed in (1, 2):
         os.kill(os.getpid(), signal.SIGKILL if seed == 1 else signal.SIGPROF)
@@ -56,6 +56,6 @@ def test_a_crash_a_hang_and_an_error_are_each_named():
 
 @pytest.mark.slow
 def test_checked_and_unchecked_kernels_do_not_share_cached_code(tmp_path):
-    code = "from lib.fuzzing.checks import are_bounds_checked; print(are_bounds_checked())"
+    code = "from tools.lib.fuzzing.checks import are_bounds_checked; print(are_bounds_checked())"
     found = [run_python(code, NUMBA_BOUNDSCHECK=flag, NUMBA_CACHE_DIR=str(tmp_path)) for flag in "010"]
     assert found == [["False"], ["True"], ["False"]]

@@ -1,7 +1,7 @@
-"""The parts of tools/faults/kernels that need no CUDA build."""
+"""The parts of tools.faults.kernels that need no CUDA build."""
 
-from lib.program import ROOT
-from null_cuda.trials.catalogue import SETUPS, SOUND_FAMILIES, TARGETS, find_kernels
+from tools.lib.program import ROOT
+from tools.null_cuda.trials.catalogue import SETUPS, SOUND_FAMILIES, TARGETS, find_kernels
 
 from tokenmill.kernels.checking.fast_paths import TRITON_PATHS
 

@@ -1,4 +1,4 @@
-"""tools/compare/lifecycle: its cases and its table cover every family, and its verdicts can fail."""
+"""tools.compare.lifecycle: its cases and its table cover every family, and its verdicts can fail."""
 
 import json
 import subprocess
@@ -6,22 +6,21 @@ import sys
 
 import numpy as np
 import pytest
-from compare import lifecycle_cases, lifecycle_commands
-from compare.lifecycle_judges import VerdictError, require_close, require_trained
-from compare.lifecycle_steps import STEPS
-from compare.lifecycle_table import PAGE, read_table, replace_table
-from lib.program import TOOLS
+from tools.compare.lifecycle import cases, commands
+from tools.compare.lifecycle.judges import VerdictError, require_close, require_trained
+from tools.compare.lifecycle.steps import STEPS
+from tools.compare.lifecycle.table import PAGE, read_table, replace_table
 
 from tokenmill.models.huggingface.family_table import FAMILIES
 from tokenmill.models.huggingface.variants import TEXT_TYPES
 
-UPDATE = "tools/compare/lifecycle --families NAME --write-docs"
+UPDATE = "python -m tools.compare.lifecycle --families NAME --write-docs"
 
 
 def test_the_manual_has_every_family_and_step():
     table = read_table(PAGE.read_text())
     assert table.keys() >= {*FAMILIES, *TEXT_TYPES}, UPDATE
-    assert table.keys() == lifecycle_cases.list_cases().keys(), UPDATE
+    assert table.keys() == cases.list_cases().keys(), UPDATE
     assert all(row.keys() == STEPS.keys() for row in table.values()), UPDATE
     assert {word for row in table.values() for word in row.values()} == {"yes", "no"}
     assert replace_table(PAGE.read_text(), table, list(STEPS)) == PAGE.read_text()
@@ -37,15 +36,15 @@ def test_a_step_has_a_column_only_if_a_family_lacks_it(word):
 
 
 def test_a_new_family_is_a_case(monkeypatch):
-    monkeypatch.setattr(lifecycle_cases, "FAMILIES", {**FAMILIES, "helium": FAMILIES["llama"]})
-    case = lifecycle_cases.list_cases()["helium"]
-    assert (case.model_type, case.options) == ("helium", lifecycle_cases.SIZES)
+    monkeypatch.setattr(cases, "FAMILIES", {**FAMILIES, "helium": FAMILIES["llama"]})
+    case = cases.list_cases()["helium"]
+    assert (case.model_type, case.options) == ("helium", cases.SIZES)
 
 
 def test_a_new_multimodal_model_needs_its_encoders(monkeypatch):
     monkeypatch.setitem(TEXT_TYPES, "llava", "llama")
-    with pytest.raises(LookupError, match=r"no small model of llava: .*lifecycle_cases\.py"):
-        lifecycle_cases.list_cases()
+    with pytest.raises(LookupError, match=r"no small model of llava: .*cases\.py"):
+        cases.list_cases()
 
 
 def test_scores_without_the_training_are_wrong():
@@ -78,13 +77,13 @@ def test_one_wrong_token_is_excused_only_by_rounding():
     ],
 )
 def test_the_verdict_of_a_failed_command(code, output, verdict):
-    assert lifecycle_commands.judge_failure([0, code], output, "late refusal").verdict == verdict
+    assert commands.judge_failure([0, code], output, "late refusal").verdict == verdict
 
 
 @pytest.mark.slow
 def test_a_family_without_llama_cpp_does_not_pass(tmp_path):
     pytest.importorskip("transformers")
-    command = [sys.executable, TOOLS / "compare/lifecycle", "--families", "llama", "--dtype", "float32"]
+    command = [sys.executable, "-m", "tools.compare.lifecycle", "--families", "llama", "--dtype", "float32"]
     done = subprocess.run(command, capture_output=True, text=True, check=False, env={"PATH": str(tmp_path)})
     assert done.returncode == 1, done.stderr
     assert "since llama.cpp is missing" in done.stdout

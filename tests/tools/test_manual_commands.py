@@ -5,8 +5,15 @@ import tomllib
 from types import SimpleNamespace
 
 import pytest
-from lib.manual_commands import changes_shell, list_guide, measure_guide, read_commands, read_files, shrink
-from lib.program import ROOT
+from tools.lib.manual_commands import (
+    changes_shell,
+    list_guide,
+    measure_guide,
+    read_commands,
+    read_files,
+    shrink,
+)
+from tools.lib.program import ROOT
 
 
 def test_lines_are_joined_and_comments_left_out():

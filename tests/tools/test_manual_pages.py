@@ -1,7 +1,7 @@
 """Programs get the written pages of the manual, and the values of their variables."""
 
-from lib.manual_pages import expand_variables, list_written_pages
-from lib.program import ROOT
+from tools.lib.manual_pages import expand_variables, list_written_pages
+from tools.lib.program import ROOT
 
 
 def test_only_the_generated_pages_are_left_out():

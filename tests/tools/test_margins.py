@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from lib.program import TOOLS
+from tools.lib.program import ROOT
 
 TESTS = """import math, numpy, pytest, torch
 def test_all():
@@ -27,8 +27,8 @@ def test_beyond():
 @pytest.mark.slow
 def test_every_kind_of_comparison_is_recorded(tmp_path: Path) -> None:
     (tmp_path / "test_a.py").write_text(TESTS)
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "margins_plugin", "--margins=found.jsonl"]
-    env = os.environ | {"PYTHONPATH": str(TOOLS), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "tools.margins_plugin", "--margins=found.jsonl"]
+    env = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
     assert "1 failed, 1 passed" in done.stdout, done.stdout + done.stderr
     records = map(json.loads, (tmp_path / "found.jsonl").read_text().splitlines())

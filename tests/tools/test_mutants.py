@@ -1,4 +1,4 @@
-"""tools/faults/mutants: the changes still fit the source, one is killed, and a no-op survives."""
+"""tools.faults.mutants: the changes still fit the source, one is killed, and a no-op survives."""
 
 import ast
 import json
@@ -9,10 +9,9 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
-from faults.mutants_list import MUTANTS, Mutant
+from tools.faults.mutants.list import MUTANTS, Mutant
 
 ROOT = Path(__file__).parents[2]
-TOOL = ROOT / "tools/faults/mutants"
 QUICK = next(mutant for mutant in MUTANTS if mutant.name.startswith("z-loss"))
 
 
@@ -69,7 +68,7 @@ def test_another_copy_would_be_noticed(tool: ModuleType, tmp_path: Path) -> None
 
 
 def test_no_fault_of_that_name() -> None:
-    command = [sys.executable, str(TOOL), "--only", "no such fault"]
+    command = [sys.executable, "-m", "tools.faults.mutants", "--only", "no such fault"]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
     assert done.returncode == 1
     assert json.loads(done.stdout.splitlines()[-1])["rows"] == []

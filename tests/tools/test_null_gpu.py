@@ -4,8 +4,8 @@ import shutil
 import types
 
 import pytest
-from null_cuda import build
-from null_cuda.replay import RULES, hang_of
+from tools.null_cuda import build
+from tools.null_cuda.replay import RULES, hang_of
 
 
 def hangs(*programs):

@@ -1,16 +1,13 @@
-"""tools/compare/parity: a cell measured, and every limit can be missed."""
+"""tools.compare.parity: a cell measured, and every limit can be missed."""
 
 import json
 import subprocess
 import sys
 from dataclasses import replace
-from pathlib import Path
 from types import ModuleType
 
 import pytest
-from lib.parity_runs import TWO_RANKS, Differences
-
-TOOL = Path(__file__).parents[2] / "tools/compare/parity"
+from tools.lib.parity_runs import TWO_RANKS, Differences
 
 
 @pytest.fixture
@@ -20,7 +17,16 @@ def tool(load_program) -> ModuleType:
 
 @pytest.mark.slow  # training/test_parity.py has the same cells
 def test_one_cell() -> None:
-    command = [sys.executable, str(TOOL), "--quick", "--steps", "1", "--only", "llama tied, pp-1f1b"]
+    command = [
+        sys.executable,
+        "-m",
+        "tools.compare.parity",
+        "--quick",
+        "--steps",
+        "1",
+        "--only",
+        "llama tied, pp-1f1b",
+    ]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
     assert done.returncode == 0, done.stderr
     (row,) = json.loads(done.stdout.splitlines()[-1])["rows"]

@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from lib.program import new_row, report, work_folder
+from tools.lib.program import new_row, report, work_folder
 
 
 @pytest.mark.parametrize(

@@ -5,16 +5,16 @@ import subprocess
 import sys
 
 import pytest
-from lib.program import TOOLS, new_row, report
-from lib.tiers.needs import find_obstacle
-from lib.tiers.parsing import find_error
-from lib.tiers.steps import Step
-from lib.tiers.verdicts import judge
+from tools.lib.program import ROOT, new_row, report
+from tools.lib.tiers.needs import find_obstacle
+from tools.lib.tiers.parsing import find_error
+from tools.lib.tiers.steps import Step
+from tools.lib.tiers.verdicts import judge
 
 
 @pytest.mark.slow
 def test_every_parser_accepts_its_arguments():
-    output = subprocess.check_output([sys.executable, "-m", "lib.tiers.parsing"], cwd=TOOLS, text=True)
+    output = subprocess.check_output([sys.executable, "-m", "tools.lib.tiers.parsing"], cwd=ROOT, text=True)
     assert json.loads(output.splitlines()[-1]) == {}
 
 

@@ -1,4 +1,4 @@
-"""The quick part of tools/compare/prompts, and the options by which a user chooses another prompt."""
+"""The quick part of tools.compare.prompts, and the options by which a user chooses another prompt."""
 
 import socket
 import subprocess
@@ -7,7 +7,7 @@ from dataclasses import replace
 from unittest import mock
 
 import pytest
-from compare.prompts_consumers import (
+from tools.compare.prompts.consumers import (
     ANNOUNCED,
     CONSUMERS,
     ELSEWHERE,
@@ -18,7 +18,15 @@ from compare.prompts_consumers import (
     judge_refusal,
     watch_prompt,
 )
-from compare.prompts_models import ASKED, QUESTION, CommandError, make_model, tokenmill, tune, write_chats
+from tools.compare.prompts.models import (
+    ASKED,
+    QUESTION,
+    CommandError,
+    make_model,
+    tokenmill,
+    tune,
+    write_chats,
+)
 
 from tokenmill.api.model import load_model
 from tokenmill.inference import resolving

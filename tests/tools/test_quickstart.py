@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from lib.manual_commands import read_commands
+from tools.lib.manual_commands import read_commands
 
 TOOLS = Path(__file__).parents[2] / "tools"
 
@@ -20,12 +20,12 @@ def launcher(load_program):
 
 @pytest.fixture
 def runner():
-    return importlib.import_module("lib.quickstart_run")
+    return importlib.import_module("tools.lib.quickstart_run")
 
 
 @pytest.fixture
 def prepared():
-    inputs = importlib.import_module("lib.quickstart_input")
+    inputs = importlib.import_module("tools.lib.quickstart_input")
 
     def make(*crawl, is_text=False):
         return inputs.Prepared(
@@ -145,7 +145,7 @@ REPORT = json.loads((TOOLS.parent / "tests/executors/golden/quickstart_report.js
 
 def test_an_error_is_one_block(runner, launcher, capsys, tmp_path, monkeypatch):
     options = launcher.parse(["--input", str(tmp_path / "none"), "--cache", str(tmp_path / "cache")])
-    inputs = importlib.import_module("lib.quickstart_input")
+    inputs = importlib.import_module("tools.lib.quickstart_input")
     monkeypatch.setattr(inputs, "_made_once", lambda *_: tmp_path)
     assert runner.main(options, TOOLS.parent, 0.0) == 1
     error = capsys.readouterr().err
@@ -190,8 +190,8 @@ time.sleep(60)
 """
 PARENT = """
 import sys
-sys.path.insert(0, {tools!r})
-from lib import quickstart_child
+sys.path.insert(0, {root!r})
+from tools.lib import quickstart_child
 sys.exit(quickstart_child.run([sys.executable, "-c", {saving!r}]))
 """
 
@@ -200,7 +200,7 @@ sys.exit(quickstart_child.run([sys.executable, "-c", {saving!r}]))
 def test_a_signal_reaches_the_run_which_is_waited_for(number):
     if signal.getsignal(number) is signal.SIG_IGN:
         pytest.skip(f"{number.name} is ignored here, as under nohup")
-    command = [sys.executable, "-c", PARENT.format(tools=str(TOOLS), saving=SAVING)]
+    command = [sys.executable, "-c", PARENT.format(root=str(TOOLS.parent), saving=SAVING)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         assert process.stderr.readline() == "ready\n"
         process.send_signal(number)
@@ -209,7 +209,7 @@ def test_a_signal_reaches_the_run_which_is_waited_for(number):
 
 
 def test_a_short_stage_prints_nothing_into_a_file(capsys):
-    importlib.import_module("lib.quickstart_progress").Stage().update("download: 0 of 9 archives")
+    importlib.import_module("tools.lib.quickstart_progress").Stage().update("download: 0 of 9 archives")
     assert capsys.readouterr().err == ""
 
 

@@ -10,7 +10,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from lib.quickstart_input import obtain
+from tools.lib.quickstart_input import obtain
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError, StorageError
@@ -28,7 +28,7 @@ def archives():
 
 @pytest.fixture
 def inputs():
-    return importlib.import_module("lib.quickstart_input")
+    return importlib.import_module("tools.lib.quickstart_input")
 
 
 @pytest.fixture
@@ -224,7 +224,7 @@ See :ref:`the guide <guide>` and :class:`~a.b.Model`.
 
 def test_rest_keeps_roles_and_descriptions_and_leaves_indexes_out():
     pytest.importorskip("docutils")
-    html = importlib.import_module("lib.quickstart_rst").render(REST)
+    html = importlib.import_module("tools.lib.quickstart_rst").render(REST)
     text = html.decode()
     assert "<title>Title &amp; more</title>" in text
     for part in ("the guide", "Model", "DEBUG", "Shows details.", "New in version 5.0:", "A way."):

@@ -1,4 +1,4 @@
-"""tools/faults/s3 judges what it finds: each kind of damage fails its line, and no other."""
+"""tools.faults.s3 judges what it finds: each kind of damage fails its line, and no other."""
 
 from collections import Counter
 from types import SimpleNamespace

@@ -4,7 +4,7 @@ import socket
 import sys
 
 import pytest
-from lib.s3_servers import reserve_ports
+from tools.lib.s3_servers import reserve_ports
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets a server share a bound port")

@@ -7,11 +7,10 @@ from typing import Any
 
 import pytest
 import yaml
-from faults.soak_faults import DEFAULT_KINDS, KINDS, plan_faults
-from faults.soak_observers import Reading, find_error, longest_error
-from lib.hosts import QueuedJob
-from lib.long_run import write_recipe
-from lib.program import TOOLS
+from tools.faults.soak.faults import DEFAULT_KINDS, KINDS, plan_faults
+from tools.faults.soak.observers import Reading, find_error, longest_error
+from tools.lib.hosts import QueuedJob
+from tools.lib.long_run import write_recipe
 
 
 def queue(*states: str) -> list[QueuedJob]:
@@ -33,7 +32,7 @@ def test_a_plan_has_every_kind_and_follows_its_seed() -> None:
 
 
 def test_the_default_plan_has_27_faults_and_needs_no_guard(tmp_path: Path) -> None:
-    plan = plan_faults(DEFAULT_KINDS, runpy.run_path(str(TOOLS / "faults/soak"))["NUM_FAULTS"], seed=0)
+    plan = plan_faults(DEFAULT_KINDS, runpy.run_module("tools.faults.soak")["NUM_FAULTS"], seed=0)
     assert plan[:2] == ["changed_source", "login_reboot"]
     assert (len(plan), plan.count("loss_spike")) == (27, 0)
     for spikes in ([], [5]):
@@ -69,7 +68,7 @@ def test_a_right_reading_ends_a_series_of_wrong_ones() -> None:
 
 
 def test_goodput_agrees_with_a_simulated_year() -> None:
-    program = runpy.run_path(str(TOOLS / "bench/restart"))
+    program = runpy.run_module("tools.bench.restart")
     generator = random.Random(0)
     write = program["WRITE_SECONDS"]
     period = 900 - write

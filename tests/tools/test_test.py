@@ -7,13 +7,13 @@ import sys
 import threading
 
 import pytest
-from lib.program import ROOT
-from lib.tiers.passed import PassedFile
-from lib.tiers.running import Runner
-from lib.tiers.schedule import run_stages
-from lib.tiers.steps import Step, build_pytest_step
-from lib.tiers.summary import print_summary
-from lib.tiers.verdicts import Verdict
+from tools.lib.program import ROOT
+from tools.lib.tiers.passed import PassedFile
+from tools.lib.tiers.running import Runner
+from tools.lib.tiers.schedule import run_stages
+from tools.lib.tiers.steps import Step, build_pytest_step
+from tools.lib.tiers.summary import print_summary
+from tools.lib.tiers.verdicts import Verdict
 
 
 @pytest.fixture
@@ -73,8 +73,8 @@ def test_steps_fill_the_cores_and_never_take_more(runner, monkeypatch):
 
 
 def test_a_step_that_hangs_is_stopped_and_fails(runner, monkeypatch):
-    monkeypatch.setattr("lib.tiers.running.MIN_LIMIT_SECONDS", 0)
-    monkeypatch.setattr("lib.tiers.running.CLEANUP_SECONDS", 0.01)
+    monkeypatch.setattr("tools.lib.tiers.running.MIN_LIMIT_SECONDS", 0)
+    monkeypatch.setattr("tools.lib.tiers.running.CLEANUP_SECONDS", 0.01)
     assert run([python_step("x", "long", "import signal; signal.pause()")], runner) == {"x": "failed"}
 
 
@@ -146,7 +146,7 @@ def test_a_finished_record_says_nothing_about_other_code(
     program = load_program("test")
     runner.passed.commit = then
     runner.passed.add(program.FINISHED if is_finished else "a test")
-    monkeypatch.setattr("lib.tiers.passed.describe_checkout", lambda: now)
+    monkeypatch.setattr("tools.lib.tiers.passed.describe_checkout", lambda: now)
     assert bool(program.continue_record(runner.work, restart=restart).read()) == is_kept
 
 

@@ -1,4 +1,4 @@
-"""tools/faults/training: no item of the list is left out, and a wrong end is noticed."""
+"""tools.faults.training: no item of the list is left out, and a wrong end is noticed."""
 
 import time
 from pathlib import Path

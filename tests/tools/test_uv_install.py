@@ -1,6 +1,6 @@
 """uv gets pip's settings, and the lowest versions are exactly the declared ones."""
 
-from lib.uv_install import lowest_versions, parse_pip_settings, translate
+from tools.lib.uv_install import lowest_versions, parse_pip_settings, translate
 
 LISTING = r"""
 :env:.default-timeout='180'

@@ -1,4 +1,4 @@
-"""tools/compare/verdicts: its questions are fresh, and each kind of wrong verdict fails it."""
+"""tools.compare.verdicts: its questions are fresh, and each kind of wrong verdict fails it."""
 
 from collections import Counter, defaultdict
 from types import ModuleType

@@ -1,11 +1,11 @@
-"""AdamW with 8-bit moments. tools/compare/open_r1 compares it with the Trainer of transformers."""
+"""AdamW with 8-bit moments. tools.compare.open_r1 compares it with the Trainer of transformers."""
 
 import sys
 from dataclasses import replace
 
 import pytest
 import torch
-from lib.alignment_jobs import ROWS, files, run_job, run_task, task_of, write_model, write_rows
+from tools.lib.alignment_jobs import ROWS, files, run_job, run_task, task_of, write_model, write_rows
 
 from tokenmill import checkpoint
 from tokenmill.errors import ConfigError

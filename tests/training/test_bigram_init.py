@@ -6,8 +6,8 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
-from lib.tasks import new_task
 from rounding import rounding_limit
+from tools.lib.tasks import new_task
 from training_programs import MODEL, VOCAB_SIZE, changed
 from training_runs import files, metrics, one, plots, two
 

@@ -4,8 +4,8 @@ import shutil
 
 import pytest
 import torch
-from lib.ranks import COMPILE_SECONDS, pool, succeeded
 from processor_programs import losses_of
+from tools.lib.ranks import COMPILE_SECONDS, pool, succeeded
 
 from tokenmill.errors import ConfigError
 from tokenmill.parallel.mesh import Mesh

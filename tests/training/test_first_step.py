@@ -10,10 +10,10 @@ from unittest import mock
 import pytest
 import torch
 from first_step_ranks import check, check_layout, faulty_swiglu, train_checked, train_until_the_search
-from lib.alignment_jobs import task_of
-from lib.parity_runs import FOUR_RANKS, MODELS, TWO_RANKS, gpu_paths, make_learner
-from lib.ranks import pool, succeeded
 from nccl_programs import under_nccl
+from tools.lib.alignment_jobs import task_of
+from tools.lib.parity_runs import FOUR_RANKS, MODELS, TWO_RANKS, gpu_paths, make_learner
+from tools.lib.ranks import pool, succeeded
 from training_programs import MODEL, changed, one_world
 from training_runs import files, metrics, one
 

@@ -7,8 +7,8 @@ from unittest import mock
 import pytest
 import torch
 from first_step_ranks import FAULTS, faulty_swiglu
-from lib.known_misses import mark_known_miss
-from lib.parity_runs import MICROBATCH_SIZE, SEQ_LEN, make_learner
+from tools.lib.known_misses import mark_known_miss
+from tools.lib.parity_runs import MICROBATCH_SIZE, SEQ_LEN, make_learner
 from training_programs import MODEL, one_world
 
 from tokenmill.kernels.checking.fast_paths import is_on

@@ -6,8 +6,8 @@ from dataclasses import replace
 import pytest
 import torch
 from gpu_path_ranks import fp8_step, messages_of_a_step, route_unevenly
-from lib.parity_runs import FOUR_RANKS, MODELS, TWO_RANKS, gpu_paths, make_learner
-from lib.ranks import pool, succeeded
+from tools.lib.parity_runs import FOUR_RANKS, MODELS, TWO_RANKS, gpu_paths, make_learner
+from tools.lib.ranks import pool, succeeded
 from typer.testing import CliRunner
 
 from tokenmill import values

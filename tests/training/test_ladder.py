@@ -4,7 +4,7 @@ import json
 import math
 
 import pytest
-from lib.tasks import new_task, port
+from tools.lib.tasks import new_task, port
 
 from tokenmill import recipes
 from tokenmill.backends.local import LocalExecutor

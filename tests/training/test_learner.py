@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from lib.ranks import pool, succeeded
+from tools.lib.ranks import pool, succeeded
 from torch.nn import functional
 from training_programs import (
     CONFIG,

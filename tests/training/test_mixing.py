@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from lib.tasks import new_task, piece_of, port
+from tools.lib.tasks import new_task, piece_of, port
 from training_programs import write_tokens
 
 from tokenmill import recipes

@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 import torch
 import transformers
-from compare.families import FAMILIES, options_of
 from gemma4_options import GEMMA4, GEMMA4_EXPERTS
-from lib import parity_runs
-from lib.parity_runs import (
+from tools.compare.pretrained.families import FAMILIES, options_of
+from tools.lib import parity_runs
+from tools.lib.parity_runs import (
     AS_ON_GPUS,
     EIGHT_RANKS,
     FOUR_RANKS,
@@ -23,7 +23,7 @@ from lib.parity_runs import (
     Trace,
     Variant,
 )
-from lib.ranks import COMPILE_SECONDS, pool, succeeded
+from tools.lib.ranks import COMPILE_SECONDS, pool, succeeded
 
 from tokenmill.models.huggingface.families import read_config
 from tokenmill.models.layer_configs import ExpertsConfig, LatentConfig

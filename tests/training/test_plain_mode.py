@@ -6,9 +6,9 @@ from unittest import mock
 
 import pytest
 import torch
-from lib.parity_runs import FOUR_RANKS, MODELS, SIX_RANKS, TWO_RANKS, make_learner
-from lib.ranks import pool, succeeded
 from plain_mode_ranks import flipped_steps, scores_of_an_engine
+from tools.lib.parity_runs import FOUR_RANKS, MODELS, SIX_RANKS, TWO_RANKS, make_learner
+from tools.lib.ranks import pool, succeeded
 from training_programs import one_world
 
 from tokenmill.inference.engine import EngineConfig, task_engine

@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 import torch
-from lib import parity_runs
-from lib.parity_runs import FOUR_RANKS, MODELS, TWO_RANKS, Case, Trace
-from lib.ranks import pool, succeeded
+from tools.lib import parity_runs
+from tools.lib.parity_runs import FOUR_RANKS, MODELS, TWO_RANKS, Case, Trace
+from tools.lib.ranks import pool, succeeded
 
 from tokenmill.errors import ConfigError
 from tokenmill.models.experts import Experts

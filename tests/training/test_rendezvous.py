@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import torch
-from lib.listeners import list_listeners
+from tools.lib.listeners import list_listeners
 from training_programs import task_for
 
 from tokenmill.environment import LOOPBACK_SOCKETS, NETWORK_INTERFACE

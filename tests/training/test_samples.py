@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import tokenizers
-from lib.runs import job_spec, manifest_checksums, write_yaml
+from tools.lib.runs import job_spec, manifest_checksums, write_yaml
 from typer.testing import CliRunner
 
 from tokenmill import cli

@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from lib.ranks import pool, succeeded
-from lib.s3_servers import environment
+from tools.lib.ranks import pool, succeeded
+from tools.lib.s3_servers import environment
 from training_programs import MODEL, changed, train_on_s3, write_tokens
 from training_runs import Inputs, metrics, one
 

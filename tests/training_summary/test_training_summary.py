@@ -7,15 +7,15 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from compare.training_summary_count import (
+from markdown_it import MarkdownIt
+from tools.compare.training_summary.count import (
     count_documents,
     read_predecessors,
     recording,
     sum_by,
     write_tokenizer,
 )
-from lib.runs import job_spec, output_files, write_yaml
-from markdown_it import MarkdownIt
+from tools.lib.runs import job_spec, output_files, write_yaml
 from typer.testing import CliRunner
 
 from tokenmill import cli

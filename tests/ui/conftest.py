@@ -5,8 +5,8 @@ import random
 import shutil
 
 import pytest
-from lib.browser import running_ui
-from lib.runs import job_spec, training_jobs, write_yaml
+from tools.lib.browser import running_ui
+from tools.lib.runs import job_spec, training_jobs, write_yaml
 
 import tokenmill
 

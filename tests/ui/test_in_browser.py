@@ -9,9 +9,17 @@ from urllib.parse import parse_qs, urlencode
 
 import pytest
 from entries import SUPPORT
-from lib.browser import DRAWN, NO_BROWSER, PATIENCE_MS, find_browser, read_traces, running_browser, running_ui
-from lib.runs import wait_until
 from playwright.sync_api import expect
+from tools.lib.browser import (
+    DRAWN,
+    NO_BROWSER,
+    PATIENCE_MS,
+    find_browser,
+    read_traces,
+    running_browser,
+    running_ui,
+)
+from tools.lib.runs import wait_until
 
 import tokenmill
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import httpx
 import ledgers
 import pytest
-from lib.served_app import served_app
+from tools.lib.served_app import served_app
 from training_programs import task_for
 from typer.testing import CliRunner
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import tokenizers
 import torch
-from lib.tasks import piece_of
 from safetensors.torch import save_file
+from tools.lib.tasks import piece_of
 
 from tokenmill import checkpoint, values
 from tokenmill.checkpoint import Box, State
@@ -27,9 +27,9 @@ ROWS = [
     {"prompt": f"say {WORDS[n % 7]} {n}", "chosen": f"{WORDS[n % 7]} yes", "rejected": "no " * (1 + n % 3)}
     for n in range(40)
 ]
-VOWELS = {"kind": "function", "function": "lib.alignment_jobs.vowels"}
+VOWELS = {"kind": "function", "function": "tools.lib.alignment_jobs.vowels"}
 CALL = '<tool_call>\n{"name": "up", "arguments": {}}\n</tool_call>'
-LADDER = {"factory": "lib.alignment_jobs.Ladder", "max_tool_calling_iterations": 2}
+LADDER = {"factory": "tools.lib.alignment_jobs.Ladder", "max_tool_calling_iterations": 2}
 _TEACHING = {"num_steps": 3, "batch_size": 8, "learning_rate": 0.02}
 
 

@@ -13,7 +13,7 @@ from pathlib import Path, PurePosixPath
 
 __all__ = ["GitError", "affected_tests", "changed_files"]
 
-_IMPORT_ROOTS = ("src/", "tools/", "tests/support/", "tests/fake_slurm/")
+_IMPORT_ROOTS = ("src/", "tests/support/", "tests/fake_slurm/")
 _AFFECT_ALL = {"pyproject.toml", "constraints.txt", "src/tokenmill/moved.txt"}
 _PIPELINE, _FILTERS = "src/tokenmill/data/pipeline.py", "src/tokenmill/data/filters/"
 _CLI = "src/tokenmill/cli/"
@@ -130,6 +130,8 @@ def _words_for(name: str) -> set[str]:
     path = PurePosixPath(name)
     if name.startswith("src/") or _is_test(name) or path.name == "conftest.py":
         return set()
+    if name.startswith("tools/") and path.suffix == ".py":  # a program is named as in bench/data
+        return {path.name, name.removeprefix("tools/").removesuffix(".py").removesuffix("/__main__")}
     if path.suffix == ".py":
         return {path.name}
     if not path.suffix:

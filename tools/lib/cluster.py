@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from lib.program import CLUSTER
+from tools.lib.program import CLUSTER
 
 sys.path.insert(0, str(CLUSTER))
 

@@ -1,4 +1,4 @@
-"""Documents that anyone can make from a checkout, for the measurements of tools/bench/data.
+"""Documents that anyone can make from a checkout, for the measurements of tools.bench.data.
 
 Pages of the archives that tools/quickstart obtains with pip, their text extracted by resiliparse; where real
 data is at hand (see docs/development/contributing.md), also the text of its crawl's pages and
@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 
-from lib.program import shared_data
+from tools.lib.program import shared_data
 
 ENGLISH_TEXTS = ("books", "wikitext2_valid", "xquad_wikipedia", "bible_chapters")
 """Files of data/text of which the English records are taken."""
@@ -68,7 +68,7 @@ def real_texts(cache: Path, shared: Path | None) -> list[tuple[str, str]]:
 
 def quickstart_pages(cache: Path) -> Path:
     """Folder of the quickstart's WARC files."""
-    from lib.quickstart_input import prepare
+    from tools.lib.quickstart_input import prepare
 
     from tokenmill.sample_data.archives import load_sources
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from lib.tasks import piece_of
+from tools.lib.tasks import piece_of
 
 from tokenmill import storage
 from tokenmill.checkpoint import Box, State, write_index, write_shard

@@ -20,9 +20,9 @@ from typing import Any
 import torch
 from torch.nn import functional
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from lib.program import peak_bytes
+from tools.lib.program import peak_bytes
 
 from tokenmill.checkpoint import open_folder
 from tokenmill.evaluation import metrics

@@ -15,9 +15,9 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from lib.program import peak_bytes
+from tools.lib.program import peak_bytes
 
 os.environ |= {"HF_HUB_OFFLINE": "1", "HF_DATASETS_OFFLINE": "1", "TOKENIZERS_PARALLELISM": "false"}
 CHOICE: dict[str, Any] = {"output_type": "multiple_choice", "doc_to_choice": "texts", "doc_to_target": "gold"}

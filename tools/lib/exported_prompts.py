@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from lib.ollama_server import Ollama
-from lib.s3_servers import reserve_ports
+from tools.lib.ollama_server import Ollama
+from tools.lib.s3_servers import reserve_ports
 
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.tokens.files import load_gguf_tokenizer

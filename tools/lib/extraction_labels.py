@@ -8,8 +8,8 @@ from itertools import pairwise
 
 import numpy as np
 import numpy.typing as npt
-from lib.extraction_pages import OTHER_TYPES, Page
-from lib.extraction_threads import thread_html
+from tools.lib.extraction_pages import OTHER_TYPES, Page
+from tools.lib.extraction_threads import thread_html
 
 from tokenmill.data.extraction.agreement import token_list
 from tokenmill.data.extraction.extractors import extractor_of

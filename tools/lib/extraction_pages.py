@@ -17,9 +17,9 @@ from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 
-from lib.tasks import piece_of
 from lxml import html as lxml_html
 from resiliparse.extract.html2text import extract_plain_text
+from tools.lib.tasks import piece_of
 
 from tokenmill.data.extraction.agreement import token_f1, tokens_of
 from tokenmill.data.formats.encodings import decode_html

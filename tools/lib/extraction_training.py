@@ -8,9 +8,9 @@ from typing import Any
 import lightgbm
 import numpy as np
 import numpy.typing as npt
-from lib.extraction_labels import LabelledPage, bare, shortened, threads, undeclared
-from lib.extraction_pages import OTHER_TYPES
 from sklearn.neural_network import MLPClassifier
+from tools.lib.extraction_labels import LabelledPage, bare, shortened, threads, undeclared
+from tools.lib.extraction_pages import OTHER_TYPES
 
 from tokenmill.data.extraction.fast.context import add_context, to_chances
 from tokenmill.data.extraction.fast.features import Floats

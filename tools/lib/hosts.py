@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from lib.program import CLUSTER
+from tools.lib.program import CLUSTER
 
 sys.path.insert(0, str(CLUSTER))
 

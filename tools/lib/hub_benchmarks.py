@@ -14,7 +14,7 @@ from typing import Any
 import pyarrow
 import pyarrow.parquet
 import yaml
-from lib.web_mock import HubMock
+from tools.lib.web_mock import HubMock
 
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
 from tokenmill.evaluation.tasks.questions import Publication

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote, unquote
 
-from lib.web_mock import HubMock, Reply
+from tools.lib.web_mock import HubMock, Reply
 
 _ACTION = re.compile(
     r"(?:/api)?/(?:models/)?((?:datasets/)?[^/]+/[^/]+?)(?:/(preupload|commit)/([^/]+)|\.git/info/lfs/objects/batch)"

@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from lib import long_run_entry
-from lib.hosts import Hosts, QueuedJob
-from lib.runs import write_yaml
+from tools.lib import long_run_entry
+from tools.lib.hosts import Hosts, QueuedJob
+from tools.lib.runs import write_yaml
 
 import tokenmill
 from tokenmill import storage

@@ -5,8 +5,8 @@ import statistics
 import tomllib
 from pathlib import Path
 
-from lib.program import Row, new_row
 from markdown_it import MarkdownIt
+from tools.lib.program import Row, new_row
 
 __all__ = ["changes_shell", "list_guide", "measure_guide", "read_commands", "read_files", "shrink"]
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from lib.program import CLUSTER
+from tools.lib.program import CLUSTER
 
 __all__ = ["Newcomer"]
 

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from lib.s3_servers import reserve_ports
+from tools.lib.s3_servers import reserve_ports
 
 from tokenmill.tokens.tokenizer import Tokenizer
 

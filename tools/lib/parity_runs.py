@@ -1,6 +1,6 @@
 """Train tiny models in any layout on a pool of ranks, and assemble their results.
 
-tools/compare/parity prints the differences, tests/training/test_parity.py holds them to their bounds.
+tools.compare.parity prints the differences, tests/training/test_parity.py holds them to their bounds.
 """
 
 import contextlib
@@ -11,8 +11,8 @@ from unittest import mock
 
 import numpy as np
 import torch
-from lib.nccl_semantics import nccl_semantics
 from numpy.typing import NDArray
+from tools.lib.nccl_semantics import nccl_semantics
 from torch import Tensor
 
 from tokenmill.kernels.cross_entropy import IGNORED

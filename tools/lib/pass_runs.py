@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from lib.program import shared_data
-from lib.runs import driver_environment, job_spec, run_cli, write_yaml
+from tools.lib.program import shared_data
+from tools.lib.runs import driver_environment, job_spec, run_cli, write_yaml
 
 
 def read_pages() -> list[dict[str, Any]]:

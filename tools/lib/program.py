@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from lib.known_misses import mark_known_miss
+from tools.lib.known_misses import mark_known_miss
 
 TOOLS = Path(__file__).resolve().parents[1]
 ROOT = TOOLS.parent
@@ -29,8 +29,11 @@ NO_PEER: Row = {"peer": None, "ratio": None}
 
 def new_parser(description: str | None) -> argparse.ArgumentParser:
     """Parser whose help begins with a program's docstring."""
+    spec = getattr(sys.modules["__main__"], "__spec__", None)
+    # Before Python 3.14, argparse would call every program that is a folder __main__.py.
+    command = f"python -m {spec.name.removesuffix('.__main__')}" if spec else None
     return argparse.ArgumentParser(
-        description=description, formatter_class=argparse.RawDescriptionHelpFormatter
+        prog=command, description=description, formatter_class=argparse.RawDescriptionHelpFormatter
     )
 
 

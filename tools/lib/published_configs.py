@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-from compare.families_peer import randomize, torch, transformers
+from tools.compare.pretrained.families_peer import randomize, torch, transformers
 
 _NORMS_THAT_ADD_ONE = ("Gemma2RMSNorm", "Gemma3RMSNorm", "Qwen3NextRMSNorm")
 

@@ -20,8 +20,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path, PurePosixPath
 
-from lib import quickstart_rst
-from lib.quickstart_progress import Stage
+from tools.lib import quickstart_rst
+from tools.lib.quickstart_progress import Stage
 
 from tokenmill.data.trained.package_index import FIX, Archive
 from tokenmill.errors import InputError, StorageError

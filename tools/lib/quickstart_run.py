@@ -9,8 +9,8 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from lib import quickstart_child
-from lib.quickstart_input import Prepared, prepare
+from tools.lib import quickstart_child
+from tools.lib.quickstart_input import Prepared, prepare
 
 from tokenmill import config, storage
 from tokenmill.errors import TokenmillError

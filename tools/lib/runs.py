@@ -12,15 +12,15 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-from lib.cluster import Cluster
-from lib.program import TOKENMILL, TOOLS, Row, machine, new_row
+from tools.lib.cluster import Cluster
+from tools.lib.program import ROOT, TOKENMILL, Row, machine, new_row
 
 import tokenmill
 from tokenmill.errors import TokenmillError
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
 
-IMPORTS = f"{TOOLS}:{Path(tokenmill.__file__).parents[1]}"
+IMPORTS = f"{ROOT}:{Path(tokenmill.__file__).parents[1]}"
 """PYTHONPATH of drivers and workers: the entries of tools, and the tokenmill of this process."""
 VARIABLES = {"PYTHONPATH": IMPORTS, "OMP_NUM_THREADS": "1"}
 PROCESSES = ("--executor", "processes", "--workers", "2")

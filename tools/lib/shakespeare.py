@@ -5,8 +5,8 @@ import json
 from pathlib import Path
 from typing import Any
 
-from lib.program import ROOT
-from lib.runs import run_cli
+from tools.lib.program import ROOT
+from tools.lib.runs import run_cli
 
 __all__ = ["metrics", "split"]
 

@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from lib.program import ROOT
+from tools.lib.program import ROOT
 
 SOURCES = ("pyproject.toml", "README.md", "LICENSE", "NOTICE", "src")
 

@@ -7,5 +7,5 @@ rounding   bfloat16 and FP8 in Triton's interpreter, rounded as on a GPU
 one_rank   one rank of a large world, alone in its process
 replay     traces of all ranks, replayed under the blocking rules of NCCL and CUDA
 cases      what a case is; worker runs those of every module cases_*.py
-trials/    the parts of tools/faults/kernels
+trials/    the parts of tools.faults.kernels
 """

@@ -10,7 +10,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from lib.program import ROOT, TOOLS
+from tools.lib.program import ROOT
 
 __all__ = ["FOLDER", "environment", "obstacle"]
 
@@ -63,7 +63,7 @@ def environment(folder: Path) -> dict[str, str]:
     library = folder / hashlib.sha256(_STUB.read_bytes() + bytes(packages)).hexdigest()[:12] / "libcuda.so.1"
     if not library.exists():
         _compile(packages, library)
-    paths = [Path(__file__).with_name("site"), TOOLS, ROOT / "src", packages]
+    paths = [Path(__file__).with_name("site"), ROOT, ROOT / "src", packages]
     own = {"LD_PRELOAD": str(library), "PYTHONPATH": os.pathsep.join(map(str, paths))}
     own |= {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "TRITON_CACHE_DIR": str(folder / "triton")}
     own["PYTORCH_ALLOC_CONF"] = "expandable_segments:False"  # the stub has no virtual memory

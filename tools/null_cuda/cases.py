@@ -19,8 +19,8 @@ from typing import Any, Literal
 from unittest import mock
 
 import torch
-from lib.program import Row, new_row
-from null_cuda.device import counting
+from tools.lib.program import Row, new_row
+from tools.null_cuda.device import counting
 
 from tokenmill.api.estimates import estimate_jobs
 from tokenmill.models.transformer_config import TransformerConfig

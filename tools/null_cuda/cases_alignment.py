@@ -18,14 +18,14 @@ from typing import Any
 from unittest import mock
 
 import torch
-from lib import alignment_jobs as jobs
-from lib.flags_as_set import replace_flags
-from lib.program import ROOT, new_row
-from lib.tasks import piece_of
-from null_cuda import one_rank
-from null_cuda.cases import EIGHT_H100, Rows, case, command, planned_model, same_as_cpu, within_plan
-from null_cuda.device import counting
-from null_cuda.replay import replay_rows
+from tools.lib import alignment_jobs as jobs
+from tools.lib.flags_as_set import replace_flags
+from tools.lib.program import ROOT, new_row
+from tools.lib.tasks import piece_of
+from tools.null_cuda import one_rank
+from tools.null_cuda.cases import EIGHT_H100, Rows, case, command, planned_model, same_as_cpu, within_plan
+from tools.null_cuda.device import counting
+from tools.null_cuda.replay import replay_rows
 
 from tokenmill import checkpoint, recipes, values
 from tokenmill.alignment import loop, model, session, sft

@@ -5,9 +5,9 @@ import itertools
 from collections.abc import Callable, Mapping
 
 import torch
-from lib.program import new_row
-from null_cuda.cases import Rows, case, same_as_cpu
-from null_cuda.device import counting
+from tools.lib.program import new_row
+from tools.null_cuda.cases import Rows, case, same_as_cpu
+from tools.null_cuda.device import counting
 from torch import Tensor
 
 from tokenmill.kernels import attention as kernels

@@ -11,12 +11,12 @@ from pathlib import Path
 from unittest import mock
 
 import torch
-from lib.program import Row, new_row
-from lib.tasks import new_task
-from null_cuda.cases import Rows, case
-from null_cuda.device import counting
-from null_cuda.one_rank import world_of
-from null_cuda.replay import replay_rows
+from tools.lib.program import Row, new_row
+from tools.lib.tasks import new_task
+from tools.null_cuda.cases import Rows, case
+from tools.null_cuda.device import counting
+from tools.null_cuda.one_rank import world_of
+from tools.null_cuda.replay import replay_rows
 
 from tokenmill.doctor import link_checks, model_checks, rank
 from tokenmill.doctor.config import DoctorConfig

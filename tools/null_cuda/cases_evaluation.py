@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from lib.program import new_row
-from null_cuda.cases import EIGHT_H100, Rows, case, command, planned_model, same_as_cpu
-from null_cuda.device import counting
-from null_cuda.one_rank import world_of
-from null_cuda.replay import replay_rows
+from tools.lib.program import new_row
+from tools.null_cuda.cases import EIGHT_H100, Rows, case, command, planned_model, same_as_cpu
+from tools.null_cuda.device import counting
+from tools.null_cuda.one_rank import world_of
+from tools.null_cuda.replay import replay_rows
 
 from tokenmill import recipes, values
 from tokenmill.checkpoint import Box, State, write_index, write_shard

@@ -9,10 +9,10 @@ from unittest import mock
 
 import numpy as np
 import torch
-from lib.program import new_row
-from null_cuda.cases import Rows, case, same_as_cpu
-from null_cuda.device import counting
-from null_cuda.one_rank import world_of
+from tools.lib.program import new_row
+from tools.null_cuda.cases import Rows, case, same_as_cpu
+from tools.null_cuda.device import counting
+from tools.null_cuda.one_rank import world_of
 
 from tokenmill.errors import ConfigError
 from tokenmill.inference.api.scores import score_between_steps

@@ -13,12 +13,12 @@ from unittest import mock
 
 import pyarrow as pa
 import tokenizers
-from lib.program import new_row
-from lib.web_mock import HubMock
-from null_cuda import one_rank
-from null_cuda.cases import Rows, case, command
-from null_cuda.device import counting
 from pyarrow import parquet
+from tools.lib.program import new_row
+from tools.lib.web_mock import HubMock
+from tools.null_cuda import one_rank
+from tools.null_cuda.cases import Rows, case, command
+from tools.null_cuda.device import counting
 
 from tokenmill import recipes, values
 from tokenmill.run_folder.graph import lay_out, write_run

@@ -12,9 +12,9 @@ from typing import Any
 
 import torch
 import triton
-from lib.program import new_row
-from null_cuda.cases import Rows, case
-from null_cuda.device import MAX_SHARED_BYTES, allowed_configs
+from tools.lib.program import new_row
+from tools.null_cuda.cases import Rows, case
+from tools.null_cuda.device import MAX_SHARED_BYTES, allowed_configs
 from torch import Tensor
 from triton.backends.compiler import GPUTarget
 from triton.runtime.autotuner import Autotuner

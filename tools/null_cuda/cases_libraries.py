@@ -10,11 +10,11 @@ from typing import Any
 from unittest import mock
 
 import torch
-from lib import parity_runs
-from lib.program import new_row
-from null_cuda import one_rank
-from null_cuda.cases import Rows, case, same_as_cpu
-from null_cuda.device import counting, triton_launches
+from tools.lib import parity_runs
+from tools.lib.program import new_row
+from tools.null_cuda import one_rank
+from tools.null_cuda.cases import Rows, case, same_as_cpu
+from tools.null_cuda.device import counting, triton_launches
 from torch import Tensor
 from torch.nn.attention import current_flash_attention_impl
 

@@ -9,11 +9,11 @@ from typing import Any
 from unittest import mock
 
 import torch
-from lib import alignment_jobs as jobs
-from lib.program import new_row
-from null_cuda import one_rank
-from null_cuda.cases import Rows, case, command
-from null_cuda.cases_alignment import load, run_steps
+from tools.lib import alignment_jobs as jobs
+from tools.lib.program import new_row
+from tools.null_cuda import one_rank
+from tools.null_cuda.cases import Rows, case, command
+from tools.null_cuda.cases_alignment import load, run_steps
 
 from tokenmill.errors import GpuMemoryError
 
@@ -59,7 +59,7 @@ def whole_run() -> Rows:
     train |= {"num_steps": 3, "heldout_sequences": 2, "schedule": {"warmup_steps": 1}, "triton": False}
     train |= {"checkpoint_every_steps": 1, "save_in_background": False, "check_first_step": False}
     train["parallel"] = {"ep": 1}
-    train["callbacks"] = [{"kind": "null_cuda.overflow.Overflow", "mark": str(Path("mark").absolute())}]
+    train["callbacks"] = [{"kind": "tools.null_cuda.overflow.Overflow", "mark": str(Path("mark").absolute())}]
     settings = ["inputs.documents=documents.jsonl", "jobs.tokenizer.config.vocab_size=280"]
     settings += ["jobs.tokens.config.heldout_share=0.1", f"jobs.train.config={json.dumps(train)}"]
     settings += ["jobs.train.resources+={tasks: 2, gpus: 1, max_attempts: 1}"]

@@ -5,11 +5,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from lib.program import new_row
-from null_cuda import one_rank
-from null_cuda.cases import Rows, case
-from null_cuda.device import counting, triton_launches
-from null_cuda.replay import replay_rows
+from tools.lib.program import new_row
+from tools.null_cuda import one_rank
+from tools.null_cuda.cases import Rows, case
+from tools.null_cuda.device import counting, triton_launches
+from tools.null_cuda.replay import replay_rows
 
 from tokenmill.inference.engine import Engine, EngineConfig
 from tokenmill.inference.generation.batching import Batcher, TextRequest

@@ -17,10 +17,10 @@ from urllib.request import ProxyHandler, Request, build_opener
 
 import numpy as np
 import torch
-from lib.program import Row, new_row
-from null_cuda.cases import Rows, case, command, same_as_cpu
-from null_cuda.device import counting, triton_launches
-from null_cuda.one_rank import source, world_of
+from tools.lib.program import Row, new_row
+from tools.null_cuda.cases import Rows, case, command, same_as_cpu
+from tools.null_cuda.device import counting, triton_launches
+from tools.null_cuda.one_rank import source, world_of
 
 from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Box, State

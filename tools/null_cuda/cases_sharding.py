@@ -9,11 +9,11 @@ from dataclasses import replace
 from typing import Any
 
 import torch
-from lib.program import new_row
-from null_cuda import one_rank
-from null_cuda.cases import Rows, case, same_as_cpu, within_plan
-from null_cuda.device import counting
-from null_cuda.replay import replay_rows
+from tools.lib.program import new_row
+from tools.null_cuda import one_rank
+from tools.null_cuda.cases import Rows, case, same_as_cpu, within_plan
+from tools.null_cuda.device import counting
+from tools.null_cuda.replay import replay_rows
 
 from tokenmill import recipes, values
 from tokenmill.api.estimates import estimate_jobs

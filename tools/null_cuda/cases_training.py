@@ -14,11 +14,11 @@ from unittest import mock
 
 import torch
 import yaml
-from lib.program import ROOT, new_row
-from null_cuda import one_rank
-from null_cuda.cases import EIGHT_H100, Rows, case, command, same_as_cpu, within_plan
-from null_cuda.device import counting
-from null_cuda.replay import replay_rows
+from tools.lib.program import ROOT, new_row
+from tools.null_cuda import one_rank
+from tools.null_cuda.cases import EIGHT_H100, Rows, case, command, same_as_cpu, within_plan
+from tools.null_cuda.device import counting
+from tools.null_cuda.replay import replay_rows
 
 from tokenmill import recipes, values
 from tokenmill.api.estimates import estimate_jobs

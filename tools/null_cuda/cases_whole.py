@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from compare.any_model_configs import build_small_model
-from lib import alignment_jobs as jobs
-from null_cuda.cases import Rows, case, same_as_cpu
-from null_cuda.cases_alignment import run_steps
 from safetensors.torch import save_file
+from tools.compare.any_model.configs import build_small_model
+from tools.lib import alignment_jobs as jobs
+from tools.null_cuda.cases import Rows, case, same_as_cpu
+from tools.null_cuda.cases_alignment import run_steps
 
 from tokenmill import recipes
 from tokenmill.inference.configs import EngineConfig

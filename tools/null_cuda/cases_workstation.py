@@ -12,9 +12,9 @@ from pathlib import Path
 from unittest import mock
 
 import torch
-from lib.program import new_row
-from lib.tasks import new_task
-from null_cuda.cases import Rows, case, command
+from tools.lib.program import new_row
+from tools.lib.tasks import new_task
+from tools.null_cuda.cases import Rows, case, command
 
 from tokenmill import recipes
 from tokenmill.errors import SubmissionError

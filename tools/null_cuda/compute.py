@@ -15,10 +15,10 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
-from lib.triton_interpreter import allow_libraries, speed_up
-from null_cuda.device import STUB, check_launch
-from null_cuda.fused_attention import FUSED
-from null_cuda.rounding import round_as_gpu
+from tools.lib.triton_interpreter import allow_libraries, speed_up
+from tools.null_cuda.device import STUB, check_launch
+from tools.null_cuda.fused_attention import FUSED
+from tools.null_cuda.rounding import round_as_gpu
 from torch import Tensor, distributed
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves, tree_map_only
@@ -244,7 +244,7 @@ def _interpret_triton() -> None:
 
 
 def interpret(real: Callable[..., None], executor: Any, call: Any) -> None:
-    """Run a kernel on the host's aliases of its arguments; tools/faults/kernels injects its faults here."""
+    """Run a kernel on the host's aliases of its arguments; tools.faults.kernels injects its faults here."""
     arguments, options = call
     real(executor, *arguments, **options)
 

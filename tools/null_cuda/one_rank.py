@@ -12,7 +12,7 @@ from typing import Any
 from unittest import mock
 
 import torch
-from null_cuda.device import STUB
+from tools.null_cuda.device import STUB
 from torch import distributed
 
 from tokenmill.checkpoint import State

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from lib.program import Row, new_row
+from tools.lib.program import Row, new_row
 
 __all__ = ["RULES", "hang_of", "replay_rows"]
 

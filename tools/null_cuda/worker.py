@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import TextIO
 from unittest import mock
 
-from lib.program import Row, exit_on_sigterm, new_row
-from null_cuda import compute, device
-from null_cuda.cases import CASES, Case
+from tools.lib.program import Row, exit_on_sigterm, new_row
+from tools.null_cuda import compute, device
+from tools.null_cuda.cases import CASES, Case
 
 __all__ = ["install", "main"]
 
@@ -83,7 +83,7 @@ def main(mode: str, archs: Sequence[str], words: Sequence[str], *, is_quick: boo
     subjects = {word.partition("/")[0] for word in words} if all("/" in word for word in words) else set()
     for path in sorted(Path(__file__).parent.glob("cases_*.py")):
         if not subjects or path.stem.removeprefix("cases_") in subjects:
-            importlib.import_module(f"null_cuda.{path.stem}")
+            importlib.import_module(f"tools.null_cuda.{path.stem}")
     chosen = [case for case in CASES if case.mode == mode and (case.is_quick or not is_quick)]
     if any(not words or any(word in case.name for word in words) for case in chosen):
         importlib.import_module("torch._dynamo")  # seconds, which every case would spend again

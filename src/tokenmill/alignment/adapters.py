@@ -6,7 +6,7 @@ An embedding or output layer that has learnt is stored whole, as base_model.mode
 their modules holds several of our layers (``qkv_proj``), our adapters become one of a higher
 rank. An adapter of a multimodal model's decoder has that model's names, model.language_model.layers.N.
 Of Gemma 4's per-layer embeddings, only the rows of new tokens are stored, as PEFT's trainable tokens.
-tools/compare/alignment holds both directions against PEFT.
+tools.compare.alignment holds both directions against PEFT.
 """
 
 import functools

@@ -7,7 +7,7 @@ The routes that replace weights exist only in vLLM's development mode, and its `
 them. On a port, even one of the loopback address, every user of the node could call them. So the server
 listens on a Unix socket, in a folder that only its owner can enter.
 
-``tools/compare/vllm_protocol`` checks what is sent and read here against the source of vLLM.
+``tools.compare.vllm_protocol`` checks what is sent and read here against the source of vLLM.
 """
 
 import contextlib

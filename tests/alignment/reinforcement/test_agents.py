@@ -14,9 +14,9 @@ import pytest
 import torch
 from agent_programs import UP, ask, post, user
 from alignment_ranks import gradients
-from lib.alignment_jobs import CALL, metrics_of, run_job, task_of
-from lib.ranks import pool, succeeded
-from lib.vllm_stand_in import COMMAND
+from tools.lib.alignment_jobs import CALL, metrics_of, run_job, task_of
+from tools.lib.ranks import pool, succeeded
+from tools.lib.vllm_stand_in import COMMAND
 
 from tokenmill.alignment.examples import Answer, Example, JoinedAnswer
 from tokenmill.alignment.joined_answers import SplitAnswers, keep_last_sequences

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from lib.alignment_jobs import METHODS, VOWELS, Ladder, metrics_of, run_task, task_of
+from tools.lib.alignment_jobs import METHODS, VOWELS, Ladder, metrics_of, run_task, task_of
 
 from tokenmill.alignment.reinforcement.diagnosis import ScoredBatch, describe_rewards, list_turns
 from tokenmill.alignment.reinforcement.episodes import Episode
@@ -30,7 +30,7 @@ def test_a_training_shows_its_terms_errors_and_episodes(small, tmp_path, monkeyp
     monkeypatch.setattr(Ladder, "up", up)
     monkeypatch.setattr("tokenmill.alignment.reinforcement.diagnosis._MIN_FAILED_CALLS", 1000)
     monkeypatch.setattr(
-        "lib.alignment_jobs.vowels", lambda completions, **_: [len(each) for each in completions]
+        "tools.lib.alignment_jobs.vowels", lambda completions, **_: [len(each) for each in completions]
     )
     config = METHODS["environment"][2] | {"batch_size": 8, "num_steps": 1, "heldout_examples": 4}
     config |= {"rewards": [VOWELS | {"weight": 2}, {"kind": "length", "name": "brief"}]}

@@ -12,8 +12,18 @@ from typing import Literal
 
 import pytest
 import torch
-from lib import alignment_jobs
-from lib.alignment_jobs import CALL, LADDER, METHODS, VOWELS, Ladder, metrics_of, run_job, run_task, task_of
+from tools.lib import alignment_jobs
+from tools.lib.alignment_jobs import (
+    CALL,
+    LADDER,
+    METHODS,
+    VOWELS,
+    Ladder,
+    metrics_of,
+    run_job,
+    run_task,
+    task_of,
+)
 
 from tokenmill import checkpoint
 from tokenmill.alignment.examples import Answer

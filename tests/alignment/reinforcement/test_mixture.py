@@ -15,7 +15,7 @@ import agent_programs
 import numpy as np
 import pytest
 import torch
-from lib.alignment_jobs import CALL, run_job, write_model, write_rows
+from tools.lib.alignment_jobs import CALL, run_job, write_model, write_rows
 
 import tokenmill
 from tokenmill import config
@@ -35,7 +35,7 @@ ROOT = Path(__file__).parents[3]
 TASKS = "tokenmill.alignment.reinforcement.mixture.tasks.run"
 SUMS = {"kind": "reasoning_gym", "dataset": "chain_sum", "num_tasks": 4}
 AGENT = {"kind": "agent", "function": "agent_programs.forgetful"}
-TOOLS = {"kind": "tools", "factory": "lib.alignment_jobs.Ladder"}
+TOOLS = {"kind": "tools", "factory": "tools.lib.alignment_jobs.Ladder"}
 ECHO = {"kind": "verifiers", "taskset": "echo-taskset"}
 
 
@@ -77,7 +77,7 @@ def play(small, list_rows):
 @pytest.fixture
 def games():
     pytest.importorskip("openenv")
-    return pytest.importorskip("lib.openenv_games")
+    return pytest.importorskip("tools.lib.openenv_games")
 
 
 @pytest.fixture

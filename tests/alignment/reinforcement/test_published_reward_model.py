@@ -4,8 +4,8 @@ import json
 
 import pytest
 import torch
-from lib.alignment_jobs import files, metrics_of, run_job
 from safetensors.torch import load_file, save_file
+from tools.lib.alignment_jobs import files, metrics_of, run_job
 
 from tokenmill.errors import FormatError, InputError
 from tokenmill.inference.configs import EngineConfig

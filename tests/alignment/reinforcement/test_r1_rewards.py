@@ -1,4 +1,4 @@
-"""The values are those of open-r1's functions, which tools/compare/open_r1 calls."""
+"""The values are those of open-r1's functions, which tools.compare.open_r1 calls."""
 
 import pytest
 

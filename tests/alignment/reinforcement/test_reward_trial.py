@@ -7,8 +7,17 @@ from dataclasses import replace
 
 import pytest
 import torch
-from lib.alignment_jobs import METHODS, ROWS, VOWELS, files, metrics_of, run_job, write_model, write_rows
 from public_python import python_for_all
+from tools.lib.alignment_jobs import (
+    METHODS,
+    ROWS,
+    VOWELS,
+    files,
+    metrics_of,
+    run_job,
+    write_model,
+    write_rows,
+)
 
 import tokenmill
 from tokenmill import checkpoint
@@ -20,7 +29,7 @@ from tokenmill.evaluation.grading.sandbox import Sandbox, SandboxConfig
 
 PYTHON = {"kind": "checker", "checker": "python", "column": "tests", "sandbox": {"allow": True}}
 JUDGE = {"kind": "judge", "endpoint": {"base_url": "http://127.0.0.1:9/v1", "model": "never asked"}}
-FUNCTION = {"kind": "function", "function": "lib.reward_forms.of_task"}
+FUNCTION = {"kind": "function", "function": "tools.lib.reward_forms.of_task"}
 SHORT = {"batch_size": 8, "num_steps": 2, "heldout_points": 0}
 
 
@@ -83,7 +92,7 @@ def test_the_job_refuses_before_it_samples(small, tmp_path, monkeypatch):
 
 def test_functions_read_the_progress_and_log(small, tmp_path):
     module, kind, own = METHODS["grpo"]
-    rewards = [VOWELS, {"kind": "function", "function": "lib.reward_forms.logs"}]
+    rewards = [VOWELS, {"kind": "function", "function": "tools.lib.reward_forms.logs"}]
     records = metrics_of(run_job(module, own | SHORT | {"rewards": rewards}, tmp_path, **small[kind]))
     assert [each["logged_stage"] for each in records] == [0.5, 1.5]  # as in TRL
     assert all(each["logged_size"] > 0 for each in records[-1]["samples"])

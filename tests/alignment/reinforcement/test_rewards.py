@@ -8,8 +8,8 @@ from collections import Counter
 
 import numpy as np
 import pytest
-from lib.reward_forms import COMPLETIONS, RESPONSE_TEMPLATE, TEMPLATE, build_tokenizer
 from served import serving
+from tools.lib.reward_forms import COMPLETIONS, RESPONSE_TEMPLATE, TEMPLATE, build_tokenizer
 
 from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.reinforcement.episodes import Episode
@@ -34,8 +34,8 @@ def sample(text, **columns):
 @pytest.fixture
 def reward_of(monkeypatch):
     def make(function):
-        monkeypatch.setattr("lib.alignment_jobs.vowels", function)
-        return FunctionReward(function="lib.alignment_jobs.vowels")
+        monkeypatch.setattr("tools.lib.alignment_jobs.vowels", function)
+        return FunctionReward(function="tools.lib.alignment_jobs.vowels")
 
     return make
 

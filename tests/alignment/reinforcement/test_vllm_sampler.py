@@ -7,10 +7,19 @@ from types import SimpleNamespace
 import pytest
 import torch
 from alignment_ranks import gradients
-from lib.alignment_jobs import METHODS, VOWELS, files, metrics_of, run_job, task_of, write_model, write_sizes
-from lib.ranks import pool, succeeded
-from lib.vllm_policies import write_policy
-from lib.vllm_stand_in import COMMAND
+from tools.lib.alignment_jobs import (
+    METHODS,
+    VOWELS,
+    files,
+    metrics_of,
+    run_job,
+    task_of,
+    write_model,
+    write_sizes,
+)
+from tools.lib.ranks import pool, succeeded
+from tools.lib.vllm_policies import write_policy
+from tools.lib.vllm_stand_in import COMMAND
 from typer.testing import CliRunner
 
 from tokenmill import recipes, system

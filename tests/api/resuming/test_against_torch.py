@@ -9,9 +9,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from lib.alignment_jobs import ROWS
 from resumed_runs import STEPS, tokenmill, write_inputs, write_recipe, write_tokens
 from safetensors.torch import load_file
+from tools.lib.alignment_jobs import ROWS
 from transformers import AutoModelForCausalLM
 
 pytestmark = pytest.mark.not_quick

@@ -12,7 +12,6 @@ import typing
 
 import pytest
 import torch
-from lib.alignment_jobs import LADDER, VOWELS
 from resumed_runs import (
     KINDS,
     open_last_state,
@@ -22,6 +21,7 @@ from resumed_runs import (
     write_inputs,
     write_recipe,
 )
+from tools.lib.alignment_jobs import LADDER, VOWELS
 
 from tokenmill import values
 from tokenmill.models.presets import preset

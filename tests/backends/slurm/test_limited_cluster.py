@@ -9,7 +9,7 @@ from unittest import mock
 import pausing
 import pytest
 import yaml
-from lib.cluster import running_cluster
+from tools.lib.cluster import running_cluster
 from typer.testing import CliRunner
 
 from tokenmill.cli import app

@@ -1,4 +1,4 @@
-"""Needs against nodes of real size and a site's ceilings; tools/faults/real_size asks a real SLURM."""
+"""Needs against nodes of real size and a site's ceilings; tools.faults.real_size asks a real SLURM."""
 
 import re
 import subprocess

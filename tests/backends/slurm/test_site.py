@@ -12,7 +12,7 @@ from unittest import mock
 
 import pytest
 from entries import lab_site
-from lib.cluster import running_cluster
+from tools.lib.cluster import running_cluster
 from typer.testing import CliRunner
 
 from tokenmill.backends.slurm.executor import SlurmExecutor

@@ -4,8 +4,8 @@ import gzip
 import json
 
 import pytest
-from lib.web_mock import write_dump
 from remote_inputs import DUMP, invoke
+from tools.lib.web_mock import write_dump
 
 from tokenmill import recipes, storage
 from tokenmill.data.consent.robots_index import RobotsIndex

@@ -7,8 +7,8 @@ import pytest
 import torch
 import transformers
 import yaml
-from lib.tasks import new_task, port
 from tiny_encoder import tiny_encoder
+from tools.lib.tasks import new_task, port
 
 from tokenmill import encoders, recipes
 from tokenmill.data import pipeline

@@ -8,7 +8,7 @@ from email.message import EmailMessage
 import compressed_rtf
 import openpyxl
 import pytest
-from lib.office_files import (
+from tools.lib.office_files import (
     add_drawing,
     build_docx,
     build_epub,

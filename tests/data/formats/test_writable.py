@@ -4,8 +4,8 @@ import json
 
 import pyarrow as pa
 import pytest
-from lib.fuzzing.documents import read_and_write, warc
 from pyarrow import parquet
+from tools.lib.fuzzing.documents import read_and_write, warc
 
 from tokenmill.data.formats.archives import Headers
 from tokenmill.data.formats.encodings import decode_html

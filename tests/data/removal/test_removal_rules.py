@@ -6,7 +6,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from faults.removal_search import decompress
+from tools.faults.removal.search import decompress
 
 from tokenmill import storage
 from tokenmill.data import document as documents

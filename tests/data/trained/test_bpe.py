@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from lib.manual_pages import list_written_pages
+from tools.lib.manual_pages import list_written_pages
 
 from tokenmill.data.trained.bpe import train_tokenizer
 from tokenmill.data.trained.bpe_words import WordCounter

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from lib.tasks import new_task, piece_of, port
 from tiny_encoder import tiny_encoder
+from tools.lib.tasks import new_task, piece_of, port
 
 from tokenmill.data.readers import read_documents
 from tokenmill.data.trained import ratings, train_scorer

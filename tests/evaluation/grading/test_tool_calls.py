@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 from chat_models import TEMPLATES, chat_tokenizer, family
-from lib.alignment_jobs import files, run_task, task_of, write_rows
+from tools.lib.alignment_jobs import files, run_task, task_of, write_rows
 
 from tokenmill.alignment.examples import Examples
 from tokenmill.evaluation.evaluate_config import GenerativeConfig

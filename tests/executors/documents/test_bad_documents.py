@@ -11,8 +11,8 @@ from urllib.error import HTTPError
 
 import pytest
 from entries import lab_site
-from faults import documents_blocks
-from lib.program import TOOLS
+from tools.faults.documents import blocks as documents_blocks
+from tools.lib.program import ROOT
 
 from tokenmill import storage
 from tokenmill.api.documents import read_documents
@@ -31,8 +31,8 @@ from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding, Tole
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.tokens.tokenizer import Tokenizer
 
-FILTER = {"kind": "lambda", "function": "faults.documents_blocks.judge"}
-BATCHES = {"kind": "faults.documents_blocks.Numbering"}
+FILTER = {"kind": "lambda", "function": "tools.faults.documents.blocks.judge"}
+BATCHES = {"kind": "tools.faults.documents.blocks.Numbering"}
 BLOCKS = pytest.mark.parametrize("block", [FILTER, BATCHES], ids=["filter", "batches"])
 
 
@@ -123,11 +123,11 @@ def test_all_three_in_several_shards(tmp_path, request, monkeypatch, kind):
     executor = ProcessesExecutor(2)
     if kind == "mpi":
         request.getfixturevalue("mpi")
-        monkeypatch.setenv("PYTHONPATH", str(TOOLS), prepend=os.pathsep)
+        monkeypatch.setenv("PYTHONPATH", str(ROOT), prepend=os.pathsep)
         executor = MpiExecutor(2)
     elif kind == "slurm":
         request.getfixturevalue("fake_slurm")
-        executor = SlurmExecutor(replace(lab_site(), variables={"PYTHONPATH": str(TOOLS)}))
+        executor = SlurmExecutor(replace(lab_site(), variables={"PYTHONPATH": str(ROOT)}))
     elif kind == "s3":
         corpus.url = request.getfixturevalue("s3_base") + "/run"
     counters = corpus.run(FILTER, executor=executor, shard_bytes=7000, hang_seconds=2)

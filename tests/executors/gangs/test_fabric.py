@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from lib.tasks import new_task
+from tools.lib.tasks import new_task
 
 from tokenmill.errors import GangError
 from tokenmill.executors.gangs import fabric, nccl_log

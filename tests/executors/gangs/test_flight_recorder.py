@@ -4,7 +4,7 @@ import os
 from pathlib import Path
 
 import pytest
-from lib.tasks import new_task
+from tools.lib.tasks import new_task
 
 from tokenmill.executors.gangs.flight_recorder import request_flight_record, start_flight_recorder
 

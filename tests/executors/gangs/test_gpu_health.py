@@ -6,7 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from lib.tasks import new_task
+from tools.lib.tasks import new_task
 
 from tokenmill.errors import NodeError
 from tokenmill.executors.gangs import gpu_health

@@ -8,8 +8,8 @@ from typing import get_args, get_type_hints
 import pytest
 import torch
 import yaml
-from lib.published_configs import list_published, read_published, write_published
 from rounding import rounding_limit
+from tools.lib.published_configs import list_published, read_published, write_published
 
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine, threads

@@ -9,9 +9,9 @@ import pytest
 import torch
 import typer
 from decoded_models import MODELS, engine_of, generated
-from lib.ranks import pool, succeeded
-from lib.tasks import new_task
 from stage_programs import check_by_gang, check_with_error, checking_on_cpu, wrong_paged_attention
+from tools.lib.ranks import pool, succeeded
+from tools.lib.tasks import new_task
 
 from tokenmill.cli.command import show_errors
 from tokenmill.inference import packed_rows

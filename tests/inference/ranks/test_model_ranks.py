@@ -13,7 +13,7 @@ from urllib.request import ProxyHandler, Request, build_opener
 import pytest
 import torch
 from fastapi.testclient import TestClient
-from lib.listeners import list_listeners
+from tools.lib.listeners import list_listeners
 
 from tokenmill.api.model_options import ModelLoadOptions
 from tokenmill.errors import ConfigError

@@ -9,9 +9,9 @@ import pytest
 import safetensors.torch
 import torch
 import transformers
-from compare.families_peer import offset_in_qwen3_5
 from packaging.version import Version
 from rounding import rounding_limit
+from tools.compare.pretrained.families_peer import offset_in_qwen3_5
 
 from tokenmill.errors import FormatError, InputError
 from tokenmill.models.huggingface.convert import HfModel, hf_files

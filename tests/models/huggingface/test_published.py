@@ -8,9 +8,15 @@ import pytest
 import safetensors.torch
 import torch
 import transformers
-from lib.published_configs import build_config, build_model, list_published, read_published, write_published
-from lib.tasks import new_task, port
 from rounding import rounding_limit
+from tools.lib.published_configs import (
+    build_config,
+    build_model,
+    list_published,
+    read_published,
+    write_published,
+)
+from tools.lib.tasks import new_task, port
 
 from tokenmill.alignment.adapters import LoraConfig, write_adapter
 from tokenmill.checkpoint import State

@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from lib.fuzzing import models
+from tools.lib.fuzzing import models
 
 from tokenmill.errors import FormatError
 

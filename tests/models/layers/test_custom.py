@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 import sample_layers
 import torch
-from compare.plan_measure import Setting, compare
-from lib import parity_runs
-from lib.parity_runs import FOUR_RANKS, MODELS, MUON_AND_MASKS, PLAIN, TWO_RANKS
-from lib.ranks import pool, succeeded
+from tools.compare.plan.measure import Setting, compare
+from tools.lib import parity_runs
+from tools.lib.parity_runs import FOUR_RANKS, MODELS, MUON_AND_MASKS, PLAIN, TWO_RANKS
+from tools.lib.ranks import pool, succeeded
 
 from tokenmill import allowed_code
 from tokenmill.allowed_code import allow_imports

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 import tricky_layers
-from lib.parity_runs import MODELS
+from tools.lib.parity_runs import MODELS
 
 from tokenmill import allowed_code
 from tokenmill.errors import ConfigError

@@ -1,4 +1,4 @@
-"""Models that transformers runs, against transformers itself. tools/compare/any_model has every type."""
+"""Models that transformers runs, against transformers itself. tools.compare.any_model has every type."""
 
 import copy
 import json
@@ -12,10 +12,10 @@ import pytest
 import safetensors.torch
 import torch
 import transformers
-from compare.any_model_configs import build_small_model
-from lib import alignment_jobs as jobs
-from lib.runs import job_spec, write_yaml
-from lib.tasks import new_task, port
+from tools.compare.any_model.configs import build_small_model
+from tools.lib import alignment_jobs as jobs
+from tools.lib.runs import job_spec, write_yaml
+from tools.lib.tasks import new_task, port
 from training_programs import one_world, write_tokens
 from typer.testing import CliRunner
 

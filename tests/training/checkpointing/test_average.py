@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 import torch
-from lib.tasks import new_task, port
 from rounding import rounding_limit
+from tools.lib.tasks import new_task, port
 from training_programs import MODEL
 
 from tokenmill import checkpoint, recipes, storage

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from lib.ranks import pool, succeeded
 from recovery_programs import start_with_a_bad_reader
+from tools.lib.ranks import pool, succeeded
 from training_programs import changed
 from training_runs import Inputs, files, metrics, one, steps, two
 

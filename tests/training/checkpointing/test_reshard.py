@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from lib.parity_runs import FOUR_RANKS, MODELS, TWO_RANKS, Case
-from lib.ranks import pool, succeeded
 from reshard_programs import take_over, take_over_alone
+from tools.lib.parity_runs import FOUR_RANKS, MODELS, TWO_RANKS, Case
+from tools.lib.ranks import pool, succeeded
 from torch import Tensor
 
 from tokenmill import checkpoint

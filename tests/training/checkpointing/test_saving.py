@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 import torch
-from lib.ranks import pool, succeeded
 from saving_programs import IDENTITY, WHOLE, Part, Small, Way, alone, continue_run, dies_while_saving, limited
+from tools.lib.ranks import pool, succeeded
 from torch import Tensor
 
 from tokenmill import checkpoint, storage

@@ -7,7 +7,7 @@ import pytest
 import torch
 import tricky_layers
 from custom_training import train_with
-from lib.ranks import pool, succeeded
+from tools.lib.ranks import pool, succeeded
 from training_programs import MODEL, one_world
 
 from tokenmill import allowed_code

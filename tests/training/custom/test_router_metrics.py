@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 from custom_training import train_with
-from lib.ranks import pool, succeeded
+from tools.lib.ranks import pool, succeeded
 from training_programs import MODEL
 from training_runs import metrics
 

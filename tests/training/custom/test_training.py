@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 import torch
 from custom_training import config_of, plain_torch, train_with
-from lib.ranks import pool, succeeded
+from tools.lib.ranks import pool, succeeded
 from training_programs import MODEL, task_for
 from training_runs import files, metrics, plots
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 import torch
 from custom_training import Swap, config_of, plain_torch, train_with, unit_rows
-from lib.ranks import pool, succeeded
+from tools.lib.ranks import pool, succeeded
 from torch.optim import swa_utils
 from training_programs import MODEL, one_world, task_for
 from training_runs import files, metrics

@@ -9,9 +9,9 @@ import pytest
 import torch
 import tricky_models
 from custom_training import config_of, train_with
-from lib.program import ROOT
-from lib.ranks import pool, succeeded
-from lib.runs import write_yaml
+from tools.lib.program import ROOT
+from tools.lib.ranks import pool, succeeded
+from tools.lib.runs import write_yaml
 from torch.nn import functional
 from training_programs import MODEL
 from training_runs import metrics

@@ -5,8 +5,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import pytest
-from lib.ranks import pool, succeeded
 from recovery_programs import train_with_a_slow_rank
+from tools.lib.ranks import pool, succeeded
 from training_runs import Inputs, steps
 
 from tokenmill.run_folder.files.events import read_events

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 import torch
-from lib.parity_runs import MODELS
 from reported_gpu import REPORTED, world_on
+from tools.lib.parity_runs import MODELS
 from training_programs import changed, learner, one_world, task_for
 from training_runs import metrics, one
 

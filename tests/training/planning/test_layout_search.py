@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 import torch
-from compare.plan_measure import Setting, compare
-from lib.parity_runs import MODELS, TWO_RANKS
-from lib.ranks import pool, succeeded
+from tools.compare.plan.measure import Setting, compare
+from tools.lib.parity_runs import MODELS, TWO_RANKS
+from tools.lib.ranks import pool, succeeded
 
 from tokenmill.executors.planning.estimate import EstimateRequest, JobEstimate
 from tokenmill.inputs.named_files import load_hardware

@@ -10,8 +10,8 @@ from unittest import mock
 
 import pytest
 import torch
-from lib.alignment_jobs import task_of
 from reported_gpu import REPORTED, world_on
+from tools.lib.alignment_jobs import task_of
 
 from tokenmill import recipes, values
 from tokenmill.alignment import session

@@ -1,4 +1,4 @@
-"""One run a job with every step once, read by TensorBoard; tools/faults/trackers has the other clients."""
+"""One run a job with every step once, read by TensorBoard; tools.faults.trackers has the other clients."""
 
 import json
 import os
@@ -8,8 +8,8 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
-from faults.trackers_peer import read_tensorboard
-from lib.runs import job_spec, wait_until, write_yaml
+from tools.faults.trackers.peer import read_tensorboard
+from tools.lib.runs import job_spec, wait_until, write_yaml
 from typer.testing import CliRunner
 
 import tokenmill

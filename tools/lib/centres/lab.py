@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-from lib.cluster import Cluster
-from lib.program import ROOT, TOKENMILL
-from lib.runs import VARIABLES, Process
+from tools.lib.cluster import Cluster
+from tools.lib.program import ROOT, TOKENMILL
+from tools.lib.runs import VARIABLES, Process
 
 NUM_NODES = 6
 _NODE_SIZE = {"cores_per_node": 4, "memory_bytes_per_node": 16_000_000_000}

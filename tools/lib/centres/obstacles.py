@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from lib.centres.pause import RELEASE, VARIABLE
-from lib.cluster import Cluster, kill, marked_processes
-from lib.program import Row, new_row
-from lib.runs import wait_until
+from tools.lib.centres.pause import RELEASE, VARIABLE
+from tools.lib.cluster import Cluster, kill, marked_processes
+from tools.lib.program import Row, new_row
+from tools.lib.runs import wait_until
 
 TIME_LIMIT_STEP = 10
 LOST_NODE_STEP = 25

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from lib.fuzzing.generators import Shape, Target, draw_input, draw_shape
-from lib.program import peak_bytes
+from tools.lib.fuzzing.generators import Shape, Target, draw_input, draw_shape
+from tools.lib.program import peak_bytes
 
 from tokenmill import native
 from tokenmill.errors import TokenmillError

@@ -5,7 +5,7 @@ import json
 import tarfile
 from pathlib import Path
 
-from lib.fuzzing.generators import PROSE, Target, repeat, split_fragments
+from tools.lib.fuzzing.generators import PROSE, Target, repeat, split_fragments
 
 from tokenmill.data.consent import robots_txt
 from tokenmill.data.consent.signals import read_signals

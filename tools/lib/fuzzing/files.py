@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import numpy as np
-from lib.fuzzing.generators import PROSE, Target, repeat, split_fragments
+from tools.lib.fuzzing.generators import PROSE, Target, repeat, split_fragments
 
 from tokenmill import config
 from tokenmill.recipes.loading import find_recipe, recipe_of_values

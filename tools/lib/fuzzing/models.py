@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from lib.fuzzing.generators import Target
+from tools.lib.fuzzing.generators import Target
 
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.gguf.writer import write_gguf

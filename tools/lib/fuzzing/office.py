@@ -4,8 +4,8 @@ import io
 from collections.abc import Callable
 from pathlib import Path
 
-from lib import office_files
-from lib.fuzzing.generators import Target, repeat, split_fragments
+from tools.lib import office_files
+from tools.lib.fuzzing.generators import Target, repeat, split_fragments
 
 from tokenmill.data.document import Document, to_line
 from tokenmill.data.extraction.office.convert import office_extractor

@@ -5,7 +5,7 @@ import random
 from pathlib import Path
 
 import numpy as np
-from lib.fuzzing.generators import PROSE, Target, repeat, split_fragments
+from tools.lib.fuzzing.generators import PROSE, Target, repeat, split_fragments
 
 from tokenmill.data import pipeline
 from tokenmill.data.dedup import minhash

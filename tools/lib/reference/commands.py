@@ -6,7 +6,7 @@ import typing
 from collections.abc import Iterator
 from typing import Any
 
-from lib.reference.markdown import format_code, format_table, format_text, join_blocks
+from tools.lib.reference.markdown import format_code, format_table, format_text, join_blocks
 from typer.main import get_command
 
 from tokenmill.api.arguments import DRY_RUN

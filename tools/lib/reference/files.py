@@ -4,11 +4,11 @@ import json
 from pathlib import Path
 from typing import Any
 
-from lib.manual_pages import GENERATED_NOTICE
-from lib.reference.commands import build_command_table, format_commands_page
-from lib.reference.flags import format_flags_page
-from lib.reference.option_pages import format_option_pages
-from lib.reference.schemas import build_recipe_schema, build_site_schema, find_entries
+from tools.lib.manual_pages import GENERATED_NOTICE
+from tools.lib.reference.commands import build_command_table, format_commands_page
+from tools.lib.reference.flags import format_flags_page
+from tools.lib.reference.option_pages import format_option_pages
+from tools.lib.reference.schemas import build_recipe_schema, build_site_schema, find_entries
 
 _DATA = "src/tokenmill/editing"
 _MAX_COLUMNS = 160

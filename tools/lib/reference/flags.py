@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from lib.reference.markdown import format_code, format_table, format_text, join_blocks
+from tools.lib.reference.markdown import format_code, format_table, format_text, join_blocks
 
 from tokenmill.recipes.flags.built_in import BUILT_IN
 from tokenmill.recipes.flags.typed import TypedFlag

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from lib.reference.markdown import format_code, format_table, format_text, join_blocks
+from tools.lib.reference.markdown import format_code, format_table, format_text, join_blocks
 
 from tokenmill.data.pipeline import BLOCKS, BlockConfig
 from tokenmill.editing.docstrings import summarize

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from lib.program import ROOT
+from tools.lib.program import ROOT
 
 SHIPPED = {
     path.relative_to(ROOT).as_posix(): schema

@@ -8,11 +8,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from lib.program import ROOT
-from lib.releases.frozen_jobs import digest_source
-from lib.releases.outputs import list_outputs
-from lib.releases.side import MAX_SECONDS, CheckError, build_environment
-from lib.runs import wait_until, write_yaml
+from tools.lib.program import ROOT
+from tools.lib.releases.frozen_jobs import digest_source
+from tools.lib.releases.outputs import list_outputs
+from tools.lib.releases.side import MAX_SECONDS, CheckError, build_environment
+from tools.lib.runs import wait_until, write_yaml
 
 _FAKE_PROGRAMS = ROOT / "tests/fake_slurm/bin"
 _COMMAND = ("-m", "tokenmill.cli")

@@ -5,8 +5,8 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
-from lib.manual_pages import list_written_pages
-from lib.releases.history import name_module
+from tools.lib.manual_pages import list_written_pages
+from tools.lib.releases.history import name_module
 
 from tokenmill.moved import current_name
 

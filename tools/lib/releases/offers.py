@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from lib.releases.history import name_module
+from tools.lib.releases.history import name_module
 
 Parameters = dict[str, list[str]]
 Offer = tuple[str, Parameters]

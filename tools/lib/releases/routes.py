@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from lib.releases.side import run_command
+from tools.lib.releases.side import run_command
 
 _CHAT = [{"role": "user", "content": "mill"}]
 _GREEDY = {"model": "", "temperature": 0}

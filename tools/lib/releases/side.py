@@ -15,7 +15,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from lib.program import ROOT, TOOLS
+from tools.lib.program import ROOT
 
 MAX_SECONDS = 1200
 
@@ -28,7 +28,7 @@ def build_environment(checkout: Path, folder: Path) -> dict[str, str]:
     """Return the variables of a process that imports the tokenmill of a checkout, and a folder's modules."""
     variables = {name: value for name, value in os.environ.items() if not name.startswith("SLURM_")}
     variables.pop("PYTHONDONTWRITEBYTECODE", None)
-    variables["PYTHONPATH"] = os.pathsep.join(map(str, (checkout / "src", TOOLS, folder)))
+    variables["PYTHONPATH"] = os.pathsep.join(map(str, (checkout / "src", ROOT, folder)))
     variables |= {
         "OMP_NUM_THREADS": "1",
         "CUDA_VISIBLE_DEVICES": "",
@@ -45,7 +45,7 @@ def build_environment(checkout: Path, folder: Path) -> dict[str, str]:
 def call_side(checkout: Path, folder: Path, module: str, function: str) -> Any:
     """Return the result of a function of this package under the tokenmill of a checkout."""
     log = folder / f"{function}.log"
-    command = [sys.executable, "-c", "from lib.releases.side import main; main()", module, function]
+    command = [sys.executable, "-c", "from tools.lib.releases.side import main; main()", module, function]
     variables = build_environment(checkout, folder)
     with log.open("w") as file:
         done = subprocess.run(
@@ -96,7 +96,7 @@ def main() -> None:
         sys.exit(f"expected the tokenmill in {expected}, but Python imports {tokenmill.__file__}")
     module, function = sys.argv[1:]
     try:
-        result = getattr(importlib.import_module(f"lib.releases.{module}"), function)()
+        result = getattr(importlib.import_module(f"tools.lib.releases.{module}"), function)()
     except CheckError as error:
         sys.exit(str(error))
     Path(f"{function}.json").write_text(json.dumps(result))

@@ -18,9 +18,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from lib.releases.outputs import compare_models, compare_outputs, list_outputs
-from lib.releases.routes import list_routes
-from lib.releases.side import CheckError, compile_in_process, run_command
+from tools.lib.releases.outputs import compare_models, compare_outputs, list_outputs
+from tools.lib.releases.routes import list_routes
+from tools.lib.releases.side import CheckError, compile_in_process, run_command
 
 RUN = Path("run")
 COMPLETE = Path("complete")

@@ -10,8 +10,8 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from lib.program import ROOT, TOKENMILL, TOOLS, shared_data
-from lib.tiers.steps import Step, list_programs
+from tools.lib.program import ROOT, TOKENMILL, TOOLS, shared_data
+from tools.lib.tiers.steps import Step, list_modules, list_programs
 
 SPECIAL_TOKENS = ["<|endoftext|>", "<|im_start|>", "<|im_end|>"]
 TEMPLATE = (
@@ -36,6 +36,8 @@ def build_command(step: Step, folder: Path, peers: Path | None, *, make: bool = 
             with _WRITING:
                 _obtain(name, folder)
     words = [word.format_map(places) for word in shlex.split(f"{step.command} {step.arguments}")]
+    if "/" in step.program:
+        return [f"-mtools.{step.program.replace('/', '.')}", *words]
     return words if step.command else [str(TOOLS / step.program), *words]
 
 
@@ -53,8 +55,9 @@ def _read_paragraphs() -> list[str]:
 
 
 def _write_mypy_paths(path: Path) -> None:
-    """List the files of the tools for mypy, which would take bench/data and faults/data for one module."""
+    """List the files of the tools for mypy."""
     paths = sorted(TOOLS.glob("null_cuda/*.py"))  # found at run time, so no program imports them
+    paths += sorted(list_modules().values())
     folder = ROOT / ".cache/programs"
     folder.mkdir(parents=True, exist_ok=True)
     for program in list_programs():

@@ -9,8 +9,8 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from lib.program import CLUSTER, shared_data
-from lib.tiers.steps import Step
+from tools.lib.program import CLUSTER, shared_data
+from tools.lib.tiers.steps import Step
 
 
 def find_obstacle(step: Step, peers: Path | None, *, is_offline: bool) -> str:
@@ -49,7 +49,7 @@ def _can_make_hosts(_: str) -> bool:
 
 
 def _has_browser(_: str) -> bool:
-    return _has_package("playwright") and bool(importlib.import_module("lib.browser").find_browser())
+    return _has_package("playwright") and bool(importlib.import_module("tools.lib.browser").find_browser())
 
 
 def _has_package(name: str) -> bool:

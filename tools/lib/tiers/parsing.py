@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Any, NoReturn
 from unittest import mock
 
-from lib.program import TOOLS
-from lib.tiers.inputs import build_command
-from lib.tiers.steps import read_programs
+from tools.lib.program import TOOLS
+from tools.lib.tiers.inputs import build_command
+from tools.lib.tiers.steps import list_modules, read_programs
 
 _parse_known = argparse.ArgumentParser.parse_known_args
 
@@ -40,14 +40,14 @@ def _stop_after_all(parser: argparse.ArgumentParser, *arguments: Any) -> NoRetur
 
 def find_error(name: str, arguments: list[str]) -> str:
     """Return what keeps a program from accepting some arguments; empty if it accepts them."""
-    path = TOOLS / name
+    path = list_modules().get(name, TOOLS / name)
     if ".parse_" not in path.read_text(encoding="utf-8"):  # it would do its whole work
         return "it has no parser"
     with (
         mock.patch.multiple(
             argparse.ArgumentParser, parse_args=_stop_after_all, parse_known_args=_stop_after_known
         ),
-        mock.patch.multiple(sys, argv=[str(path), *arguments], path=[str(path.parent), *sys.path]),
+        mock.patch.multiple(sys, argv=[str(path), *arguments], path=list(sys.path)),
         contextlib.redirect_stderr(io.StringIO()) as printed,
     ):
         try:

@@ -5,7 +5,7 @@ import json
 import subprocess
 from pathlib import Path
 
-from lib.program import ROOT
+from tools.lib.program import ROOT
 
 
 def describe_checkout() -> str:

@@ -14,12 +14,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from lib.program import CLUSTER, ROOT
-from lib.tiers.inputs import build_command
-from lib.tiers.needs import find_obstacle, has_slurm
-from lib.tiers.passed import PassedFile
-from lib.tiers.steps import Step
-from lib.tiers.verdicts import Verdict, judge
+from tools.lib.program import CLUSTER, ROOT
+from tools.lib.tiers.inputs import build_command
+from tools.lib.tiers.needs import find_obstacle, has_slurm
+from tools.lib.tiers.passed import PassedFile
+from tools.lib.tiers.steps import Step
+from tools.lib.tiers.verdicts import Verdict, judge
 
 CLEANUP_SECONDS = 60
 # The time limit only ends a step that hangs, so a slow and busy machine must stay far below it.
@@ -71,6 +71,9 @@ class Runner:
 
     def _build_command(self, step: Step, folder: Path, num_cores: int) -> list[str]:
         command = [sys.executable, *build_command(step, self.work, self.peers)]
+        if "/" in step.program:  # it runs in an empty folder
+            path = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
+            command = ["env", f"PYTHONPATH={path}", *command]
         if step.has_own_cache:
             command = ["env", f"XDG_CACHE_HOME={folder}", *command]
         if step.is_pytest:

@@ -4,10 +4,10 @@ import time
 from collections.abc import Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 
-from lib.tiers.running import Runner
-from lib.tiers.steps import STAGES, Step
-from lib.tiers.summary import Result, print_result
-from lib.tiers.verdicts import Verdict
+from tools.lib.tiers.running import Runner
+from tools.lib.tiers.steps import STAGES, Step
+from tools.lib.tiers.summary import Result, print_result
+from tools.lib.tiers.verdicts import Verdict
 
 PROGRESS_SECONDS = 60
 MAX_PROGRESS_CHARS = 80

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from lib.program import CLUSTER, ROOT, TOOLS
+from tools.lib.program import CLUSTER, ROOT, TOOLS
 
 JOBS = {
     "lint": "format, lint, layers, style, rule tests and released names",
@@ -77,8 +77,17 @@ class Step:
 
 def list_programs() -> list[str]:
     """Return the Python programs without a suffix, which ruff and mypy do not find by themselves."""
-    paths = sorted([*TOOLS.glob("*"), *TOOLS.glob("*/*"), *CLUSTER.glob("*")])
+    paths = sorted([*TOOLS.glob("*"), *CLUSTER.glob("*")])
     return [str(path.relative_to(ROOT)) for path in paths if path.is_file() and not path.suffix]
+
+
+def list_modules() -> dict[str, Path]:
+    """Return the file of each program that runs with ``python -m``, by a name such as ``faults/data``."""
+    files = {}
+    for group in ("bench", "compare", "faults"):
+        files |= {f"{group}/{path.stem}": path for path in TOOLS.glob(f"{group}/[a-z]*.py")}
+        files |= {f"{group}/{path.parent.name}": path for path in TOOLS.glob(f"{group}/*/__main__.py")}
+    return files
 
 
 def read_programs() -> list[Step]:

@@ -6,9 +6,9 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from lib.tiers.running import Runner
-from lib.tiers.steps import Step
-from lib.tiers.verdicts import Verdict
+from tools.lib.tiers.running import Runner
+from tools.lib.tiers.steps import Step
+from tools.lib.tiers.verdicts import Verdict
 
 MAX_SHOWN_LINES = 400
 _LABELS = {"passed": "ok", "failed": "FAILED", "skipped": "skipped"}

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from lib.known_misses import checked_value, label_row
-from lib.program import Row
-from lib.tiers.steps import Step
+from tools.lib.known_misses import checked_value, label_row
+from tools.lib.program import Row
+from tools.lib.tiers.steps import Step
 
 _TIME_UNIT = re.compile(r"(^|[ /])(m?s|seconds?|minutes|core-hours)\b|as fast")
 

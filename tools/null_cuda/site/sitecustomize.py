@@ -19,7 +19,7 @@ class _AfterTorch:
 
         def exec_module(module: ModuleType) -> None:
             execute(module)
-            importlib.import_module("null_cuda.worker").install(os.environ["NULL_GPU_MODE"])
+            importlib.import_module("tools.null_cuda.worker").install(os.environ["NULL_GPU_MODE"])
 
         spec.loader.exec_module = exec_module
         found: ModuleSpec = spec

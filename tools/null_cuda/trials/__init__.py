@@ -1,4 +1,4 @@
-"""The parts of tools/faults/kernels, which judges the first-step check on the stand-in's computing mode.
+"""The parts of tools.faults.kernels, which judges the first-step check on the stand-in's computing mode.
 
 catalogue  every kernel, and the jobs that launch it
 injection  makes a kernel's outputs wrong after its launch

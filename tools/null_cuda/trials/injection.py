@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 import torch
-from null_cuda.trials import traces
-from null_cuda.trials.catalogue import Target
+from tools.null_cuda.trials import traces
+from tools.null_cuda.trials.catalogue import Target
 from torch import Tensor
 
 __all__ = ["Fault", "Injector"]

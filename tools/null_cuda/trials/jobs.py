@@ -13,11 +13,11 @@ from unittest import mock
 
 import numpy as np
 import torch
-from lib.alignment_jobs import Files, files, metrics_of, run_task, task_of
-from lib.tasks import piece_of
-from null_cuda import compute
-from null_cuda.trials.catalogue import SETUPS
-from null_cuda.trials.injection import Fault, Injector
+from tools.lib.alignment_jobs import Files, files, metrics_of, run_task, task_of
+from tools.lib.tasks import piece_of
+from tools.null_cuda import compute
+from tools.null_cuda.trials.catalogue import SETUPS
+from tools.null_cuda.trials.injection import Fault, Injector
 
 from tokenmill import checkpoint, values
 from tokenmill.alignment.examples import SPLITS, Answer, Example, open_output

@@ -1,4 +1,4 @@
-"""The trials of tools/faults/kernels. Its ranks are forks of this process, and run one job after another."""
+"""The trials of tools.faults.kernels. Its ranks are forks of this process, and run one job after another."""
 
 import functools
 import gc
@@ -14,13 +14,13 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
 
-from faults.kernels_imitation import IMITATED
-from lib.known_misses import mark_known_miss
-from lib.program import ROOT, Row, exit_on_sigterm, format_row, new_row, report, work_folder
-from null_cuda import worker
-from null_cuda.trials.catalogue import JOBS, SETUPS, SOUND_FAMILIES, TARGETS, Target, find_kernels
-from null_cuda.trials.injection import Fault
-from null_cuda.trials.jobs import Outcome, Run, run_rank, write_inputs
+from tools.faults.kernels.imitation import IMITATED
+from tools.lib.known_misses import mark_known_miss
+from tools.lib.program import ROOT, Row, exit_on_sigterm, format_row, new_row, report, work_folder
+from tools.null_cuda import worker
+from tools.null_cuda.trials.catalogue import JOBS, SETUPS, SOUND_FAMILIES, TARGETS, Target, find_kernels
+from tools.null_cuda.trials.injection import Fault
+from tools.null_cuda.trials.jobs import Outcome, Run, run_rank, write_inputs
 
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS
 

@@ -10,7 +10,7 @@ replace the slowest loops that remain. A block keeps its class, statistics and e
 The filters of ``tokenmill.data.filters`` would not give the same results: they normalise white space, cut
 very long words, and compare n-grams by hashes alone.
 
-``tools/compare/datatrove_blocks`` compares each block with its stock form.
+``tools.compare.datatrove_blocks`` compares each block with its stock form.
 
 >>> assess(print)
 BlockVerdict(name='print', replaced=False, reason='')
@@ -34,7 +34,7 @@ COMPARED = {
     "datatrove": ("0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.10.1"),
     "spacy": tuple(f"3.8.{patch}" for patch in (2, 3, 4, 6, 7, 8, 9, 10, 11, 13, 14, 15, 16, 17, 18, 21)),
 }
-"""Package -> the releases with which ``tools/compare/datatrove_blocks --any-release`` passed."""
+"""Package -> the releases with which ``python -m tools.compare.datatrove_blocks --any-release`` passed."""
 _ENGLISH = ("en", "eng", "en_Latn", "eng_Latn")
 _TOKENIZERS = "datatrove.utils.word_tokenizers"
 _SOURCES = {

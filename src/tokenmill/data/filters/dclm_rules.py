@@ -2,7 +2,7 @@
 
 Li et al. 2024, "DataComp-LM", arXiv 2406.11794. The papers leave open what a word, a repeat or a URL is, and
 DCLM's code decides otherwise than FineWeb's. Its oddities are kept, since they shaped the published corpus.
-``tools/compare/dclm`` runs both side by side.
+``tools.compare.dclm`` runs both side by side.
 """
 
 import functools

@@ -25,7 +25,7 @@ __all__ = ["AttentionMixer", "LatentMixer"]
 
 _RING_SLOWDOWN = 1.5  # ring attention runs FlashAttention instead of cuDNN, and merges its parts
 _NARROW_HEAD_DIM = 64
-_NARROW_SLOWDOWN = 1.15  # of a ring with such heads; fitted to the steps that tools/bench/gpu_step traces
+_NARROW_SLOWDOWN = 1.15  # of a ring with such heads; fitted to the steps that tools.bench.gpu_step traces
 _MAX_SHORT_KEYS = 128  # up to this many keys, the CPU kernel saves all attention weights
 
 

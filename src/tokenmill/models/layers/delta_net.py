@@ -151,7 +151,7 @@ class DeltaNetConfig(RecurrentMixer):
     def forward_work(self, config: ModelConfig, layer: int, load: LocalMicrobatch) -> tuple[float, float]:
         """Count the values that a pass moves; the rule's small matmuls count as the values of equal time.
 
-        On a GPU 16 bits are taken to use fla-core, with the factors of the step that tools/bench/gpu_step
+        On a GPU 16 bits are taken to use fla-core, with the factors of the step that tools.bench.gpu_step
         traces. Otherwise the rule is unfused, in float32, and runs again in the backward pass.
         """
         if load.is_fused and load.short < load.exact:

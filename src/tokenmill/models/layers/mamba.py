@@ -165,7 +165,7 @@ class MambaConfig(RecurrentMixer):
     def forward_work(self, config: ModelConfig, layer: int, load: LocalMicrobatch) -> tuple[float, float]:
         """Count the values that a pass moves; the scan's small matmuls count as the values of equal time.
 
-        The factors are those of the step that tools/bench/gpu_step traces; 16 bits are taken to use fla-core.
+        The factors are those of the step that tools.bench.gpu_step traces; 16 bits are taken to use fla-core.
         """
         if not load.is_fused:
             return 0.0, load.tokens * (20.0 * self.inner_size + 4 * 64 * self.num_heads) / load.mesh.tp

@@ -1,6 +1,6 @@
 """The files that a run will make, and the calls by which its arrays load a shared file system.
 
-The figures are those that ``tools/bench/file_system`` counts, rounded. Calls on input and output are not
+The figures are those that ``tools.bench.file_system`` counts, rounded. Calls on input and output are not
 among them, nor those of the libraries that an entry imports while it runs.
 """
 

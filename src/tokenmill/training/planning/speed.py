@@ -37,7 +37,7 @@ __all__ = ["Speed", "speed_of"]
 _LAUNCHES = 24  # kernels of a block's forward pass, fused; twice as many in the backward pass
 _BACKWARD_RATIO = 2.0  # a matmul's backward pass is two matmuls, for the gradients of input and weight
 # The efficiencies of hardware files are those of published trainings. These four shares of the time that
-# remain on GPUs are fitted to the traces of tools/bench/gpu_step.
+# remain on GPUs are fitted to the traces of tools.bench.gpu_step.
 _FUSED_MATMULS = 0.95  # gradients and gathered weights are not copied
 _FAST_ATTENTION = 0.8  # by cuDNN, or in a ring by FlashAttention
 _EXPOSED_TP = 0.75  # the sum of the inputs' gradient overlaps with the matmuls of the weights' gradients

@@ -1,7 +1,7 @@
 """The training that makes the most of a compute budget.
 
 Each size is a power law of the compute, piece by piece between a few points. The points up to 10^14 FLOPs
-were fitted by the recipe ``scaling-ladder`` and by ablations (tools/bench/learning); those at 10^18
+were fitted by the recipe ``scaling-ladder`` and by ablations (tools.bench.learning); those at 10^18
 are nanochat's model of depth 12; the last ones give about 20 tokens per parameter (arXiv:2203.15556) and
 Llama 3's batch.
 

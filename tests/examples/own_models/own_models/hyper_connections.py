@@ -1,9 +1,9 @@
 """Dynamic hyper-connections (arXiv:2409.19606): several residual streams, which each block mixes."""
 
 import torch
-from own_models.blocks import Attend, Block, Decoder, norm
 from torch import Tensor, nn
 
+from own_models.blocks import Attend, Block, Decoder, norm
 from tokenmill.models.transformer_config import TransformerConfig
 
 NUM_STREAMS = 4

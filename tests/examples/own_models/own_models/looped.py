@@ -1,8 +1,8 @@
 """A looped transformer (arXiv:2502.05171): the same blocks run several times."""
 
-from own_models.blocks import Attend, Decoder, norm
 from torch import Tensor
 
+from own_models.blocks import Attend, Decoder, norm
 from tokenmill.models.transformer_config import TransformerConfig
 
 

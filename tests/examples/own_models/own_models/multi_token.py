@@ -1,9 +1,9 @@
 """Multi-token prediction (arXiv:2404.19737): one more block and head predict the token after the next."""
 
-from own_models.blocks import Attend, Decoder, norm
 from torch import Tensor, nn
 from torch.nn import functional
 
+from own_models.blocks import Attend, Decoder, norm
 from tokenmill.models.transformer_config import TransformerConfig
 
 

@@ -1,9 +1,9 @@
 """Value embeddings (arXiv:2410.17897) and learned skips from the embedding and from the first blocks."""
 
 import torch
-from own_models.blocks import Attend, Decoder, norm
 from torch import Tensor, nn
 
+from own_models.blocks import Attend, Decoder, norm
 from tokenmill.models.transformer_config import TransformerConfig
 
 

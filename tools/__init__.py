@@ -1,0 +1,1 @@
+"""Programs for a checkout of tokenmill; README.md lists them. This package is not installed."""

@@ -1,0 +1,272 @@
+"""Compare whole commands with plain scripts, Daft, datatrove, nanoGPT and release 0.6.0.
+
+    python -m tools.bench.commands DATA --peer VENV/bin/python --nanogpt CHECKOUT
+    python -m tools.bench.commands DATA --peer VENV/bin/python --only tokens dedup --formats jsonl --rounds 1
+    python -m tools.bench.commands DATA --nanogpt CHECKOUT --only train --modes eager compiled
+
+A time is the CPU time of all processes of a command, with warm caches, as the median of the rounds. In each
+round the two sides take turns. peer.py has the baselines, and says what they leave out. Their
+environment needs daft, rensa, gigatoken, orjson, zstandard, fastwarc, resiliparse and fasttext.
+The datatrove script runs in this one, which then needs warcio, faust-cchardet, python-magic, fasteners and
+fasttext-numpy2-wheel. nanogpt.py says what is equal in the two training runs.
+"""
+
+import argparse
+import gzip
+import os
+import shutil
+import statistics
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from huggingface_hub import hf_hub_download
+from tools.bench.commands import nanogpt
+from tools.bench.commands.inputs import write_crawl, write_texts
+from tools.lib.program import ROOT, TOOLS, Row, format_row, new_parser, new_row, report, work_folder
+from tools.lib.releases.history import RELEASES, unpack
+from tools.lib.runs import PROCESSES, identical_row, manifest_checksums, print_versions
+from tools.lib.shakespeare import split
+
+Command = Sequence[object]
+RELEASE = next(release for release in RELEASES if release.name == "0.6")
+LIMITS = {("tokens", "long"): 2.5, ("tokens", "short"): 3, ("dedup", "long"): 1.1, ("dedup", "short"): 2.8}
+WORKS = ("tokens", "dedup", "web", "start", "datatrove", "train")
+MAX_PROCESS_MB = 500
+# A new and small process, since a child's peak memory begins at its parent's. It also adopts orphans.
+METER = """
+import contextlib, ctypes, os, resource, subprocess, sys
+ctypes.CDLL(None).prctl(36, 1)  # PR_SET_CHILD_SUBREAPER
+code = subprocess.call(sys.argv[1:], stdout=sys.stderr)
+with contextlib.suppress(ChildProcessError):
+    while os.wait():
+        pass
+usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+print(usage.ru_utime + usage.ru_stime, usage.ru_maxrss * 1024 / 1e6)
+sys.exit(code)
+"""
+
+
+class Bench:
+    """The inputs, and the commands of both sides. Every command writes to ``out``."""
+
+    def __init__(self, options: argparse.Namespace, work: Path) -> None:
+        self.options = options
+        self.work = work
+        self.out = work / "out"
+        self.peak_mb = 0.0
+        self.output = ""
+        if set(options.only) == {"train"}:  # it needs none of the inputs below
+            return
+        self.tokenizer = shutil.copy(hf_hub_download("openai-community/gpt2", "tokenizer.json"), work)
+        self.language_model = options.data.resolve() / "lid/lid.176.ftz"
+        if not (work / "release").exists():
+            write_texts(options.data, work)
+            write_crawl(options.data, work)
+            unpack(ROOT, RELEASE, work / "release")
+
+    def tokenmill(self, *words: object, is_release: bool = False) -> Command:
+        """Return a command of this checkout, or of the release."""
+        source = self.work / "release/src" if is_release else ROOT / "src"
+        return ["env", f"PYTHONPATH={source}", sys.executable, "-m", "tokenmill.cli", *words]
+
+    def own(self, recipe: str, files: str, verb: str = "run", *, is_release: bool = False) -> Command:
+        """Return the command of a recipe for the files that match a pattern."""
+        flags: list[object] = ["--data", self.work / files, "--run-dir", self.out]
+        if verb == "run":
+            flags += PROCESSES
+        if recipe != "dedup":
+            flags += ["--tokenizer", self.tokenizer]
+        if recipe == "web":
+            flags.append(f"--set=inputs.language_model={self.language_model}")
+        return self.tokenmill(verb, recipe, *flags, is_release=is_release)
+
+    def plain(self, recipe: str, files: str) -> Command:
+        """Return the command of a recipe's baseline."""
+        models = {"tokens": [self.tokenizer], "dedup": [], "web": [self.tokenizer, self.language_model]}[
+            recipe
+        ]
+        script = TOOLS / "bench/commands/peer.py"
+        return [
+            self.options.peer.absolute(),
+            script,
+            recipe,
+            self.out,
+            *models,
+            *sorted(self.work.glob(files)),
+        ]
+
+    def fineweb(self, files: str, *, on_tokenmill: bool = False) -> Command:
+        """Return the command of FineWeb's datatrove script."""
+        script = TOOLS / "bench/commands/fineweb_peer.py"
+        arguments = [self.out, self.language_model, self.tokenizer, self.work, files]
+        if on_tokenmill:
+            return self.tokenmill("datatrove", script, "--run-dir", self.out / "run", "--", *arguments)
+        return [sys.executable, script, *arguments]
+
+    def measure(self, command: Command) -> float:
+        """Return the CPU seconds of a command, and note its output and largest process; exits if it fails."""
+        shutil.rmtree(self.out, ignore_errors=True)
+        words = [sys.executable, "-c", METER, *map(str, command)]
+        variables = {**os.environ, "PYTHONDONTWRITEBYTECODE": ""}
+        done = subprocess.run(
+            words, cwd=self.work, env=variables, capture_output=True, text=True, check=False
+        )
+        if done.returncode:
+            sys.exit(f"failed: {' '.join(words[3:])}\n{done.stderr[-2000:]}")
+        seconds, self.peak_mb = map(float, done.stdout.split())
+        self.output = done.stderr
+        return seconds
+
+    def take_turns(self, *commands: Command) -> list[float]:
+        """Return the median time of each command. The last one leaves its files and its peak memory."""
+        rounds = [list(map(self.measure, commands)) for _ in range(self.options.rounds)]
+        return [statistics.median(times) for times in zip(*rounds, strict=True)]
+
+    def memory_row(self, work: str) -> Row:
+        """Return the row of the last command's largest process."""
+        return new_row(f"{work}, largest process", self.peak_mb, "MB", 0, at_most=MAX_PROCESS_MB)
+
+
+def time_row(work: str, seconds: float, peer: float, limit: float) -> Row:
+    """Return the row of a time that may be at most ``limit`` times another."""
+    ratio = round(seconds / peer, 3)
+    return new_row(work, seconds, "CPU seconds", 1, peer=round(peer, 1), ratio=ratio, at_most=limit)
+
+
+def compare_with_release(bench: Bench, recipe: str, files: str) -> Row:
+    """Return whether the release writes the same token shards or clusters. This also warms the caches."""
+    job = "tokens"
+    flags = []
+    if recipe == "dedup":
+        job = "clusters"
+        # Without a priority the first of equal rows survives, where the release went by their hashes.
+        flags = ["--set=jobs.signatures.config.priority.by=length"]
+    checksums = []
+    for is_release in (False, True):
+        bench.measure([*bench.own(recipe, files, is_release=is_release), *flags])
+        checksums.append(manifest_checksums(bench.out, job))
+    return identical_row(f"{recipe}, {files}, against {RELEASE.name}", *checksums)
+
+
+def compare_on_texts(bench: Bench, recipe: str) -> Iterator[Row]:
+    """Yield the rows of `tokens` or `dedup`."""
+    bench.measure(bench.plain(recipe, "three.jsonl"))
+    yield compare_with_release(bench, recipe, "short-0.jsonl")
+    for size in ("long", "short"):
+        for ending in bench.options.formats:
+            name = f"{recipe}, {size}, {ending}"
+            files = f"{size}-*.{ending}"
+            peer, own = bench.take_turns(bench.plain(recipe, files), bench.own(recipe, files))
+            yield time_row(name, own, peer, LIMITS[recipe, size])
+            yield bench.memory_row(name)
+        tenth = bench.measure(bench.own(recipe, files.replace("*", "0")))
+        yield time_row(f"{name}, over a tenth of it", own, tenth, 11)
+    bench.measure(bench.own(recipe, "huge.jsonl"))
+    yield bench.memory_row(f"{recipe}, documents of 10 MB")
+
+
+def compare_web(bench: Bench) -> Iterator[Row]:
+    """Yield the rows of `web`. A further GB costs the difference of two sizes, smaller ones for datatrove."""
+    tenth, fifth, whole = (f"crawl-{numbers}.warc.gz" for numbers in ("0", "[01]", "*"))
+    yield compare_with_release(bench, "web", tenth)
+    bench.measure(bench.plain("web", tenth))
+    peer, own_tenth, own = bench.take_turns(
+        bench.plain("web", whole), bench.own("web", tenth), bench.own("web", whole)
+    )
+    yield time_row("web", own, peer, 1.1)
+    yield bench.memory_row("web")
+    peer_tenth, peer_fifth = bench.take_turns(bench.fineweb(tenth), bench.fineweb(fifth))
+    sizes = [len(gzip.decompress(path.read_bytes())) / 1e9 for path in sorted(bench.work.glob(whole))]
+    own_per_gb = (own - own_tenth) / sum(sizes[1:])
+    yield time_row("web, each further GB", own_per_gb, (peer_fifth - peer_tenth) / sizes[1], round(1 / 14, 4))
+
+
+def compare_start(bench: Bench) -> Iterator[Row]:
+    """Yield the rows of commands that have almost no work."""
+    for verb, recipe, files in (("plan", "web", "crawl-*.warc.gz"), ("run", "dedup", "three.jsonl")):
+        commands = [bench.own(recipe, files, verb, is_release=is_release) for is_release in (False, True)]
+        for command in commands:
+            bench.measure(command)
+        own, released = bench.take_turns(*commands)
+        yield time_row(f"{verb} {recipe}, {files}, against {RELEASE.name}", own, released, 0.7)
+
+
+def compare_datatrove(bench: Bench) -> Iterator[Row]:
+    """Yield the row of an unchanged datatrove script."""
+    command = bench.fineweb("crawl-0.warc.gz", on_tokenmill=True)
+    bench.measure(command)
+    own, peer = bench.take_turns(command, bench.fineweb("crawl-0.warc.gz"))
+    yield time_row("FineWeb's datatrove script, 161 pages", own, peer, 1.1)
+
+
+def compare_training(bench: Bench) -> Iterator[Row]:
+    """Yield the rows of a short pretraining."""
+    inputs = split(bench.options.data / "text/tinyshakespeare.jsonl.gz", bench.work / "shakespeare")
+    nanogpt.write_peer_data(inputs, bench.work)
+    data_run = bench.work / "shakespeare-tokens"
+    shutil.rmtree(data_run, ignore_errors=True)
+    bench.measure(
+        bench.tokenmill("run", nanogpt.write_data_recipe(inputs, bench.work), "--run-dir", data_run)
+    )
+    model = bench.options.model
+
+    def build_commands(mode: str, num_steps: int) -> tuple[Command, Command]:
+        is_compiled = nanogpt.MODES[mode]
+        recipe = nanogpt.write_training_recipe(data_run, model, num_steps, is_compiled=is_compiled)
+        return (
+            bench.tokenmill("run", recipe, "--run-dir", bench.out),
+            nanogpt.build_peer_command(bench.options.nanogpt, bench.work, num_steps, is_compiled=is_compiled),
+        )
+
+    for mode in bench.options.modes:
+        name = f"{nanogpt.NUM_STEPS} steps of pretraining, {model}, both {mode}"
+        with nanogpt.on_one_core():
+            own_warmup, peer_warmup = build_commands(mode, 2)
+            bench.measure(own_warmup)
+            num_parameters = nanogpt.count_parameters(bench.out)
+            bench.measure(peer_warmup)
+            own, peer = bench.take_turns(*build_commands(mode, nanogpt.NUM_STEPS))
+        yield nanogpt.compare_sizes(name, num_parameters, bench.output)
+        yield time_row(name, own, peer, 1)
+
+
+def main() -> int:
+    """Print each row as it is measured, and the JSON line."""
+    parser = new_parser(__doc__)
+    parser.add_argument("data", type=Path, help="the outside data: text/, crawl-data/, page_types/ and lid/")
+    parser.add_argument("--peer", type=Path, help="the Python of the plain scripts")
+    parser.add_argument("--nanogpt", type=Path, help="a checkout of nanoGPT")
+    parser.add_argument("--modes", nargs="+", choices=nanogpt.MODES, default=["eager"], help="of train")
+    parser.add_argument("--model", choices=nanogpt.MODELS, default="gpt2", help="ours, of train")
+    parser.add_argument("--only", nargs="+", choices=WORKS, default=WORKS)
+    parser.add_argument("--formats", nargs="+", choices=("parquet", "jsonl"), default=("parquet", "jsonl"))
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--work", type=Path, help="a folder that keeps the inputs for the next call")
+    options = parser.parse_args()
+    if not options.peer and {"tokens", "dedup", "web"} & set(options.only):
+        parser.error("tokens, dedup and web need --peer VENV/bin/python; --only chooses other rows")
+    if not options.nanogpt and "train" in options.only:
+        parser.error("train needs --nanogpt CHECKOUT; --only chooses other rows")
+    print_versions()
+    rows = []
+    with work_folder(options.work) as work:
+        bench = Bench(options, work)
+        works = {
+            "tokens": compare_on_texts(bench, "tokens"),
+            "dedup": compare_on_texts(bench, "dedup"),
+            "web": compare_web(bench),
+            "start": compare_start(bench),
+            "datatrove": compare_datatrove(bench),
+            "train": compare_training(bench),
+        }
+        for name in options.only:
+            for row in works[name]:
+                print(format_row(row), flush=True)
+                rows.append(row)
+    return report("commands", rows)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

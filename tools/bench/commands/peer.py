@@ -1,0 +1,171 @@
+"""Plain scripts from the fastest libraries: the baselines of tools.bench.commands.
+
+    peer.py tokens OUT TOKENIZER FILE...
+    peer.py dedup OUT FILE...
+    peer.py web OUT TOKENIZER LANGUAGE_MODEL WARC...
+
+They have no restart, checksums, provenance, statistics or rejected documents, and `web` has simpler filters.
+Each imports only what it needs, since start-up counts.
+"""
+
+import os
+import random
+import re
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from itertools import compress, pairwise
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import numpy as np
+import orjson
+import zstandard
+
+END_ID = 50_256  # of GPT-2
+STOP_WORDS = {"the", "be", "to", "of", "and", "that", "have", "with"}
+EMAIL = re.compile(r"\b[\w.+-]+@[\w-]+\.[\w.]+")
+find_letter = re.compile(r"[^\W\d]").search
+
+
+def load_tokenizer(path: str) -> Any:
+    """Return gigatoken's encoder."""
+    import gigatoken
+
+    return gigatoken.Tokenizer.from_json(Path(path).read_text())
+
+
+def read_texts(path: str) -> list[str]:
+    """Return the texts of JSON lines or Parquet."""
+    if path.endswith(".parquet"):
+        import pyarrow.parquet as pq
+
+        return list(pq.ParquetFile(path).read(["text"], use_threads=False)["text"].to_pylist())
+    with open(path, "rb", buffering=1 << 20) as file:
+        return [orjson.loads(line)["text"] for line in file]
+
+
+def tokens(out: str, tokenizer_path: str, *paths: str) -> None:
+    """Write ids and lengths, shuffled within each file."""
+    tokenizer = load_tokenizer(tokenizer_path)
+    with open(f"{out}/tokens.bin", "wb") as ids, open(f"{out}/lengths.bin", "wb") as lengths:
+        for texts in map(read_texts, paths):
+            random.Random(0).shuffle(texts)
+            for start in range(0, len(texts), 2048):
+                layout = tokenizer.encode_batch(texts[start : start + 2048], parallel=False).layout
+                offsets = np.asarray(layout.offsets)
+                ids.write(
+                    np.insert(np.asarray(layout.content.data).astype(np.uint16), offsets[1:], END_ID).data
+                )
+                lengths.write((np.diff(offsets) + 1).astype(np.int32).data)
+
+
+def dedup(out: str, *paths: str) -> None:
+    """Drop each row that shares one of 14 bands of 8 hashes with an earlier one, by Daft's MinHash."""
+    os.environ["DO_NOT_TRACK"] = "1"
+    import daft
+
+    is_parquet = paths[0].endswith(".parquet")
+    table = daft.read_parquet(list(paths)) if is_parquet else daft.read_json(list(paths))
+    text = daft.functions.normalize(daft.col("text"), remove_punct=True, lowercase=True, white_space=True)
+    signed = daft.functions.minhash(text, num_hashes=112, ngram_size=5, hash_function="xxhash")
+    mix = np.random.default_rng(0).integers(1 << 63, size=8, dtype=np.uint64) | np.uint64(1)
+    parts = (batch[0].flatten().to_numpy() for batch in table.select(signed).to_arrow_iter())
+    bands = np.concatenate([part.reshape(-1, 14, 8).astype(np.uint64) @ mix for part in parts])
+    firsts = np.zeros(len(bands), np.uint8)
+    for band in bands.T:
+        firsts[np.unique(band, return_index=True)[1]] += 1
+    if is_parquet:
+        import pyarrow.parquet as pq
+
+        pq.write_table(
+            pq.read_table(list(paths)).filter(firsts == 14), f"{out}/kept.parquet", compression="zstd"
+        )
+        return
+    is_kept = iter((firsts == 14).tolist())
+    with zstandard.open(f"{out}/kept.jsonl.zst", "wb") as sink:
+        for file in open_each(paths):
+            while lines := file.readlines(1 << 20):
+                sink.write(b"".join(compress(lines, is_kept)))
+
+
+def open_each(paths: tuple[str, ...]) -> Iterator[BinaryIO]:
+    """Yield the files, each of which is open until the next."""
+    for path in paths:
+        with open(path, "rb", buffering=1 << 20) as file:
+            yield file
+
+
+def extract_pages(paths: tuple[str, ...]) -> Iterator[tuple[str, str]]:
+    """Yield the URL and the main text of each page, by FastWARC and Resiliparse."""
+    from fastwarc.warc import ArchiveIterator, WarcRecordType
+    from resiliparse.extract.html2text import extract_plain_text
+    from resiliparse.parse.encoding import bytes_to_str, detect_encoding
+
+    for file in open_each(paths):
+        for record in ArchiveIterator(file, record_types=WarcRecordType.response):
+            body = record.reader.read()
+            try:
+                html = body.decode()
+            except UnicodeDecodeError:
+                html = bytes_to_str(body, record.http_charset or detect_encoding(body))
+            text = extract_plain_text(html, main_content=True, alt_texts=False)
+            yield record.headers["WARC-Target-URI"], text
+
+
+def is_good(text: str, lines: list[str], words: list[str], grams: list[str]) -> bool:
+    """Apply rules like those of Gopher and FineWeb."""
+    count = len(words)
+    return (
+        50 <= count <= 100_000
+        and 3 <= sum(map(len, words)) / count <= 10
+        and len(STOP_WORDS.intersection(words)) > 1
+        and text.count("#") + text.count("...") < 0.1 * count
+        and len(set(lines)) > 0.7 * len(lines)
+        and sum(line.endswith((".", "!", "?", '"')) for line in lines) > 0.12 * len(lines)
+        and sum(len(line) < 30 for line in lines) < 0.67 * len(lines)
+        and len(set(grams)) > 0.85 * len(grams)
+        and sum(word.isalpha() or bool(find_letter(word)) for word in words) > 0.8 * count
+        and max(Counter(pairwise(words)).values()) < 0.1 * count
+    )
+
+
+def web(out: str, tokenizer_path: str, model_path: str, *paths: str) -> None:
+    """Write the documents and ids of good English pages, without near copies by rensa's MinHash."""
+    import fasttext
+    from rensa import RMinHash
+
+    language = fasttext.load_model(model_path)
+    tokenizer = load_tokenizer(tokenizer_path)
+    seen: set[int] = set()
+    with (
+        zstandard.open(f"{out}/documents.jsonl.zst", "wb") as documents,
+        open(f"{out}/tokens.bin", "wb") as ids,
+    ):
+        for url, page in extract_pages(paths):
+            # The method of the model itself fails with NumPy 2 in fastText 0.9.3.
+            likely = language.f.predict(page.replace("\n", " ") + "\n", 1, 0.65, "strict")
+            if not likely or likely[0][1] != "__label__en":
+                continue
+            lines = [
+                line for line in page.split("\n") if line.count(" ") > 1 and "javascript" not in line.lower()
+            ]
+            text = "\n".join(lines)
+            words = text.lower().split()
+            grams = list(map(" ".join, zip(*(words[start:] for start in range(5)), strict=False)))
+            if not is_good(text, lines, words, grams):
+                continue
+            minhash = RMinHash(112, 1)
+            minhash.update(grams)
+            digest = minhash.digest()
+            bands = [hash((start, *digest[start : start + 8])) for start in range(0, 112, 8)]
+            if seen.isdisjoint(bands):
+                text = EMAIL.sub("email@example.com", text) if "@" in text else text
+                documents.write(orjson.dumps({"url": url, "text": text}) + b"\n")
+                ids.write(np.asarray(tokenizer.encode(text + "<|endoftext|>"), np.uint16).tobytes())
+            seen.update(bands)
+
+
+if __name__ == "__main__":
+    os.makedirs(sys.argv[2])
+    globals()[sys.argv[1]](*sys.argv[2:])

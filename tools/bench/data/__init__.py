@@ -1,0 +1,1 @@
+"""The program ``python -m tools.bench.data`` and its parts."""

@@ -1,0 +1,1 @@
+"""The program ``python -m tools.bench.file_system`` and its parts."""

@@ -1,0 +1,1 @@
+"""The program ``python -m tools.bench.gpu_step`` and its parts."""

@@ -1,0 +1,1 @@
+"""The program ``python -m tools.compare.any_model`` and its parts."""

@@ -1,0 +1,1 @@
+"""The program ``python -m tools.compare.converted_trainings`` and its parts."""

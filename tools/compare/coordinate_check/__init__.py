@@ -1,0 +1,1 @@
+"""The program ``python -m tools.compare.coordinate_check`` and its parts."""

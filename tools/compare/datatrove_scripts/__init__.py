@@ -1,0 +1,1 @@
+"""The program ``python -m tools.compare.datatrove_scripts`` and its parts."""

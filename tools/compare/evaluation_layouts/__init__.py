@@ -1,0 +1,1 @@
+"""The program ``python -m tools.compare.evaluation_layouts`` and its parts."""

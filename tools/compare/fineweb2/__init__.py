@@ -1,0 +1,1 @@
+"""The program ``python -m tools.compare.fineweb2`` and its parts."""

@@ -1,0 +1,1 @@
+"""The program ``python -m tools.compare.own_ideas`` and its parts."""

@@ -1,0 +1,1 @@
+"""The program ``python -m tools.compare.prompts`` and its parts."""

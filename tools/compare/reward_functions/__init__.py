@@ -1,0 +1,1 @@
+"""The program ``python -m tools.compare.reward_functions`` and its parts."""

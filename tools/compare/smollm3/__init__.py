@@ -1,0 +1,1 @@
+"""The program ``python -m tools.compare.smollm3`` and its parts."""

@@ -1,0 +1,1 @@
+"""The program ``python -m tools.compare.stops`` and its parts."""

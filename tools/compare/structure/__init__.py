@@ -1,0 +1,1 @@
+"""The program ``python -m tools.compare.structure`` and its parts."""

@@ -1,0 +1,1 @@
+"""The program ``python -m tools.compare.tool_clients`` and its parts."""

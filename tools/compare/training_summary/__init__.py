@@ -1,0 +1,1 @@
+"""The program ``python -m tools.compare.training_summary`` and its parts."""

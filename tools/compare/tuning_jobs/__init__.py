@@ -1,0 +1,1 @@
+"""The program ``python -m tools.compare.tuning_jobs`` and its parts."""

@@ -1,0 +1,1 @@
+"""The program ``python -m tools.faults.data`` and its parts."""

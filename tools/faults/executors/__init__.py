@@ -1,0 +1,1 @@
+"""The program ``python -m tools.faults.executors`` and its parts."""

@@ -1,0 +1,270 @@
+"""Check that the passes over a run give the same results on SLURM as in one process, also under kills.
+
+The run is of real pages. With kills, a task of each job gets SIGKILL while it works on a shard, and so does
+the command, which is then typed again. It must keep the finished shards, and leave nothing but its bill.
+
+    python -m tools.faults.passes                       # 1 and 16 tasks, without and with kills
+    python -m tools.faults.passes --reference OLD/src   # the expected results are those of another checkout
+"""
+
+import contextlib
+import hashlib
+import itertools
+import json
+import os
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from tools.faults.removal.search import find_traces, list_files
+from tools.lib.cluster import Cluster, environment_of, kill, running_cluster
+from tools.lib.pass_runs import make_run, read_pages
+from tools.lib.program import TOKENMILL, Row, exit_on_sigterm, new_parser, new_row, report, work_folder
+from tools.lib.runs import driver_environment, print_versions, slurm_options
+
+NUM_FILES = 20
+MAX_SECONDS = 1800
+
+
+def read_outcome(run: Path, code: int, printed: str) -> Any:
+    """Return the exit code, the JSON, and the checksum of every file of the run's jobs."""
+    files = {path: hashlib.sha256(path.read_bytes()).hexdigest() for path in list_files(run / "jobs")}
+    return code, json.loads(printed or "null"), files
+
+
+def read_published(run: Path, code: int, printed: str) -> Any:
+    """Return the exit code, and the checksum of every published file."""
+    return code, {path: hashlib.sha256(path.read_bytes()).hexdigest() for path in list_files(run / "public")}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Pass:
+    """A command, and what is compared of it."""
+
+    words: Sequence[str | Path]
+    interrupted_in: str
+    """The job in which the command is killed."""
+    code: int = 0
+    prepare: Callable[[Path], None] = lambda _: None
+    """Changes the run first."""
+    secrets: Sequence[str] = ()
+    """Texts that no job folder or log of the pass may hold."""
+    with_tasks: Callable[[int], Sequence[str]] = lambda number: ("--tasks", str(number))
+    jobs: str = "passes/*/run/jobs"
+    """The folder of its jobs, as a glob from the run's."""
+    read_outcome: Callable[[Path, int, str], Any] = read_outcome
+
+
+def damage(run: Path) -> None:
+    """Change one byte of a file, cut another one, and delete a third."""
+    changed, cut, gone = sorted(run.glob("jobs/tokens-*/data/train/*"))[:15:5]
+    data = changed.read_bytes()
+    changed.write_bytes(data[:99] + bytes([data[99] ^ 1]) + data[100:])
+    cut.write_bytes(cut.read_bytes()[:-1])
+    gone.unlink()
+
+
+def list_passes(run: Path) -> dict[str, Pass]:
+    """Return the passes by name."""
+    pages = read_pages()
+    texts = [" ".join(page["text"].split()[10:20]) for page in pages[::50] if len(page["text"].split()) > 20]
+    domain = pages[7]["url"].split("/")[2].removeprefix("www.")
+    entries = ["--domain", domain, *(f"--text={text}" for text in texts)]
+    published = [f"inputs.documents={run}:clean.documents", f"publish.folder={run}/public"]
+    published.append("jobs.parquet.sharding.target_bytes=30000")
+    return {
+        "verify": Pass(words=["verify", run], interrupted_in="checksums", code=1, prepare=damage),
+        "summary": Pass(words=["training-summary", run, "--all-domains"], interrupted_in="trace"),
+        "search": Pass(
+            words=["inspect", run, "clean", "--search", "health OR die", "--limit", "50"],
+            interrupted_in="index",
+        ),
+        "remove": Pass(
+            words=["remove", run, *entries, "--yes"], interrupted_in="rewrite", secrets=[domain, *texts]
+        ),
+        "publish": Pass(
+            words=[
+                "run",
+                "publish",
+                "--run-dir",
+                run / "publishing",
+                *(f"--set={each}" for each in published),
+            ],
+            interrupted_in="upload",
+            with_tasks=lambda number: [
+                "--set=jobs.upload.sharding.target_bytes=1000",
+                *(f"--set=jobs.{job}.resources.tasks={number}" for job in ("parquet", "upload")),
+            ],
+            jobs="publishing/jobs",
+            read_outcome=read_published,
+        ),
+    }
+
+
+class Saboteur:
+    """Kills, of each job on a cluster of its own, one task that has a file of a run open for its work."""
+
+    def __init__(self, cluster: Cluster, run: Path) -> None:
+        self.killed: set[str] = set()
+        self._cluster = cluster
+        self._run = run
+        self._tasks: dict[int, str] = {}
+        self._listed_at = 0.0
+
+    def poll(self) -> None:
+        """Kill those that are due."""
+        if time.monotonic() > self._listed_at + 0.2:
+            self._listed_at = time.monotonic()
+            found = {int(path.name): environment_of(int(path.name)) for path in Path("/proc").glob("[0-9]*")}
+            self._tasks = {
+                pid: env["SLURM_JOB_NAME"].rsplit("-", 2)[0]
+                for pid, env in found.items()
+                if env.get("SLURM_CONF", "").startswith(f"{self._cluster.folder}/")
+                and "SLURM_JOB_NAME" in env
+            }
+        for pid, job in self._tasks.items():
+            if job not in self.killed and self._is_working(pid) and kill(pid):
+                self.killed.add(job)
+
+    def has_seen(self, job: str) -> bool:
+        """Return whether a job had a task at the last poll."""
+        return f"tokenmill-{job}" in self._tasks.values()
+
+    def _is_working(self, pid: int) -> bool:
+        with contextlib.suppress(OSError):
+            paths = (Path(os.readlink(entry)) for entry in Path(f"/proc/{pid}/fd").iterdir())
+            own = (path.relative_to(self._run) for path in paths if path.is_relative_to(self._run))
+            return any(not {"work", "data"}.isdisjoint(path.parts) for path in own)
+        return False
+
+
+def call(
+    words: Sequence[str | Path], env: dict[str, str], log: Path, is_due: Callable[[], bool]
+) -> tuple[int, str]:
+    """Run a command, and kill it once that is due; return its exit code and what it has printed."""
+    printed = log.with_suffix(".json")
+    with printed.open("w") as out, log.open("a") as err:
+        # In this checkout, the reference would find our recipes before its own.
+        process = subprocess.Popen(
+            [TOKENMILL, *words, "--json"], env=env, cwd=log.parent, stdout=out, stderr=err
+        )
+    deadline = time.monotonic() + MAX_SECONDS
+    try:
+        while process.poll() is None and not is_due() and time.monotonic() < deadline:
+            time.sleep(0.01)
+    finally:
+        process.kill()
+    return process.wait(), printed.read_text()
+
+
+def check(
+    name: str, case: Pass, run: Path, cluster: Cluster, expected: Any, tasks: int, *, kills: bool
+) -> list[Row]:
+    """Run a pass on the cluster, and compare it."""
+    label = f"{name}, {tasks} tasks{', killed' if kills else ''}"
+    words = [*case.words, *slurm_options(run.parent / "site.yaml"), *case.with_tasks(tasks)]
+    env = driver_environment(cluster)
+    log = run.parent / "log.txt"
+    saboteur = Saboteur(cluster, run)
+    widths: dict[Path, int] = {}
+    commits: dict[tuple[str, str], set[str]] = {}
+    polls = itertools.count()
+
+    def watch() -> bool:
+        if kills:
+            saboteur.poll()
+        with contextlib.suppress(OSError, ValueError):  # the command deletes these at its end
+            for job in run.glob(f"{case.jobs}/*") if next(polls) % 20 == 0 else ():
+                for path in job.glob("submissions/*/intent.json"):
+                    widths[path] = json.loads(path.read_bytes())["num_tasks"]
+                for path in job.glob("done/*/*.json"):
+                    attempt = json.loads(path.read_bytes())["attempt"]
+                    commits.setdefault((job.name.rpartition("-")[0], path.name), set()).add(attempt)
+        return False
+
+    rows = []
+    if kills:
+        # Not only at the job's first commit, after which a small pass may end before the next poll.
+        code, _ = call(words, env, log, lambda: watch() or saboteur.has_seen(case.interrupted_in))
+        while saboteur.has_seen(case.interrupted_in) and case.interrupted_in not in dict(commits.keys()):
+            watch()
+            time.sleep(0.01)
+        rows.append(
+            new_row(f"{label}: done when the command was killed", len(commits), "shards", ok=code < 0)
+        )
+    if kills and case.secrets:
+        cluster.wait_until_idle(MAX_SECONDS)
+        leaks = [path for jobs in run.glob(case.jobs) for path in find_traces(jobs.parent, case.secrets)]
+        rows.append(new_row(f"{label}: jobs' files with an entry", len(leaks), "files", at_most=0))
+    is_same = case.read_outcome(run, *call(words, env, log, watch)) == expected
+    widest = max(widths.values(), default=0)
+    rows.append(new_row(f"{label}: the same results", widest, "tasks", ok=is_same and widest == tasks))
+    if kills:
+        rows.append(new_row(f"{label}: tasks killed at work", len(saboteur.killed), "tasks", at_least=1))
+        repeated = sum(len(attempts) > 1 for attempts in commits.values())
+        rows.append(new_row(f"{label}: finished shards done again", repeated, "shards", at_most=0))
+    if case.jobs == Pass.jobs:
+        left = [path.suffix for path in run.glob("passes/*")]
+        is_tidy = left == [".json"] and cluster.wait_until_idle()
+        rows.append(new_row(f"{label}: only the bill is left", len(left), "files", ok=is_tidy))
+    if not all(row["ok"] for row in rows):
+        print(log.read_text()[-3000:], flush=True)
+    return rows
+
+
+def main() -> int:
+    """Print a table and one JSON object."""
+    parser = new_parser(__doc__)
+    parser.add_argument(
+        "--only", nargs="+", choices=["verify", "summary", "search", "remove", "publish"], help="passes"
+    )
+    parser.add_argument("--tasks", type=int, nargs="+", default=[1, 16], help=f"at most {NUM_FILES}")
+    parser.add_argument("--kills", nargs="+", choices=["no", "yes"], default=["no", "yes"])
+    parser.add_argument("--reference", type=Path, help="the folder src that gives the expected results")
+    parser.add_argument("--work", type=Path, help="keep the run in this folder, and use it again")
+    options = parser.parse_args()
+    exit_on_sigterm()
+    print_versions()
+    reference = driver_environment() | (
+        {"PYTHONPATH": str(options.reference.resolve())} if options.reference else {}
+    )
+    rows = []
+    with work_folder(options.work) as folder, running_cluster() as cluster:
+        run = folder / "runs/pages"
+        before = folder / "kept/before/pages"
+        if not before.exists():
+            make_run(run, 1, NUM_FILES, {})
+            shutil.copytree(run, before, symlinks=True)
+
+        def restore(case: Pass) -> None:
+            shutil.rmtree(run)
+            shutil.copytree(before, run, symlinks=True)
+            case.prepare(run)
+
+        cases = list_passes(run)
+        for name in options.only or cases:
+            case = cases[name]
+            restore(case)
+            code, printed = call(case.words, reference, run.parent / "log.txt", lambda: False)
+            rows.append(
+                new_row(
+                    f"{name}, the reference",
+                    len(printed),
+                    "characters",
+                    ok=code == case.code and bool(printed),
+                )
+            )
+            expected = case.read_outcome(run, code, printed)
+            for tasks, kills in itertools.product(options.tasks, options.kills):
+                restore(case)
+                rows += check(name, case, run, cluster, expected, tasks, kills=kills == "yes")
+    return report("passes", rows, table=True)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

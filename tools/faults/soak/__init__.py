@@ -1,0 +1,1 @@
+"""The program ``python -m tools.faults.soak`` and its parts."""
