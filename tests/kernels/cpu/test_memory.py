@@ -1,4 +1,4 @@
-"""Freed memory stays with the process; tools.bench.page_faults measures the effect."""
+"""Freed memory stays with the process."""
 
 import ctypes
 import platform

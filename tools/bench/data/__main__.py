@@ -6,7 +6,7 @@ loading of models and first compilation. The area ``recipe`` measures whole comm
 
     python -m tools.bench.data --peers PATH_TO_VENV           # datatrove==0.10.1, spacy, tokenizers<1
     python -m tools.bench.data --peers PATH_TO_VENV --quick   # small inputs; under ten minutes
-    python -m tools.bench.data --only minhash tokens          # some areas
+    python -m tools.bench.data --only extract tokens          # some areas
     python -m tools.bench.data --only bloom --dolma PATH      # dolma==1.2.1
 
 Results:
@@ -15,21 +15,11 @@ The table gives MB of UTF-8 text per CPU second in one process, beside datatrove
 `python -m tools.bench.data --peers VENV --quick`, two busy Xeon cores).
 
     work                                                          tokenmill  datatrove  times
-    Gopher's quality filter                                       8.9        0.19       47
-    Gopher's repetition filter                                    8.2        0.16       50
-    C4's filter                                                   23         0.20       112
-    FineWeb's filter                                              39         0.40       99
-    FineWeb's pipeline with language identification and writer    3.7        0.13       29
-    language identification                                       20         1.5        13
-    MinHash signatures                                            18         0.24       74
-    MinHash buckets and clusters of 10^6 documents                                      112
     sentence deduplication                                        5.7        0.09       61
     Bloom filter                                                  4.6        0.11       41
     decontamination                                               13         0.17       78
     tokenization                                                  29         0.97       30
     tokenization, with the package tokenizers as the peer         17         0.83       21
-    reading JSON lines                                            209        68         3.1
-    writing JSON lines, zstd against the peer's gzip              46         7.5        6.2
     HTML with trafilatura                                         2.9        1.5        1.9
     HTML with resiliparse, against the peer's trafilatura         15         1.4        11
     HTML with the extractor best, against the peer's trafilatura  2.7        1.2        2.2
@@ -45,11 +35,6 @@ of text of the 4,485 pages (`python -m tools.bench.data --only bloom --dolma VEN
 as the deduper of Dolma 1.2.1 without its mixer. Of 51,968 paragraphs with at least 20 words, both programs
 remove 1,448. Only tokenmill removes another 42, and only Dolma, which counts punctuation as words, another
 134.
-
-With 24 processes on a node running FineWeb's filters, a classifier and decontamination, each process holds
-181 MB of private memory (`python -m tools.bench.data --only memory`). FineWeb's filters alone reach 214 MB
-after 150 MB of text. The processes share their tables and 120 MB of code. A temporary process compiles the
-kernels once per node.
 """
 
 import subprocess
@@ -61,7 +46,7 @@ from tools.bench.data.frame import Bench
 from tools.lib.program import Row, new_parser, report, work_folder
 from tools.lib.runs import print_versions
 
-AREAS = ("io", "memory", "extract", "language", "filters", "minhash", "dedup", "tokens", "recipe", "bloom")
+AREAS = ("extract", "dedup", "tokens", "recipe", "bloom")
 """Each is a module of this folder with a function ``rows(bench)``."""
 
 

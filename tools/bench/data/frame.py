@@ -3,19 +3,17 @@
 A *work* is a function in a module of this folder, called with keyword arguments. It warms up (imports,
 models, compiled kernels), then runs the measured code inside ``Stopwatch``::
 
-    def gopher_quality(documents: str) -> dict[str, float]:
+    def sentences(documents: str) -> dict[str, float]:
         ...                                 # ready
         with Stopwatch() as watch:
             ...                             # what is measured
         return watch.figures(num_bytes=num_bytes, documents=count)
 
 Works of the peer are in modules that do not import tokenmill, and run with the peer's Python.
-tools.bench.data_releases calls this file and the works of older checkouts by name: keep the names.
 """
 
 import json
 import os
-import random
 import statistics
 import subprocess
 import sys
@@ -51,17 +49,9 @@ class Stopwatch:
         return {**times, "peak_rss_bytes": peak_bytes(), **more}
 
 
-def warmup_text() -> str:
-    """A text that every heuristic filter keeps, so that all its code has run before it is measured."""
-    words = "river mill town wall spring field house story winter garden market bridge morning letter"
-    rng = random.Random(1)
-    bodies = (" ".join(rng.choice(words.split()) for _ in range(12)) for _ in range(40))
-    return "\n".join(f"The {body} of that year {n} and the rest of it." for n, body in enumerate(bodies))
-
-
 @dataclass(frozen=True)
 class Work:
-    """A function to measure, in a module such as ``data.io`` of tools.bench, with JSON keyword arguments."""
+    """A function to measure, in a module such as ``data.tokens`` of tools.bench, with JSON keyword arguments."""
 
     module: str
     function: str
@@ -88,20 +78,12 @@ class Bench:
     before: Path | None = None
     """The earlier checkout whose ``web`` is measured, if not the usual one."""
 
-    def measure(
-        self, work: Work, *, python: str = sys.executable, checkout: Path | None = None
-    ) -> dict[str, float]:
-        """Metrics of one call in a fresh process, optionally with the code of another checkout."""
+    def measure(self, work: Work, *, python: str = sys.executable) -> dict[str, float]:
+        """Metrics of one call in a fresh process."""
         command = [python, "-m", "tools.bench.data.frame", work.module, work.function]
-        if checkout is not None and not (checkout / "tools/__init__.py").exists():
-            script = checkout / "tools/bench/data_frame.py"
-            command = [python, str(script), work.module.replace(".", "_"), work.function]
         command.append(json.dumps(dict(work.arguments)))
         threads = {"OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false", "RAYON_NUM_THREADS": "1"}
         environment = {**os.environ, **threads}
-        if checkout is not None:
-            environment["PYTHONPATH"] = f"{checkout}/src:{checkout}"
-            environment["PYTHONSAFEPATH"] = "1"  # the working folder may hold the tools of this checkout
         done = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
         for line in reversed(done.stdout.splitlines()):
             if line.startswith(MARK):

@@ -8,17 +8,49 @@ filter gets a short list like ours, since loading its own would add seconds.
 
 import os
 import sys
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 from datatrove.pipeline import dedup, filters
+from datatrove.pipeline.dedup.minhash import MinhashConfig
 from datatrove.pipeline.extractors import Trafilatura
 from datatrove.pipeline.formatters import PIIFormatter
 from datatrove.pipeline.readers import JsonlReader, WarcReader
 from datatrove.pipeline.tokens import DocumentTokenizer
 from datatrove.pipeline.writers import JsonlWriter
-from tools.bench.data.filters_peer import LanguageModel, drain
-from tools.bench.data.minhash_peer import CONFIG, match
+from datatrove.utils.hashing import HashConfig
+
+CONFIG = MinhashConfig(hash_config=HashConfig(precision=64))
+
+
+class LanguageModel:
+    """fastText's ``predict`` without its one line that numpy 2 refuses."""
+
+    def __init__(self, path: str) -> None:
+        self._model = import_module("fasttext.FastText")._FastText(path).f
+        self._array = import_module("numpy").array
+
+    def predict(self, text: str, k: int) -> tuple[tuple[str, ...], Any]:
+        """Labels and their scores."""
+        predictions = self._model.predict(text + "\n", k, 0.0, "strict")
+        return tuple(label for _, label in predictions), self._array([score for score, _ in predictions])
+
+
+def drain(reader: Any, blocks: list[Any]) -> int:
+    """Number of documents that reach the end."""
+    stream: Any = reader.run(None, 0, 1)
+    for block in blocks:
+        stream = block.run(stream, 0, 1)
+    return sum(1 for _ in stream)
+
+
+def match(folder: Path) -> None:
+    """Run stages 2 and 3 of MinHash."""
+    for rank in range(CONFIG.num_buckets):
+        buckets = dedup.MinhashDedupBuckets(str(folder / "signatures"), str(folder / "pairs"), config=CONFIG)
+        buckets.run(None, rank, CONFIG.num_buckets)
+    dedup.MinhashDedupCluster(str(folder / "pairs"), str(folder / "removals"), config=CONFIG).run(None, 0, 1)
 
 
 def first_steps(folder: Path, model: str) -> list[Any]:

@@ -5,7 +5,7 @@ r"""Decode and prefill throughput, against llama.cpp and transformers.
 
 All run in turn with the same number of threads: one text, sixteen texts at once, and a prompt of 512 tokens,
 with weights of 32, 16, 8 and 4 bits. The GGUF files for llama.cpp are written here, and we read those of
-8 and 4 bits too. Further rows measure top-p, each dense family, a long context and a draft model.
+8 and 4 bits too. Further rows measure a draft model.
 BUILD is made of llama.cpp's source, outside the repository:
 
     cmake -B BUILD -DCMAKE_BUILD_TYPE=Release -DLLAMA_CURL=OFF
@@ -16,13 +16,7 @@ Results:
 docs/reference/performance.md has the throughput and the hardware. At batch size 1, decoding reaches 87 % of a
 pure read's bandwidth (29 to 41 GB/s) in float32, 58 % in bfloat16, 49 % in `int8`, 51 % in Q8_0, 76 % in
 `int4` and 61 % in Q4_0. In float32 and bfloat16 both programs are bound by the same memory and the same
-multiply-add units. The same run measures the following:
-
-- At 8,000 positions, a Q4_0 token takes 27 ms with a float32 KV cache (llama.cpp: 47), and 14 ms with a
-  bfloat16 cache (48). llama.cpp's default cache, float16, was not measured at this length.
-- With top-p sampling, a step of 16 sequences takes 1.23 times as long as a greedy step.
-- In `int4`, a token of each of 19 other dense families takes 1.01 to 1.17 times as long as that of a Llama of
-  equal size. These models are small, with random weights.
+multiply-add units.
 """
 
 import argparse
@@ -35,7 +29,7 @@ from pathlib import Path
 from typing import Any
 
 from tools.bench.data.frame import Bench, Work
-from tools.bench.inference import context, draft, families, sampling
+from tools.bench.inference import draft
 from tools.bench.inference.bandwidth import cache_bytes
 from tools.bench.inference.own import NUM_NEW, NUM_PROMPT, NUM_TEXTS, write_file
 from tools.lib.program import Row, format_row, machine, new_parser, new_row, report, work_folder
@@ -47,12 +41,6 @@ BITS: dict[str, tuple[str, dict[str, dict[str, Any]]]] = {
     "4 bits": ("q4_0", {"": {"weights": "int4"}, ", same file": {"packed_gguf": True}}),
 }
 """Name -> the format of llama.cpp's file, and our engine options for each of our rows."""
-OTHER_AREAS = {
-    "sampling": sampling.rows,
-    "families": families.rows,
-    "context": context.rows,
-    "draft": draft.rows,
-}
 AIMS = {"one text": 1.2, "sixteen texts": 1.5, "prompt": 1.5}
 """Ratios to llama.cpp at equal bits that we aim at; a row is ok from 1.0."""
 MIN_RATIO_TRANSFORMERS = 4.0
@@ -89,9 +77,9 @@ def _output(command: list[Any]) -> tuple[str, int]:
 
 
 def rows_of(bench: Bench, options: argparse.Namespace, name: str) -> list[Row]:
-    """Rows for weights of some bits, or for another area."""
-    if name in OTHER_AREAS:
-        rows = OTHER_AREAS[name](bench, options)
+    """Rows for weights of some bits, or for a draft model."""
+    if name == "draft":
+        rows = draft.rows(bench, options)
         print("\n".join(map(format_row, rows)), flush=True)
         return rows
     form, engines = BITS[name]
@@ -152,7 +140,7 @@ def main() -> int:
     parser.add_argument("--peer", default="", help="Python of an environment with transformers")
     parser.add_argument("--threads", type=int, default=2, help="threads (%(default)s)")
     parser.add_argument("--rounds", type=int, default=3, help="turns of each; the best counts (%(default)s)")
-    areas = [*BITS, *OTHER_AREAS]
+    areas = [*BITS, "draft"]
     parser.add_argument("--only", nargs="+", choices=areas, default=areas, help="what to measure")
     options = parser.parse_args()
     print(machine())

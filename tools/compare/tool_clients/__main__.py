@@ -5,8 +5,8 @@
 
 Each client asks for products, runs the calls, and sends back the results, whole and streamed. A loop is
 complete if it has a call and its last message has the product. Structured outputs, completions and errors
-follow. Without a URL the server runs here, with a scripted model. A served model must know the calculator, as
-that of tools.bench.tool_use does. The clients' telemetry is off, and they can reach no other host.
+follow. Without a URL the server runs here, with a scripted model. A served model must know the calculator.
+The clients' telemetry is off, and they can reach no other host.
 """
 
 import os

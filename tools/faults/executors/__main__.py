@@ -26,9 +26,7 @@ from tools.lib.program import exit_on_sigterm, new_parser, report, work_folder
 from tools.lib.runs import print_versions
 
 BOTH = ("slurm", "processes")
-ELSEWHERE = (
-    "rows 10: tools.faults.s3; 14, 15: tools.faults.gang; 16: tools.bench.ledger, tools.bench.executors"
-)
+ELSEWHERE = "rows 10: tools.faults.s3; 14, 15: tools.faults.gang; 16: tools.bench.executors"
 
 
 @dataclass(frozen=True, kw_only=True)
