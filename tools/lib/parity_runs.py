@@ -1,6 +1,6 @@
 """Train tiny models in any layout on a pool of ranks, and assemble their results.
 
-tools.compare.parity prints the differences, tests/training/test_parity.py holds them to their bounds.
+tests/training/test_parity.py holds the differences to their bounds.
 """
 
 import contextlib

@@ -1,1 +1,0 @@
-"""The program ``python -m tools.compare.foreign_tokens`` and its parts."""
