@@ -1,6 +1,6 @@
 """Measurements of tools.bench.data: each in a fresh process, alternating with the peer.
 
-A *work* is a function in a module of this folder, called with keyword arguments. It warms up (imports,
+A *work* is a function in a module of tools.bench, called with keyword arguments. It warms up (imports,
 models, compiled kernels), then runs the measured code inside ``Stopwatch``::
 
     def sentences(documents: str) -> dict[str, float]:
@@ -51,7 +51,7 @@ class Stopwatch:
 
 @dataclass(frozen=True)
 class Work:
-    """A function to measure, in a module such as ``data.tokens`` of tools.bench, with JSON keyword arguments."""
+    """A function to measure, with JSON keyword arguments; ``module`` is relative to tools.bench."""
 
     module: str
     function: str
