@@ -1,0 +1,15 @@
+"""The layout of the package tools."""
+
+from tools.lib.program import ROOT
+
+from tokenmill.executors.frozen.modules import UserModules
+from tokenmill.run_folder.jobs.job import Job
+
+
+def test_a_job_of_one_program_does_not_freeze_the_others():
+    """With an __init__.py in tools/faults, every driver would spend seconds on parsing all programs."""
+    modules = UserModules([str(ROOT)])
+    files = modules.files([Job(name="upper", entry="tools.faults.executors.entries.upper")])
+    assert str(ROOT / "tools/faults/executors/entries.py") in files
+    assert str(ROOT / "tools/faults/container.py") not in files
+    assert modules.places.keys() == {"tools"}

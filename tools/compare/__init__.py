@@ -1,1 +1,0 @@
-"""Comparisons with other implementations, layouts and published results."""
